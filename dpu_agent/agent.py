@@ -21,6 +21,7 @@ from dpu_agent.conditions import Conditions
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer
+from dpu_agent.data.wants import WantBoard
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import (
     AgentStats,
@@ -338,10 +339,10 @@ class Agent:
             nvme=_figures_of_nvme(nvme) if nvme is not None else None,
         )
 
-    async def defer_to(self, defer: Defer) -> None:
-        """Have all lanes pass the commands that need a cluster to ``defer``."""
+    async def defer_to(self, defer: Defer, board: WantBoard) -> None:
+        """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""
         for lane in self._lanes:
-            await _in_worker(lane, partial(lane.defer_to, defer))
+            await _in_worker(lane, partial(lane.defer_to, defer, board))
 
     async def drain(self) -> int:
         """Refuse new sessions from now on; return how many are open."""

@@ -15,6 +15,7 @@ from dpu_agent.config import SessionsConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer, DeferredCommand
 from dpu_agent.data.server import CapsuleServer
+from dpu_agent.data.wants import WantBoard
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.server import OffloadServer
@@ -87,9 +88,10 @@ class Lane:
 
         self.worker.call(function).add_done_callback(check)
 
-    def defer_to(self, defer: Defer) -> None:
+    def defer_to(self, defer: Defer, board: WantBoard) -> None:
         """Pass the commands that need a cluster to ``defer``; called in the lane's thread."""
         self.server.defer_to(lambda command: defer(command, self._execute))
+        self.server.join(board, self.worker.wake_fd)
 
     def _execute(self, command: DeferredCommand, elsewhere: Statuses) -> Future[None]:
         return self.worker.call(

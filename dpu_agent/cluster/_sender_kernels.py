@@ -1,30 +1,244 @@
-"""The sender's wait for completions, which drives a software NIC without the interpreter."""
+"""The sender's loop: it drives a software NIC and answers wants, without the interpreter."""
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache._demotion_kernels import describe, unpin_held
+from dpu_agent.cache._store_kernels import StoreArrays, slot_offset
+from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
+from dpu_agent.data.state import RESPONSE_BYTES
+from dpu_agent.data.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
+from kvlane import capsule
 from kvlane._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.atomics import load_acquire
+from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
+from kvlane.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
 from kvlane.jit import kernel
-from kvlane.rawmem import stack_words
+from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
+from kvlane.rawmem import (
+    array_accessor,
+    copy,
+    copy_elements,
+    record_accessor,
+    stack_words,
+    words_at,
+)
 from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT, VerbCalls
+from kvlane.verbs.calls import FAULT, PostResult, VerbCalls
+from kvlane.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.verbs.records import RECV_WR, SEND_WR, WC
 
 POLL_BATCH = 64
+CAPSULES = SEARCH_FETCHES + WANTS
+"""Capsule buffers of a session: first those of searches, then one for each want."""
+RECEIVES = CAPSULES + WANTS
+"""Receive buffers, behind the capsules: for each command's response, and for each want."""
+RECEIVES_AT = CAPSULES * MAX_CAPSULE_BYTES
+SESSION_BYTES = RECEIVES_AT + RECEIVES * RESPONSE_BYTES
+ROW_BITS, INDEX_BITS = 8, 12
+"""A ``wr_id`` has the session's number, then its index among the PEER records, then the row."""
+assert WANT_BYTES <= RESPONSE_BYTES
+
+SENDER = np.dtype(
+    [
+        ("interrupt", "i8"),  # 1 = another thread wants the loop to return
+        ("cq", "i8"),
+        ("completions", "i8"),  # address of POLL_BATCH WC
+        ("send", "i8"),  # address of one SEND_WR
+        ("receive", "i8"),  # address of one RECV_WR
+        ("peers", "i8"),  # address of the PEER records
+        ("sent_blocks", "i8"),
+    ]
+)
+PEER = np.dtype(
+    [
+        ("number", "i8"),  # 0 = the record is free
+        ("qp", "i8"),
+        ("session", "i8"),
+        ("buffers", "i8"),  # address of SESSION_BYTES
+        ("lkey", "i8"),
+        ("slots_addr", "i8"),
+        ("slots_rkey", "i8"),
+        ("pins", "i8"),  # address of WANT_KEYS slot numbers for each want
+        ("pin_counts", "i8", WANTS),
+        ("wanted_at", "i8", WANTS),  # 0 = the row has no want
+    ]
+)
+_sender_at, _peer_at, _wc_at = record_accessor(SENDER), record_accessor(PEER), record_accessor(WC)
+_send_at, _receive_at = record_accessor(SEND_WR), record_accessor(RECV_WR)
+_descriptor_at, _results_at = record_accessor(capsule.DESCRIPTOR), array_accessor(RESULT)
+_DESCRIPTOR_BYTES, _WC_BYTES = capsule.DESCRIPTOR.itemsize, WC.itemsize
+_RESULT_BYTES = RESULT.itemsize
+_OK, _POSTED, _LOW = int(KeyStatus.OK), int(PostResult.POSTED), 0xFFFFFFFF
+_STORE = int(Opcode.STORE) << 40 | int(CommandFlags.CHECKSUM) << 48
+_EXIST = int(Opcode.EXIST) << 40
+_SIGNALED = int(SendFlags.SIGNALED)
+
+
+class Sending(NamedTuple):
+    """The argument through which kernels reach the sender's state."""
+
+    store: StoreArrays
+    calls: VerbCalls
+    sender: int
+    """Address of the SENDER record."""
 
 
 @kernel
-def await_completions(
-    calls: VerbCalls, cq: int, completions: int, interrupt: int, limit_ns: int, wake_fd: int
-) -> int:
-    """The number of completions, or ``FAULT``; 0 after the limit or when Python is wanted."""
+def _work_id(peer: Any, index: int, row: int) -> int:
+    return int((peer.number << INDEX_BITS | index) << ROW_BITS | row)
+
+
+@kernel
+def post_receive(sending: Sending, index: int, row: int) -> bool:
+    """Post one receive buffer of a session; return False if the NIC refuses it."""
+    sender = _sender_at(sending.sender, 0)
+    peer, request = _peer_at(sender.peers, index), _receive_at(sender.receive, 0)
+    request.wr_id, request.lkey = _work_id(peer, index, row), peer.lkey
+    request.local_addr = peer.buffers + RECEIVES_AT + row * RESPONSE_BYTES
+    request.length = RESPONSE_BYTES
+    return verbs.post_recv(sending.calls, peer.qp, sender.receive, 1) == _POSTED
+
+
+@kernel
+def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) -> bool:
+    """Post a STORE of pinned slots, or an EXIST if there are none; False if the NIC refuses it."""
+    sender, store = _sender_at(sending.sender, 0), sending.store
+    peer, request = _peer_at(sender.peers, index), _send_at(sender.send, 0)
+    buffer, keys_bytes = peer.buffers + row * MAX_CAPSULE_BYTES, len(keys) * KEY_BYTES
+    nbytes = HEADER_BYTES + keys_bytes + len(slots) * _DESCRIPTOR_BYTES
+    command_id = row if row < SEARCH_FETCHES else FIRST_WANT_ID + row - SEARCH_FETCHES
+    header = words_at(buffer, HEADER_BYTES // 8)
+    header[0] = capsule.COMMAND_MAGIC | CAPSULE_VERSION << 32 | (_STORE if len(slots) else _EXIST)
+    header[1], header[2] = command_id | len(keys) << 48, peer.session
+    header[3] = nbytes | len(slots) << 32
+    copy(buffer + HEADER_BYTES, keys.ctypes.data, keys_bytes)
+    for i in range(len(slots)):
+        descriptor, block = _descriptor_at(buffer + HEADER_BYTES + keys_bytes, i), slots[i]
+        descriptor.addr = peer.slots_addr + slot_offset(store, block)
+        descriptor.rkey, descriptor.length = peer.slots_rkey, store.table[block]["length"]
+        descriptor.checksum, descriptor.reserved = store.table[block]["checksum"], 0
+    request.wr_id, request.lkey = _work_id(peer, index, row), peer.lkey
+    request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
+    request.local_addr, request.length = buffer, nbytes
+    return verbs.post_send(sending.calls, peer.qp, sender.send, 1) == _POSTED
+
+
+@kernel
+def _pins_of(peer: Any, row: int) -> Any:
+    return words_at(peer.pins + 8 * row * WANT_KEYS, peer.pin_counts[row])
+
+
+@kernel
+def _unpin(store: Any, slots: Any) -> None:
+    pinned = slots[slots >= 0]
+    unpin_held(store, pinned, describe(store, pinned).generations, False)
+
+
+@kernel
+def _drop_want(store: Any, peer: Any, row: int) -> None:
+    _unpin(store, _pins_of(peer, row))
+    peer.pin_counts[row] = peer.wanted_at[row] = 0
+
+
+@kernel
+def assign(sending: Sending, index: int, number: int) -> None:
+    """Give a PEER record to a session, or to none for 0. Its former queue pair must be closed."""
+    peer = _peer_at(_sender_at(sending.sender, 0).peers, index)
+    for row in range(WANTS):
+        _drop_want(sending.store, peer, row)
+    peer.number = number
+
+
+@kernel
+def _pin_all(store: Any, keys: Any, now: int) -> Any:
+    """Pin the blocks of all keys, or of none: only a search has blocks promoted."""
+    statuses = store_kernels.exist(store, keys)
+    for i in range(len(keys)):
+        if statuses[i] != _OK:
+            return np.empty(0, np.int64)
+    slots = store_kernels.pin(store, keys, now)
+    for i in range(len(keys)):
+        if slots[i] < 0:
+            _unpin(store, slots)
+            return np.empty(0, np.int64)
+    return slots
+
+
+@kernel
+def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int) -> bool:
+    peer, header = _peer_at(_sender_at(sending.sender, 0).peers, index), words_at(message, 1)[0]
+    row, count = header >> 32 & 0xFFFF, header >> 48
+    is_whole = 0 < count <= WANT_KEYS and nbytes == WANT_HEADER_BYTES + count * KEY_BYTES
+    if not is_whole or row >= WANTS or peer.wanted_at[row] != 0:
+        return False
+    keys = words_at(message + WANT_HEADER_BYTES, count * KEY_WORDS).reshape((count, KEY_WORDS))
+    slots = _pin_all(sending.store, keys, now)
+    peer.pin_counts[row], peer.wanted_at[row] = len(slots), now
+    copy_elements(_pins_of(peer, row), slots)
+    return post_command(sending, index, SEARCH_FETCHES + row, keys, slots)
+
+
+@kernel
+def _take_response(sending: Sending, index: int, message: int, nbytes: int) -> bool:
+    sender, header = _sender_at(sending.sender, 0), words_at(message, 2)
+    peer, row = _peer_at(sender.peers, index), (header[1] & _LOW) - FIRST_WANT_ID
+    is_good = header[0] & _LOW == capsule.RESPONSE_MAGIC and header[0] >> 48 == 0
+    if not is_good or not 0 <= row < WANTS or peer.wanted_at[row] == 0:
+        return False
+    if nbytes < HEADER_BYTES + peer.pin_counts[row] * _RESULT_BYTES:
+        return False
+    results = _results_at(message + HEADER_BYTES, peer.pin_counts[row])
+    for i in range(len(results)):
+        sender.sent_blocks += results[i]["status"] == _OK
+    _drop_want(sending.store, peer, row)
+    return True
+
+
+@kernel
+def _take(sending: Sending, completion: Any, now: int) -> bool:
+    """Handle a completion; return False for a failure and for the response of a search's STORE."""
+    index, row = completion.wr_id >> ROW_BITS & (1 << INDEX_BITS) - 1, completion.wr_id & 0xFF
+    peer = _peer_at(_sender_at(sending.sender, 0).peers, index)
+    if completion.wr_id != _work_id(peer, index, row):
+        return True  # flushed by a queue pair that is gone
+    if completion.status != WcStatus.SUCCESS.value or completion.opcode != WcOpcode.RECV.value:
+        return bool(completion.status == WcStatus.SUCCESS.value)
+    message, nbytes = peer.buffers + RECEIVES_AT + row * RESPONSE_BYTES, int(completion.byte_len)
+    if words_at(message, 1)[0] & _LOW == WANT_MAGIC:
+        is_taken = _take_want(sending, index, message, nbytes, now)
+    else:
+        is_taken = _take_response(sending, index, message, nbytes)
+    return is_taken and post_receive(sending, index, row)
+
+
+@kernel
+def serve(sending: Sending, limit_ns: int, wake_fd: int) -> int:
+    """Answer wants until Python has work or the limit has passed.
+
+    Return the number of completions that are left for Python, or ``FAULT``.
+    """
+    sender, calls = _sender_at(sending.sender, 0), sending.calls
     clock = stack_words(SCRATCH_WORDS)
     start = now = monotonic_ns(int(clock.ctypes.data))
     while now - start < limit_ns:
-        worked = verbs.progress(calls, now)
-        count = FAULT if worked == FAULT else verbs.poll_cq(calls, cq, completions, POLL_BATCH)
-        if count != 0 or load_acquire(interrupt) != 0 or verbs.is_wanted(calls):
-            return count
-        if worked == 0 and verbs.sleep(calls, limit_ns - (now - start), wake_fd, True) == FAULT:
+        worked, left = verbs.progress(calls, now), 0
+        count = verbs.poll_cq(calls, sender.cq, sender.completions, POLL_BATCH)
+        if worked == FAULT or count == FAULT:
+            return FAULT
+        for i in range(count):
+            if not _take(sending, _wc_at(sender.completions, i), now):
+                first = sender.completions
+                copy(first + left * _WC_BYTES, first + i * _WC_BYTES, _WC_BYTES)
+                left += 1
+        if left != 0 or load_acquire(sending.sender) != 0 or verbs.is_wanted(calls):
+            return left
+        is_idle = worked == 0 and count == 0
+        if is_idle and verbs.sleep(calls, limit_ns - (now - start), wake_fd, True) == FAULT:
             return FAULT
         now = monotonic_ns(int(clock.ctypes.data))
     return 0

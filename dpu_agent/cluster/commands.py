@@ -56,7 +56,7 @@ class Commands:
 
     async def _gather(self, command: DeferredCommand, pins: contextlib.ExitStack) -> None:
         """Fetch and pin a RETRIEVE's blocks; one that is evicted before its pin comes again."""
-        deadline = time.monotonic_ns() + self._edge.node.settings.call_timeout_ms * MS
+        deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
         keys = command.keys
         while self._is_crowded(len(keys)) and time.monotonic_ns() < deadline:
             await asyncio.sleep(_LOOK_FOR_ROOM_S)

@@ -51,7 +51,7 @@ class ClusterConfig:
     max_peer_sessions: int = setting(
         64,
         "Sessions over which this agent fetches, one for each holder and namespace in use.",
-        rule="Each takes 1.5 MiB. The one that was idle longest is closed for a new one.",
+        rule="Each takes 2 MiB. The one that was idle longest is closed for a new one.",
         minimum=1,
         maximum=MAX_SESSIONS,
     )

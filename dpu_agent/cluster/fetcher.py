@@ -6,18 +6,22 @@ import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from functools import partial
+from time import monotonic_ns
 
 from dpu_agent.cluster.edge import Edge
-from dpu_agent.cluster.sender import DEPTH
+from dpu_agent.cluster.routes import Routes
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.control.requests import regions_from_messages
 from dpu_agent.data.terms import SessionTerms
 from dpu_agent.lane import Lane
+from kvlane.cluster.limits import SEARCH_FETCHES, WANTS
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.errors import TransferError
 
+DEPTH = SEARCH_FETCHES + WANTS
+"""Commands in flight in one peer session."""
 IDLE_S = 30.0
 """A session that was not used for so long is closed."""
 _LOOK_FOR_ROOM_S = 0.002
@@ -32,6 +36,8 @@ class _FetchSession:
     idle: asyncio.TimerHandle | None = None
     channel: Channel | None = None
     """None while the session opens."""
+    takes_wants: bool = False
+    has_route: bool = False
     requests: dict[int, tuple[Packet, asyncio.Future[Packet]]] = field(default_factory=dict)
 
 
@@ -39,9 +45,9 @@ class Fetcher:
     """Opens sessions as they are needed. Closing one frees the slots that it was filling."""
 
     def __init__(
-        self, edge: Edge, lane: Lane, most_sessions: int, *, protects: bool = False
+        self, edge: Edge, lane: Lane, routes: Routes, most_sessions: int, *, protects: bool = False
     ) -> None:
-        self._terms = SessionTerms(protects=protects)
+        self._terms, self._routes = SessionTerms(protects=protects), routes
         self._edge, self._lane, self._most_sessions = edge, lane, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
         """In the order of their last use."""
@@ -64,7 +70,27 @@ class Fetcher:
         finally:
             del session.requests[request.number]
             if not session.requests:
-                session.idle = loop.call_later(IDLE_S, self._close, session, "it was idle")
+                session.idle = loop.call_later(IDLE_S, self._end_idle, session, holder)
+
+    def _end_idle(self, session: _FetchSession, holder: Rumor) -> None:
+        """Close a session, or keep it open at both ends if wants have used it."""
+        used_at = self._routes.board.last_want_at(*session.key)
+        if self._sessions.get(session.key) is session and monotonic_ns() - used_at < IDLE_S * 1e9:
+            self._edge.spawn(self._keep_open(session, holder))
+        else:
+            self._close(session, "it was idle")
+
+    async def _keep_open(self, session: _FetchSession, holder: Rumor) -> None:
+        with contextlib.suppress(*PEER_ERRORS):
+            nothing = self.fetch(holder, session.key[1], b"")
+            await asyncio.wait_for(nothing, self._edge.call_timeout_s)
+
+    def _open_route(self, session: _FetchSession) -> None:
+        """Let wants use a session. Call this after the first answer, when both ends are ready."""
+        session.has_route, lane = True, self._lane
+        self._routes.open_count += 1
+        self._routes.refresh()
+        lane.worker.call(partial(lane.server.open_route, session.session_id, session.key[0]))
 
     def note_failure(self, session_id: int, reason: str) -> None:
         """End a session whose queue pair has failed."""
@@ -92,6 +118,7 @@ class Fetcher:
         if self._sessions.get(session.key) is not session:
             return
         del self._sessions[session.key]
+        self._routes.open_count -= session.has_route
         assert session.task is not None
         session.task.cancel()
         for _, answer in session.requests.values():
@@ -107,6 +134,8 @@ class Fetcher:
                 await self._attach(session, channel, holder, owner)
                 while True:
                     packet = await channel.receive()
+                    if session.takes_wants and not session.has_route:
+                        self._open_route(session)
                     _, answer = session.requests.get(packet.number, (None, None))
                     if answer is not None and not answer.done():
                         answer.set_result(packet)
@@ -126,6 +155,6 @@ class Fetcher:
         )
         endpoint = endpoint_message(await asyncio.wrap_future(lane.worker.call(opening)))
         channel.send(Packet(attach=Attach(endpoint=endpoint, session=session.session_id)))
-        session.channel = channel
+        session.channel, session.takes_wants = channel, theirs.takes_wants
         for request, _ in session.requests.values():
             channel.send(request)

@@ -11,10 +11,11 @@ from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import IDLE_S
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
-from dpu_agent.cluster.sender import DEPTH, MOST_SESSIONS, Sender
+from dpu_agent.cluster.sender import MOST_SESSIONS, Sender
 from dpu_agent.cluster.sockets import Channel
 from dpu_agent.runtime.worker import DataWorker
 from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
@@ -29,19 +30,26 @@ class Holder:
         self._channels: dict[int, Channel] = {}
         """The sessions' connections, in the order of their last use."""
         edge.handlers |= {"attach": self._on_attach, "remove": self._on_remove}
+        loop = asyncio.get_running_loop()
+        sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
+
+    def _close_channel(self, number: int) -> None:
+        if number in self._channels:
+            self._channels[number].close()
 
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:
         statuses = await self._own.delete(rows_of(packet.remove))
         channel.send(Packet(found=statuses.tobytes()))
 
     async def _on_attach(self, _packet: Packet, channel: Channel) -> None:
-        number, room = self._sender.new_number(), asyncio.Semaphore(DEPTH)
+        number, room = self._sender.new_number(), asyncio.Semaphore(SEARCH_FETCHES)
         if len(self._channels) >= MOST_SESSIONS:
             self._end(*next(iter(self._channels.items())))
         self._channels[number] = channel
         try:
             await asyncio.wait_for(self._attach(number, channel), TCP_TIMEOUT_S)
             while True:
+                self._sender.overdue_ns = self._edge.node.settings.call_timeout_ms * MS
                 idle = asyncio.get_running_loop().call_later(2 * IDLE_S, channel.close)
                 request = await channel.receive()
                 idle.cancel()
@@ -61,7 +69,8 @@ class Holder:
         sender = self._sender
         endpoint, slots = await asyncio.wrap_future(self._worker.call(partial(sender.open, number)))
         region = MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey)
-        channel.send(Packet(attach=Attach(endpoint=endpoint_message(endpoint), region=region)))
+        ours = Attach(endpoint=endpoint_message(endpoint), region=region, takes_wants=True)
+        channel.send(Packet(attach=ours))
         theirs = (await channel.receive()).attach
         remote = endpoint_from_message(theirs.endpoint)
         connect = partial(sender.connect, number, remote, theirs.session)

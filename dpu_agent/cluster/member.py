@@ -8,6 +8,7 @@ import re
 import secrets
 import time
 from collections import Counter
+from functools import partial
 from random import Random, SystemRandom
 
 import numpy as np
@@ -15,16 +16,18 @@ import numpy as np
 from dpu_agent.agent import Agent
 from dpu_agent.cluster.commands import Commands
 from dpu_agent.cluster.edge import Edge
-from dpu_agent.cluster.fetcher import Fetcher
+from dpu_agent.cluster.fetcher import DEPTH, Fetcher
 from dpu_agent.cluster.handover import Handover
 from dpu_agent.cluster.holder import Holder
 from dpu_agent.cluster.live_settings import LiveSettings
 from dpu_agent.cluster.opening import Resources, fetched_into
 from dpu_agent.cluster.own_blocks import OwnBlocks
-from dpu_agent.cluster.sender import DEPTH, Sender
+from dpu_agent.cluster.routes import Routes
+from dpu_agent.cluster.sender import Sender
 from dpu_agent.cluster.sockets import Secure, endpoint_text
 from dpu_agent.config import AgentConfig, SessionsConfig
 from dpu_agent.data.deferred import DeferredCommand, Execute
+from dpu_agent.data.wants import WantBoard
 from dpu_agent.events.sources import Sources
 from dpu_agent.lane import Lane
 from dpu_agent.metrics.cluster_catalogue import FIGURES
@@ -79,7 +82,7 @@ class ClusterMember:
         self.edge = Edge(self.node, resources.sockets, self._transfer, _secure_of(agent.guard))
         self._sending_nic, protects = resources.sending, config.security.requires_psp()
         self._settings = LiveSettings(cluster, self.edge, Tenants(config.tenants), self.own.stores)
-        sender = Sender(resources.sending, blocks, protects=protects)
+        self._sender = sender = Sender(resources.sending, blocks, protects=protects)
         self._lane = Lane(
             fetched_into(blocks, resources.fetching),
             SessionsConfig(cluster.max_peer_sessions, DEPTH),
@@ -92,7 +95,9 @@ class ClusterMember:
         self._sending = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
         self._sending.start()
         self._holder = Holder(self.edge, self.own, sender, self._sending)
-        self._fetcher = Fetcher(self.edge, self._lane, cluster.max_peer_sessions, protects=protects)
+        most = cluster.max_peer_sessions
+        self._routes = Routes(self.node, WantBoard(most))
+        self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
         self._handover = Handover(self.edge, self.own, self._fetcher, sources)
         self._commands = Commands(self.edge, self.own)
         self._publishing = asyncio.Lock()
@@ -125,9 +130,12 @@ class ClusterMember:
         edge = self.edge
         self.node.roster.announce(time.monotonic_ns(), control=self._reachable(control))
         await edge.start()
-        await self._agent.defer_to(self._defer)
+        lane, board = self._lane, self._routes.board
+        lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
+        await self._agent.defer_to(self._defer, board)
         for work in (
             self._keep_publishing,
+            self._routes.follow,
             self._settings.follow_key_file,
             self._settings.follow_etcd,
         ):
@@ -162,7 +170,7 @@ class ClusterMember:
         states = Counter(member.state for member in node.roster.members.values())
         return {
             **dict.fromkeys(FIGURES, 0),
-            **node.mail.counts,
+            **(node.mail.counts + self._want_counts()),
             **{f"{name}_members": states[state] for state, name in STATE_NAMES.items()},
             "awareness": node.roster.awareness,
             "held_blocks": len(node.publisher.held),
@@ -178,6 +186,14 @@ class ClusterMember:
             "settings_revision": self._settings.revision,
             "etcd_up": int(self._settings.has_etcd),
         }
+
+    def _want_counts(self) -> Counter[str]:
+        board = self._routes.board.record
+        return Counter(
+            wants_total=int(board["sent_wants"]),
+            fetched_blocks_total=int(board["fetched_blocks"]),
+            sent_blocks_total=self._sender.wanted_blocks,
+        )
 
     def figures_from_thread(self) -> dict[str, float]:
         """The same for a scrape's thread."""

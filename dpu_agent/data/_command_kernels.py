@@ -15,6 +15,7 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _terms_kernels as terms
 from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data import _transfer_kernels as transfers
+from dpu_agent.data import _want_kernels as wants
 from dpu_agent.data._isolation_kernels import isolate
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
@@ -25,7 +26,7 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Serving, server_at
 from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at, words_at
+from kvlane.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)
@@ -63,11 +64,11 @@ def _act(  # noqa: PLR0915 - one branch for each action
     """Run one action; return the next input or ``NOTHING``."""
     server, event = server_at(serving.server, 0), NOTHING
     if action == Action.CHECK.value:
-        event = _check(serving, connection, command)
+        event = _check(serving, connection, command, now)
     elif action == Action.ASK_QUOTA.value:
         terms.hold_back(server, connection, command)
     elif action == Action.START.value:
-        event = _start(serving, command)
+        event = _start(serving, connection, command, now)
     elif action == Action.REFUSE.value:
         command.status = CommandStatus.OVER_QUOTA.value
     elif action == Action.DISPATCH.value:
@@ -83,16 +84,12 @@ def _act(  # noqa: PLR0915 - one branch for each action
         event = _outcome(transfers.reserve_freed(serving.store, connection, command))
     elif action == Action.RESERVE_EVICTING.value:
         transfers.reserve_evicting(serving.store, connection, command)
-    elif action == Action.PIN.value:
-        event = _outcome(transfers.pin(serving, connection, command, now))
-    elif action == Action.PIN_PROMOTED.value:
-        transfers.pin_promoted(serving, connection, command, now)
     elif action == Action.CHECK_REGIONS.value:
         transfers.check_regions(connection, command)
     elif action == Action.MOVE.value:
         event = _move(server, connection, command)
     elif action == Action.PUBLISH.value:
-        transfers.publish(serving.store, connection, command, now)
+        transfers.publish(serving, connection, command, command.key_count, now)
     elif action == Action.UNPIN.value:
         transfers.unpin(serving.store, connection, command)
     elif action == Action.PERSIST.value:
@@ -114,6 +111,25 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.RELEASE.value:
         words_at(connection.free, connection.row_count)[connection.free_count] = command.row
         connection.free_count += 1
+    else:
+        event = _pin(serving, connection, command, action, now)
+    return event
+
+
+@kernel
+def _pin(serving: Serving, connection: Any, command: Any, action: int, now: int) -> int:
+    """Run one of the actions by which a RETRIEVE finds its blocks."""
+    event = NOTHING
+    if action == Action.PIN.value:
+        event = _outcome(transfers.pin(serving, connection, command, now))
+    elif action == Action.PIN_PROMOTED.value:
+        transfers.pin_promoted(serving, connection, command, now)
+    elif action == Action.AWAIT_ALL.value:
+        transfers.await_all(connection, command)
+    elif action == Action.PIN_ARRIVED.value:
+        event = _pin_arrived(serving, connection, command, now)
+    elif action == Action.PIN_SEARCHED.value:
+        event = _outcome(transfers.pin_searched(serving, connection, command, now))
     return event
 
 
@@ -136,7 +152,7 @@ def _outcome(needs_tiers: bool) -> int:
 
 
 @kernel
-def _check(serving: Serving, connection: Any, command: Any) -> int:
+def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
@@ -156,11 +172,11 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
         isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
-    return _start(serving, command)
+    return _start(serving, connection, command, now)
 
 
 @kernel
-def _start(serving: Serving, command: Any) -> int:
+def _start(serving: Serving, connection: Any, command: Any, now: int) -> int:
     server = server_at(serving.server, 0)
     words_at(server.executed, 256)[command.opcode] += 1
     if server.defers and command.opcode not in (Opcode.STORE.value, Opcode.OFFLOAD.value):
@@ -168,8 +184,37 @@ def _start(serving: Serving, command: Any) -> int:
             return Input.NEEDS_CLUSTER.value
         depths = tiers.depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
         if tiers.found_prefix(depths) < command.key_count:
-            return Input.NEEDS_CLUSTER.value
+            if command.opcode == Opcode.RETRIEVE.value and server.board != 0:
+                command.want = _want_missing(server, connection, command, depths, now)
+            return Input.WANTED.value if command.want != 0 else Input.NEEDS_CLUSTER.value
     return int(_KINDS[command.opcode])
+
+
+@kernel
+def _want_missing(server: Any, connection: Any, command: Any, depths: Any, now: int) -> int:
+    """Return a want for the keys that no tier has; 0 if there is none, or a promotion is needed."""
+    keys, count = capsules.keys_of(command), 0
+    missing = np.empty((len(keys), capsules.KEY_WORDS), np.int64)
+    for i in range(len(keys)):
+        if depths[i] == NOWHERE:
+            copy_elements(missing[count], keys[i])
+            count += 1
+        elif depths[i] != Depth.HOT.value:
+            return 0
+    return wants.make_want(server, connection.owner, missing[:count], now)
+
+
+@kernel
+def _pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> int:
+    server = server_at(serving.server, 0)
+    is_over = wants.is_over(server, command, now)  # first, so that no block can come unseen
+    found, missing = transfers.pin_arrived(serving, connection, command, now)
+    if missing > 0 and found > 0:
+        return Input.PARTLY_PINNED.value
+    if missing > 0 and not is_over:
+        return Input.WANTED.value
+    wants.give_up_want(server, command)
+    return Input.NEEDS_CLUSTER.value if missing > 0 else Input.COMPLETE.value
 
 
 @kernel
@@ -224,6 +269,8 @@ def _respond(server: Any, connection: Any, command: Any, now: int) -> None:
         terms.settle_quota(command, now)
     if server.reports != 0:
         terms.note_report(server, connection, command)
+    if wants.answers_want(connection, command):
+        wants.end_want(server, connection, command)
     capsules.write_response(command, connection.session, server.boot_id)
     enqueue_response(connection, command)
     words_at(connection.returned, connection.row_count)[connection.returned_count] = command.buffer

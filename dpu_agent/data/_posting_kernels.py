@@ -19,7 +19,9 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import state
 from dpu_agent.data._counting_kernels import note_answer
 from dpu_agent.data._transfer_kernels import block_in
+from dpu_agent.data._want_kernels import NO_ROW, take_due
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
+from dpu_agent.data.wants import WANT_BYTES, route_at, want_at
 from kvlane.capsule import HEADER_BYTES, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
@@ -52,6 +54,7 @@ class WorkKind(IntEnum):
     RESPONSE = 2  # the SEND of a response
     TRANSFER = 3  # a READ or WRITE
     OFFLOAD = 4  # a READ or WRITE of the offload server; the row is its workspace
+    WANT = 5  # the SEND of a want
 
 
 @kernel
@@ -97,9 +100,10 @@ def enqueue_response(connection: Any, command: Any) -> None:
 
 @kernel
 def has_queued_work(connection: Any) -> bool:
-    """Return whether a transfer or a response waits to be posted."""
+    """Return whether a transfer, a response or a want waits to be posted."""
     transfers = connection.outgoing_tail - connection.outgoing_head
-    return bool(transfers or connection.answered_tail - connection.answered_head)
+    responses = connection.answered_tail - connection.answered_head
+    return bool(transfers or responses or connection.has_due_wants)
 
 
 @kernel
@@ -214,6 +218,24 @@ def _post(serving: Serving, connection: Any, count: int) -> None:
 
 
 @kernel
+def _post_want(serving: Serving, connection: Any) -> None:
+    """Post the oldest due want of a connection's route, or note that none is left."""
+    server, route = server_at(serving.server, 0), route_at(connection.route, 0)
+    row = take_due(server, route)
+    if row == NO_ROW:
+        connection.has_due_wants = 0
+        return
+    request = _send_wr_at(server.requests, 0)
+    request.wr_id = pack_work_id(WorkKind.WANT.value, connection.serial, connection.index, row)
+    request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
+    request.local_addr, request.lkey = route.messages + row * WANT_BYTES, route.lkey
+    request.length = want_at(route.wants, row).message_bytes
+    request.imm = request.remote_addr = request.rkey = request.sum_addr = 0
+    _note_posted(connection, 1, 0, 0)
+    _post(serving, connection, 1)
+
+
+@kernel
 def _takes_requests(connection: Any) -> bool:
     return bool(connection.room > 0 and connection.trouble == Trouble.NONE.value)
 
@@ -236,9 +258,12 @@ def post_chunk(serving: Serving, connection: Any, limit: int) -> int:
 
 @kernel
 def post_outgoing(serving: Serving, connection: Any) -> None:
-    """Post the queued responses, then the transfers unless they have to take turns."""
+    """Post the queued responses and wants, then the transfers unless they have to take turns."""
     server = server_at(serving.server, 0)
     while connection.answered_head < connection.answered_tail and _takes_requests(connection):
         _post(serving, connection, _form_responses(server, connection))
+    # A want follows the responses, because one of them may free its row at the holder.
+    while connection.has_due_wants and _takes_requests(connection):
+        _post_want(serving, connection)
     while server.turns == 0 and can_post_chunk(connection):
         post_chunk(serving, connection, np.int64(state.LONG_CHUNK_BYTES))

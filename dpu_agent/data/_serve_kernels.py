@@ -23,11 +23,14 @@ from dpu_agent.data._posting_kernels import (
 )
 from dpu_agent.data._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data._terms_kernels import ask_quota
-from dpu_agent.data._transfer_kernels import sum_arrived
+from dpu_agent.data._transfer_kernels import publish, sum_arrived
+from dpu_agent.data._want_kernels import answers_want, has_rung
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
+from dpu_agent.data.wants import bell_at
 from dpu_agent.fairness._quota_kernels import START, WAIT
 from kvlane._clock_kernels import monotonic_ns
+from kvlane._eventfd_kernels import silence
 from kvlane._scheduling_kernels import wait_a_turn
 from kvlane.atomics import load_acquire
 from kvlane.capsule import Opcode
@@ -45,6 +48,7 @@ _FLUSHED = int(WcStatus.WR_FLUSH_ERR)
 _INTERRUPT = offsets(state.SERVER, "interrupt")[0]
 _RETRY_NS = 500_000
 """Held work is looked at this often, because neither time nor another lane sends a completion."""
+_CHECK_WANTS_NS = 5_000_000
 _SPIN_AFTER_WAKE = 8
 """The loop spins this many times longer after a wake-up, because a command is about to arrive."""
 
@@ -97,17 +101,23 @@ def _execute_arrived(serving: Serving, connection: Any, now: int) -> None:
 
 @kernel
 def _take_posted(serving: Serving, connection: Any, kind: int, now: int) -> None:
-    """Handle the completion of a response, or of a chunk of READs or WRITEs."""
+    """Handle the completion of a response, a want, or a chunk of READs or WRITEs."""
     entry = state.posted_at(connection.posted, connection.posted_head % state.SEND_QUEUE_DEPTH)
     connection.posted_head += 1
     connection.moved_at = now
     connection.room += entry.requests
     connection.posted_bytes -= entry.payload
+    if kind == WorkKind.WANT.value:
+        return
     command, event = command_at(connection.commands, entry.row), CommandInput.DELIVERED.value
     if kind == WorkKind.TRANSFER.value:
         if command.opcode == Opcode.STORE.value and serving.calls.sums_reads == 0:
             sum_arrived(server_at(serving.server, 0), serving.store, connection, entry)
-        if connection.trouble != _NO_TROUBLE or entry.end_key < command.key_count:
+        if connection.trouble != _NO_TROUBLE:
+            return
+        if entry.end_key < command.key_count:
+            if answers_want(connection, command):  # the host's lane sends blocks on as they come
+                publish(serving, connection, command, entry.end_key, now)
             return
         event = CommandInput.MOVED.value
     advance(serving, connection, command, event, 0, now)
@@ -216,12 +226,35 @@ def _take_moved(serving: Serving, now: int) -> None:
 
 
 @kernel
+def _attend_wants(serving: Serving, now: int) -> bool:
+    """Look at all wants if the bell has rung or one may be overdue; return whether it looked."""
+    server = server_at(serving.server, 0)
+    is_time = server.wanting > 0 and now - server.wants_checked_at >= _CHECK_WANTS_NS
+    if not has_rung(server.bell) and not is_time:
+        return False
+    server.wants_checked_at = now
+    for index in range(serving.connection_count):
+        connection = connection_at(serving.connections, index)
+        if connection.route != 0:
+            connection.has_due_wants = connection.touched = 1
+        is_sound = connection.in_use != 0 and connection.trouble == _NO_TROUBLE
+        for row in range(connection.row_count if is_sound and connection.in_flight else 0):
+            command = command_at(connection.commands, row)
+            if command.want != 0:
+                advance(serving, connection, command, CommandInput.WANT_NEWS.value, 0, now)
+                connection.touched = 1
+    return True
+
+
+@kernel
 def serve(serving: Serving, now: int) -> int:
-    """Handle the pending completions; return their count, or ``FAULT``."""
+    """Handle the pending completions and wants; return their count, or ``FAULT``."""
     server = server_at(serving.server, 0)
     count = verbs.poll_cq(serving.calls, server.cq, server.completions, state.POLL_BATCH)
     for i in range(count):
         _take_completion(serving, _wc_at(server.completions, i), now)
+    if server.board != 0 and count != FAULT and _attend_wants(serving, now):
+        count += 1
     if server.has_moved:
         _take_moved(serving, now)
     if count > 0 or server.has_moved or 0 < server.retry_at <= now:
@@ -261,9 +294,14 @@ def _is_room_wanted(serving: Serving) -> bool:
 @kernel
 def _sleep(serving: Serving, limit_ns: int, wake_fd: int) -> int:
     """Sleep until a command arrives. Completed sends wake the loop only if it needs their room."""
-    if server_at(serving.server, 0).retry_at != 0:
-        return verbs.sleep(serving.calls, min(limit_ns, _RETRY_NS), wake_fd, False)
-    return verbs.sleep(serving.calls, limit_ns, wake_fd, not _is_room_wanted(serving))
+    server = server_at(serving.server, 0)
+    if server.retry_at != 0 or server.wanting > 0:
+        limit_ns = min(limit_ns, _RETRY_NS if server.retry_at != 0 else _CHECK_WANTS_NS)
+    is_patient = server.retry_at == 0 and not _is_room_wanted(serving)
+    result = verbs.sleep(serving.calls, limit_ns, wake_fd, is_patient)
+    if server.board != 0:  # a bell and an interruption both leave a flag that the loop sees next
+        silence(bell_at(server.bell, 0).fd, server.clock)
+    return result
 
 
 @kernel

@@ -22,9 +22,9 @@ from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
 from kvlane.rawmem import copy, words_at
 
-AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFD, 0xFE, 0xFF
-"""Internal statuses of a key that waits for a slot, or for its block from a tier. Never sent."""
-assert max(KeyStatus) < AWAITS_SLOT
+WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
+"""Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""
+assert max(KeyStatus) < WANTED
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")
@@ -155,7 +155,7 @@ def take_chain(server_addr: int, into: Any) -> int:
 @kernel
 def is_awaited(status: int) -> bool:
     """Return whether a key with this status waits for a slot or for its block."""
-    return status >= AWAITS_SLOT
+    return status >= WANTED
 
 
 @kernel

@@ -18,6 +18,7 @@ from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._region_kernels import is_inside
+from dpu_agent.data._want_kernels import answers_want, close_route, give_up_want, note_blocks
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
@@ -207,8 +208,50 @@ def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
 @kernel
 def pin(serving: Serving, connection: Any, command: Any, now: int) -> bool:
     """Pin the blocks of a new RETRIEVE; return whether others must be promoted first."""
-    inside, results = check_regions(connection, command), results_of(command)
-    found, lower = _pin(serving, command, inside, now), 0
+    return _pin_or_await(serving, connection, command, check_regions(connection, command), now)
+
+
+@kernel
+def pin_searched(serving: Serving, connection: Any, command: Any, now: int) -> bool:
+    """Pin the blocks that a want has left to a search; return as ``pin`` does."""
+    wanted = _positions(command, tiers.WANTED, tiers.WANTED)
+    _mark(command, wanted, _OK)
+    return _pin_or_await(serving, connection, command, wanted, now)
+
+
+@kernel
+def _mark(command: Any, positions: Words, status: int) -> None:
+    results = results_of(command)
+    for position in positions:
+        results[position]["status"] = status
+
+
+@kernel
+def await_all(connection: Any, command: Any) -> None:
+    """Mark each key of a new RETRIEVE as WANTED, unless its range is not registered."""
+    _mark(command, check_regions(connection, command), tiers.WANTED)
+
+
+@kernel
+def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tuple[int, int]:
+    """Pin the WANTED blocks that the store has; return their number, and that of the others."""
+    wanted, count = _positions(command, tiers.WANTED, tiers.WANTED), 0
+    statuses = store_kernels.exist(serving.store, _keys_at(command, wanted))
+    for i in range(len(wanted)):
+        if statuses[i] == _OK:
+            wanted[count] = wanted[i]
+            count += 1
+    _mark(command, wanted[:count], _OK)
+    found = _pin(serving, command, wanted[:count], now)
+    if found < count:  # evicted in between
+        _mark(command, _positions(command, _NOT_FOUND, _NOT_FOUND), tiers.WANTED)
+    _count_keys(connection, command, Depth.HOT.value, found)
+    return found, len(wanted) - found
+
+
+@kernel
+def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words, now: int) -> bool:
+    found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
     if found < len(inside) and tiers.has_lower_blocks(serving):
         missing = _positions(command, _NOT_FOUND, _NOT_FOUND)
         depths = tiers.depths_of(serving, _keys_at(command, missing), Depth.WARM.value)
@@ -229,8 +272,7 @@ def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> N
     results = results_of(command)
     awaited = _positions(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)
     from_files = _positions(command, tiers.AWAITED_COLD, tiers.AWAITED_COLD)
-    for position in awaited:
-        results[position]["status"] = _OK
+    _mark(command, awaited, _OK)
     found, cold = _pin(serving, command, awaited, now), 0
     for position in from_files:
         cold += results[position]["status"] == _OK
@@ -277,9 +319,9 @@ def sum_arrived(server: Any, store: Any, connection: Any, posted: Any) -> None:
 
 
 @kernel
-def publish(store: Any, connection: Any, command: Any, now: int) -> None:
-    """Publish the blocks that have arrived, and abort those that are damaged or not encoded."""
-    results, held = results_of(command), slots_of(command)
+def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: int) -> None:
+    """Publish the blocks before ``end_key``, and abort those that are damaged or not encoded."""
+    store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
     compares = (command.command_flags & _CHECKSUM) != 0 and not connection.has_pipeline
     right, sums = np.empty(len(held), np.int64), np.empty(len(held), np.int64)
     wrong = np.empty(len(held), np.int64)
@@ -309,6 +351,8 @@ def publish(store: Any, connection: Any, command: Any, now: int) -> None:
     misused = store_kernels.publish(store, right[:right_count], sums[:right_count], now)
     if misused >= 0:
         _fail(connection, Trouble.STORE_MISUSE.value, right[misused])
+    if answers_want(connection, command):
+        note_blocks(server_at(serving.server, 0), connection, command, right_count, now)
 
 
 @kernel
@@ -349,9 +393,12 @@ def mark_volatile(files: Any, command: Any) -> None:
 
 @kernel
 def give_up_transfers(serving: Serving, connection: Any) -> None:
-    """Release the quotas and the slots of a session whose queue pair is closed."""
+    """Release the quotas, wants and slots of a session whose queue pair is closed."""
+    server = server_at(serving.server, 0)
     for row in range(connection.row_count):
         command = command_at(connection.commands, row)
+        if command.want != 0:
+            give_up_want(server, command)
         if command.quota != 0:
             settle(quota_at(command.quota, 0), np.int64(0), command.arrived_at)
             command.quota = 0
@@ -367,3 +414,5 @@ def give_up_transfers(serving: Serving, connection: Any) -> None:
                 generation = np.int64(results[i]["generation"])
                 store_kernels.unpin(serving.store, _one(held[i]), _one(generation))
             held[i] = -1
+    if connection.route != 0:
+        close_route(server, connection)

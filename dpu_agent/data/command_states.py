@@ -30,10 +30,13 @@ class CommandState(IntEnum):
     WRITING = auto()  # RDMA WRITEs send the last blocks of a RETRIEVE.
     WRITING_AND_WAITING = auto()  # WRITEs run, and other blocks are being promoted.
     WRITING_PROMOTED = auto()  # WRITEs run, and the promotion has ended.
+    WRITING_AND_WANTING = auto()  # WRITEs run, and a want fetches other blocks.
     DELETING = auto()  # A DELETE removes blocks from the top tier.
     OFFLOADING = auto()  # The offload server runs a job.
     AWAITING_QUOTA = auto()  # The command waits, unexecuted, for its tenant's quotas.
     AWAITING_CLUSTER = auto()  # The command waits, unexecuted, for a search of the cluster.
+    AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its want.
+    AWAITING_SEARCH = auto()  # A RETRIEVE waits for a search, since its want has not sufficed.
     AWAITING_SLOTS = auto()  # A STORE waits until demotions free slots.
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
@@ -50,11 +53,14 @@ class CommandInput(IntEnum):
     TIERS_DONE = auto()  # The lower tiers have done what the command asked for.
     TIERS_FAILED = auto()  # The lower tiers have failed, or the wait has timed out.
     CLUSTER_DONE = auto()  # The search of the cluster has ended.
+    WANT_NEWS = auto()  # A want may have brought blocks, ended or become overdue.
     ADMITTED = auto()  # The tenant's quotas let the command start.
     OVER_QUOTA = auto()  # The wait for a quota cannot help, or has lasted too long.
     INVALID = auto()  # The capsule is malformed or denied, names another session or has no credit.
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
     NEEDS_CLUSTER = auto()  # Other members may change the answer.
+    WANTED = auto()  # A want is on its way for the keys that are missing.
+    PARTLY_PINNED = auto()  # Some blocks are pinned, and the want is to bring others.
     STORE = auto()  # The command is a STORE.
     RETRIEVE = auto()  # The command is a RETRIEVE.
     LOOKUP = auto()  # The command is a MATCH or an EXIST.
@@ -69,7 +75,7 @@ class CommandAction(IntEnum):
 
     CHECK = auto()  # Parse the capsule and isolate keys. Returns INVALID, NEEDS_QUOTA or as START.
     ASK_QUOTA = auto()  # Queue the command for its tenant's quotas.
-    START = auto()  # Count the command. Returns NEEDS_CLUSTER or the kind of command.
+    START = auto()  # Count the command. Returns NEEDS_CLUSTER, WANTED or the kind of command.
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
     ASK_CLUSTER = auto()  # Hand the keys to the cluster member.
@@ -79,6 +85,9 @@ class CommandAction(IntEnum):
     RESERVE_EVICTING = auto()  # Evict other blocks to reserve slots for the awaited keys.
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks; a block that has not come is NOT_FOUND.
+    AWAIT_ALL = auto()  # Check regions, and mark the other keys as awaited.
+    PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.
+    PIN_SEARCHED = auto()  # Pin the awaited blocks as PIN does. Returns COMPLETE or NEEDS_TIERS.
     CHECK_REGIONS = auto()  # Mark the buffers of a job that lie in no region.
     MOVE = auto()  # Queue READs or WRITEs, or call the offload server. May return MOVED.
     PUBLISH = auto()  # Compare checksums if the host asked, and publish the blocks.
@@ -104,6 +113,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.INVALID: (_S.RESPONDING, [_A.RESPOND]),
         _I.NEEDS_QUOTA: (_S.AWAITING_QUOTA, [_A.ASK_QUOTA]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_CLUSTER, [_A.ASK_CLUSTER]),
+        _I.WANTED: (_S.PINNING, [_A.AWAIT_ALL, _A.PIN_ARRIVED]),
         _I.STORE: (_S.RESERVING, [_A.RESERVE]),
         _I.RETRIEVE: (_S.PINNING, [_A.PIN]),
         _I.LOOKUP: (_S.RESPONDING, [_A.LOOK_UP, _A.RESPOND]),
@@ -143,7 +153,13 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     _S.PINNING: {
         _I.COMPLETE: (_S.WRITING, [_A.MOVE]),
         _I.NEEDS_TIERS: (_S.WRITING_AND_WAITING, [_A.ASK_TIERS, _A.MOVE]),
+        _I.PARTLY_PINNED: (_S.WRITING_AND_WANTING, [_A.MOVE]),
+        _I.WANTED: (_S.AWAITING_WANT, []),
+        _I.NEEDS_CLUSTER: (_S.AWAITING_SEARCH, [_A.ASK_CLUSTER]),
     },
+    _S.WRITING_AND_WANTING: {_I.MOVED: (_S.PINNING, [_A.UNPIN, _A.PIN_ARRIVED])},
+    _S.AWAITING_WANT: {_I.WANT_NEWS: (_S.PINNING, [_A.PIN_ARRIVED])},
+    _S.AWAITING_SEARCH: {_I.CLUSTER_DONE: (_S.PINNING, [_A.PIN_SEARCHED])},
     _S.WRITING: {_I.MOVED: (_S.RESPONDING, [_A.UNPIN, _A.RESPOND])},
     _S.WRITING_AND_WAITING: {
         _I.MOVED: (_S.AWAITING_PROMOTION, [_A.UNPIN]),
@@ -186,5 +202,7 @@ TABLE = _as_array()
 """``RULES`` for kernels: ``TABLE[state, input]`` is the next state, followed by the actions."""
 IS_MOVING = _accepting(_I.MOVED)
 IS_WAITING = _accepting(_I.TIERS_DONE, _I.CLUSTER_DONE)
-IS_RUNNING = _accepting(_I.MOVED, _I.TIERS_DONE)
-IS_IN_FLIGHT = IS_MOVING | IS_WAITING | _accepting(_I.ADMITTED)
+IS_RUNNING = _accepting(_I.MOVED, _I.TIERS_DONE, _I.WANT_NEWS)
+"""1 for each state in which a command has checked its regions and may still use them."""
+IS_RUNNING[_S.AWAITING_SEARCH] = 1
+IS_IN_FLIGHT = IS_RUNNING | IS_WAITING | _accepting(_I.ADMITTED)

@@ -13,11 +13,14 @@ from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import SERIAL_MASK, offload_work_id, post_receives
 from dpu_agent.data._region_kernels import transfers_by
 from dpu_agent.data._transfer_kernels import give_up_transfers
+from dpu_agent.data._want_kernels import open_route
 from dpu_agent.data.command_states import IS_RUNNING
 from dpu_agent.data.offloaded import OFFLOAD_REQUESTS, OffloadedCommand
 from dpu_agent.data.regions import SessionRegions
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
+from dpu_agent.data.wants import WANT_BYTES
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
+from kvlane.cluster.limits import WANTS
 from kvlane.errors import VerbsError
 from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.verbs.enums import AccessFlags, SendFlags
@@ -114,6 +117,13 @@ class Connection:
         post_receives(serving, index, self._record)
         if self._record.trouble:
             raise VerbsError("the NIC takes no receive buffers; open the session again")
+
+    def open_route(self, device: Device, server: Any, boot: int) -> None:
+        """Carry wants to the holder with this boot number, until the connection closes."""
+        messages = device.register(device.alloc(WANTS * WANT_BYTES), AccessFlags(0))
+        self._resources.callback(messages.close)
+        signed_boot = int(np.uint64(boot).view(np.int64))
+        open_route(server, self._record, signed_boot, messages.addr, messages.lkey)
 
     def take_offloaded(self, server: Any, tenant: str) -> Iterator[OffloadedCommand]:
         """Yield the commands that wait for the offload server, oldest first."""

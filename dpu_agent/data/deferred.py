@@ -1,4 +1,4 @@
-"""A command that waits, unexecuted, while the cluster is searched for its keys."""
+"""A command that waits while the cluster is searched for its keys."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ class DeferredCommand:
     owner: int
     """The owner of the blocks that its session stores."""
     which: ResumedCommand
+    arrived_at: int
+    """The time of its arrival, or of its admission by a quota, in nanoseconds."""
 
 
 Execute = Callable[[DeferredCommand, Statuses], Future[None]]

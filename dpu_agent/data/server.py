@@ -30,6 +30,7 @@ from dpu_agent.data.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.offloaded import Offloader
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
 from dpu_agent.data.terms import DEFAULT_TERMS, SessionTerms
+from dpu_agent.data.wants import WantBoard
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import RemoteRegion
 from kvlane._clock_kernels import SCRATCH_WORDS
@@ -42,6 +43,7 @@ from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
 _NO_STATUSES = np.zeros(0, np.uint8)
+_AWAITING_MEMBERS = (CommandState.AWAITING_CLUSTER, CommandState.AWAITING_SEARCH)
 _OVERLAP = 2
 """A new session may open before its predecessor's flushed completions are polled."""
 _log = logging.getLogger(__name__)
@@ -278,6 +280,16 @@ class CapsuleServer:
         self._defer = defer
         self._record["defers"] = 1
 
+    def join(self, board: WantBoard, wake_fd: int) -> None:
+        """Make and carry wants from now on; ``wake_fd`` is the one that ``run`` gets."""
+        self._arrays["board"] = board
+        self._record["bell"], self._record["board"] = board.add_bell(wake_fd), board.address
+
+    def open_route(self, session_id: int, boot: int) -> None:
+        """Carry wants over a session with a holder; an unknown session is ignored."""
+        if session_id in self._by_id:
+            self._by_id[session_id].open_route(self._device, self._record, boot)
+
     def offload_to(self, offloader: Offloader) -> None:
         """Pass jobs, and the blocks that a pipeline encodes or has encoded, to ``offloader``."""
         self._offloader = offloader
@@ -354,8 +366,9 @@ class CapsuleServer:
             return
         keys = self._told_keys[:count].copy()
         which = ResumedCommand(index, int(connection["serial"]), row, number)
-        if wait == CommandState.AWAITING_CLUSTER and self._defer is not None:
-            self._defer(DeferredCommand(Opcode(opcode), keys, int(connection["owner"]), which))
+        if wait in _AWAITING_MEMBERS and self._defer is not None:
+            owner = int(connection["owner"])
+            self._defer(DeferredCommand(Opcode(opcode), keys, owner, which, arrived_at))
         elif self._lower is not None:
             wants_slots = wait in (CommandState.READING_AND_WAITING, CommandState.AWAITING_SLOTS)
             self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots))

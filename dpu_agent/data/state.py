@@ -95,6 +95,10 @@ SERVER = _fields(
     "noticed_keys_head",
     "noticed_keys_tail",
     "defers",  # 1 = commands that need other members of a cluster wait for Python
+    "board",  # address of the want BOARD; 0 = the agent works alone
+    "bell",  # address of this lane's BELL on the board
+    "wanting",  # number of commands that have a want
+    "wants_checked_at",
     "offloads",  # 1 = the lane has an offload server
     "has_moved",  # 1 = some connection has has_moved set
     "transferred",  # one bit for each offload workspace whose requests have completed
@@ -151,6 +155,8 @@ CONNECTION = _fields(
     "has_moved",  # 1 = some command has has_moved set
     "has_pipeline",  # 1 = the offload server encodes the blocks of STOREs
     "wants_offload",  # 1 = some command has wants_offload set
+    "route",  # address of the ROUTE whose wants this connection carries, or 0
+    "has_due_wants",  # 1 = the route may have wants to send
     "trouble",  # Trouble
     "failed_status",
     "failed_slot",
@@ -191,6 +197,7 @@ COMMAND = _fields(
     "has_moved",  # 1 = the offload server has moved the bytes, and the input MOVED is due
     "has_frames",  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
+    "want",  # address of the WANT that fetches this RETRIEVE's missing blocks, or 0
     "matched",  # length of the prefix that a MATCH found
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",

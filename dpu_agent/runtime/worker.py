@@ -59,7 +59,7 @@ class DataWorker:
         self._inbox: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._gate = threading.Lock()
         self._open = True
-        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # A daemon, so that a main thread that dies is not kept waiting for it.
         self._thread = threading.Thread(target=self._run, name="kvlane-data", daemon=True)
 
@@ -83,7 +83,7 @@ class DataWorker:
             self._open = False
             self._interrupt()
         self._thread.join()
-        os.close(self._wake_fd)
+        os.close(self.wake_fd)
 
     def _run(self) -> None:
         try:
@@ -96,15 +96,15 @@ class DataWorker:
     def _interrupt(self) -> None:
         """Make the server's loop return, whether it is busy or asleep."""
         self._server.interrupt(True)
-        os.eventfd_write(self._wake_fd, 1)
+        os.eventfd_write(self.wake_fd, 1)
 
     def _loop(self) -> None:
         while self._open or self._inbox:
-            self._server.run(self.spin_ns, _TURN_NS, self._wake_fd)
+            self._server.run(self.spin_ns, _TURN_NS, self.wake_fd)
             # Clear the flag before running the calls, so that a later call sets it again.
             self._server.interrupt(False)
             with suppress(BlockingIOError):
-                os.eventfd_read(self._wake_fd)
+                os.eventfd_read(self.wake_fd)
             self._run_calls()
 
     def _run_calls(self) -> None:

@@ -29,7 +29,7 @@ _STATUS = {
     "directory": "{directory_entries:,} entries here, each on {directory_replicas} members; "
     "lag {lag_seconds:.2f} s",
     "searches": "{searches_total:,} with {hops_total:,} hops; {hits_total:,} hits, "
-    "{misses_total:,} misses",
+    "{misses_total:,} misses; {wants_total:,} direct fetches",
     "trouble": "{unanswered_total:,} requests unanswered, {refused_messages_total:,} messages "
     "refused, awareness {awareness}",
 }
@@ -60,6 +60,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     """Show members, directory and remote hits as one agent sees them."""
     view = ClusterClient(target, tls_directory=tls_directory).view()
     figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
+    figures.setdefault("wants_total", 0)  # older agents lack it
     source = "the agent's file"
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"

@@ -1,4 +1,4 @@
-"""Kernels that sleep on file descriptors without the GIL, and that wake sleeping threads."""
+"""Kernels that sleep on file descriptors without the GIL, and words that threads share."""
 
 from __future__ import annotations
 
@@ -14,12 +14,8 @@ from kvlane.rawmem import stack_words
 _POLLIN = 1
 _REVENTS_SHIFT, _REVENTS_MASK = 48, 0xFFFF
 _NS_PER_S = 1_000_000_000
-EVENT_BYTES = 8
-"""Size of an eventfd's counter."""
 
 _ppoll = external("ppoll", types.int32(types.int64, types.uint64, types.int64, types.int64))
-_read = external("read", types.int64(types.int32, types.int64, types.int64))
-_write = external("write", types.int64(types.int32, types.int64, types.int64))
 
 
 @kernel
@@ -40,19 +36,6 @@ def poll_descriptors(descriptors: Any, limit_ns: int) -> int:
         if (descriptors[index] >> _REVENTS_SHIFT) & _REVENTS_MASK:
             readable |= 1 << index
     return readable
-
-
-@kernel
-def ring(event_fd: int, scratch: int) -> None:
-    """Make an eventfd readable; ``scratch`` is the address of a word."""
-    store_release(scratch, 1)
-    _write(np.int32(event_fd), scratch, EVENT_BYTES)
-
-
-@kernel
-def silence(event_fd: int, scratch: int) -> None:
-    """Read an eventfd, which resets it."""
-    _read(np.int32(event_fd), scratch, EVENT_BYTES)
 
 
 @kernel

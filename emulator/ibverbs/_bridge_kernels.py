@@ -10,7 +10,6 @@ from typing import Any
 
 from numba import types
 
-from emulator.driving._sleep_kernels import silence
 from emulator.ibverbs import layout
 from emulator.ibverbs._payload_kernels import finish_writes
 from emulator.ibverbs.layout import RECV_QUEUES, SHARED_QUEUES, SUBMISSIONS, offset_of
@@ -19,6 +18,7 @@ from emulator.link.frames import burst_at
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
 from kvlane._clock_kernels import monotonic_ns
+from kvlane._eventfd_kernels import silence
 from kvlane._scheduling_kernels import yield_core
 from kvlane.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.calls import call, exported

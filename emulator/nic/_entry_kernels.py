@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import poll_descriptors, ring, silence, watch
+from emulator.driving._sleep_kernels import poll_descriptors, watch
 from emulator.driving.faults import Fault
 from emulator.link.frames import FRAME, burst_at
 from emulator.roce import _queue_kernels as queues
@@ -18,6 +18,7 @@ from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
 from kvlane._clock_kernels import monotonic_ns
+from kvlane._eventfd_kernels import ring, silence
 from kvlane.atomics import full_fence, load_acquire
 from kvlane.calls import call, exported
 from kvlane.jit import kernel

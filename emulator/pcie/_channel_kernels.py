@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import ring, silence
 from kvlane import _summed_copy_kernels as summed_copy
 from kvlane._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane._crc_shift_kernels import appended
+from kvlane._eventfd_kernels import ring, silence
 from kvlane._scheduling_kernels import yield_core
 from kvlane.atomics import fetch_add, full_fence, load_acquire, spin_hint, store_release
 from kvlane.calls import call

@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 from numba import types
 
-from emulator.driving._sleep_kernels import poll_descriptors, ring, silence, watch
+from emulator.driving._sleep_kernels import poll_descriptors, watch
 from emulator.pcie.layout import BOARD_SLEEPING, SLEEPING_BITS, News, Sleeping, peer_at
 from kvlane._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane._eventfd_kernels import ring, silence
 from kvlane.atomics import full_fence, load_acquire, store_release
 from kvlane.jit import external, kernel
 from kvlane.rawmem import stack_words

@@ -144,6 +144,8 @@ class PcieDevice:
         self._context = self.state.context
         self._board = Board()
         self._allocations = Allocations()
+        self._loans: dict[int, int] = {}
+        """The ID of each borrowed allocation, by the key of its region."""
         self._kick = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._connections = Connections(self.state, self._board, self._allocations, reach)
         self._context.board = self._board.address
@@ -190,6 +192,8 @@ class PcieDevice:
             self._require_open()
             place = NOWHERE
             found = self._allocations.find(int(buffer.ctypes.data), int(buffer.nbytes))
+            if found is None and access & REMOTE:
+                found = self._allocations.borrow(int(buffer.ctypes.data), int(buffer.nbytes))
             if found is None:
                 advise_huge_pages(int(buffer.ctypes.data), int(buffer.nbytes))
             elif access & REMOTE:
@@ -197,6 +201,8 @@ class PcieDevice:
                 place = (allocation.map_id, offset)
                 self._connections.announce(allocation)
             key = self._board.add(int(buffer.ctypes.data), int(buffer.nbytes), access, place)
+            if found is not None and found[0].is_borrowed:
+                self._loans[key] = found[0].map_id
             self._regions[key] = PcieRegion(self, buffer, key)
             return self._regions[key]
 
@@ -212,6 +218,9 @@ class PcieDevice:
         with self.lock:
             if is_first:
                 self._board.forget(region.lkey)
+            if region.lkey in self._loans:
+                self._allocations.give_back(self._loans.pop(region.lkey))
+                self._connections.sweep()
             self._release_if_closed()
 
     def create_cq(self, depth: int) -> PcieCq:

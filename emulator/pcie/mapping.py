@@ -6,6 +6,7 @@ by the peer can kill this process (SIGBUS); its size is taken once, from the fil
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import errno
 import fcntl
@@ -135,6 +136,15 @@ class SharedFile:
                 mapping.close()
             os.close(self.fd)
             raise
+
+    def duplicate(self) -> SharedFile | None:
+        """Return the same mapping with a descriptor of its own; None if there is no descriptor."""
+        twin = copy.copy(self)
+        try:
+            twin.fd = os.dup(self.fd)
+        except OSError:
+            return None
+        return twin
 
     def close(self) -> None:
         """Unmap and close the file. Peers keep their mappings."""

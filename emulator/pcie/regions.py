@@ -32,6 +32,8 @@ class Allocation:
     shared: SharedFile
     map_id: int
     announced: bool = False
+    is_borrowed: bool = False
+    """True for memory of another device in this process; only the descriptor is this device's."""
 
 
 class Allocations:
@@ -42,6 +44,8 @@ class Allocations:
         self._starts: list[int] = []
         self._free_ids = deque(range(layout.MAP_CAPACITY))
         self._collected: deque[int] = deque()
+        self._borrowed: dict[int, Allocation] = {}
+        self._returned: list[int] = []
         self._closed = False
         _allocations.add(self)
 
@@ -75,13 +79,36 @@ class Allocations:
         offset = addr - self._starts[index]
         return (allocation, offset) if offset + length <= allocation.shared.mapping.nbytes else None
 
+    def borrow(self, addr: int, length: int) -> tuple[Allocation, int] | None:
+        """Find a range in another device's allocations, so that peers can map it through this one.
+
+        The caller keeps the memory alive until ``give_back``.
+        """
+        for other in list(_allocations):
+            for start, theirs in list(other._by_start.items()):
+                is_inside = 0 <= addr - start <= theirs.shared.mapping.nbytes - length
+                if is_inside and self._free_ids and (shared := theirs.shared.duplicate()):
+                    ours = Allocation(shared, self._free_ids.popleft(), is_borrowed=True)
+                    self._borrowed[ours.map_id] = ours
+                    return ours, addr - start
+        return None
+
+    def give_back(self, map_id: int) -> None:
+        """End a loan; the next ``sweep`` has peers unmap the memory."""
+        if (allocation := self._borrowed.pop(map_id, None)) is not None:
+            allocation.shared.close_file()
+            self._returned.append(map_id)
+
     def announced(self) -> list[Allocation]:
         """Return the allocations that peers have been told to map."""
-        return [a for a in self._by_start.values() if a.announced]
+        return [a for a in (*self._by_start.values(), *self._borrowed.values()) if a.announced]
 
     def sweep(self) -> list[int]:
         """Free the garbage-collected allocations; return the IDs that peers must unmap."""
-        told: list[int] = []
+        for map_id in list(self._borrowed) if self._closed else ():
+            self.give_back(map_id)
+        told, self._returned = self._returned, []
+        self._free_ids += told
         while self._collected:
             start = self._collected.popleft()
             allocation = self._by_start.pop(start)

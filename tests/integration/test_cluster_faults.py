@@ -89,7 +89,7 @@ def test_a_session_and_its_agent_end_while_commands_wait_for_a_member() -> None:
             wait_until(lambda: dpu.stats().store.pinned == 0)
             with frozen(holder.process.pid):
                 dpu.begin_retrieve(keys, np.zeros((4, BLOCK_BYTES), np.uint8))
-                wait_until(lambda: dpu.stats().store.pinned > 0)
+                wait_until(lambda: dpu.stats().store.pinned or agent.figures()["wants_total"])
                 agent.process.terminate()
                 assert agent.process.wait() == 0
 

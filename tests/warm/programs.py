@@ -61,6 +61,7 @@ def cluster() -> None:
         with host_driver.connect_sync(second.control, config=config) as dpu:
             assert dpu.match(keys) == len(keys)
             assert all(clusters.retrieved(dpu, keys[:4]))
+            assert all(clusters.retrieved(dpu, keys[:6]))
             dpu.delete(keys[:2])
         clusters.command(first, "drain")
 

@@ -1,7 +1,7 @@
 """Weighted rendezvous hashing: each member draws a time for a key, and the earliest ones win.
 
 A member's time is -ln(1 - x) / weight for a uniform x, so it comes first in proportion to its
-weight. All products stay below 63 bits, so compiled and interpreted arithmetic agree.
+weight. Its products stay below 63 bits, so compiled and interpreted arithmetic agree.
 """
 
 from __future__ import annotations
@@ -11,10 +11,25 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.cluster.limits import FINGERPRINT_BITS
 from kvlane.jit import kernel
 
 Words = NDArray[np.int64]
 _LOW = 0xFFFFFFFF
+FACTORS = np.array(
+    [0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB, 0xD6E8FEB86659FD93], np.uint64
+)
+
+
+@kernel
+def fingerprint_of(key: Words) -> int:
+    """``fingerprints_of`` for kernels. Unlike operators, numpy's functions wrap around silently."""
+    total = np.uint64(0)
+    for i in range(len(FACTORS)):
+        word = np.uint64(key[i])
+        mixed = np.multiply(word ^ word >> np.uint64(32), FACTORS[i])
+        total = np.add(total, np.multiply(mixed ^ mixed >> np.uint64(29), FACTORS[i]))
+    return int(np.int64(total >> np.uint64(64 - FINGERPRINT_BITS)))
 
 
 @kernel

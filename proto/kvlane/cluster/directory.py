@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.cluster.limits import HOLDERS_PER_ANSWER, HOLDERS_PER_DATAGRAM, NEVER, SECOND
 from kvlane.cluster.mail import Mail
@@ -51,17 +53,28 @@ class Directory:
         self.handlers = {"changes": self._on_changes, "where": self._on_where}
 
     def holders(self, fingerprints: Words, asker: Rumor, most: int) -> tuple[list[int], list[int]]:
-        """Positions of fingerprints, and the boot number of another holder for each.
-
-        Holders in the asker's zone come first. Among equals each asker has an order of its own,
-        which spreads the requests for a popular block over its copies.
-        """
-        costs = ((self._boots ^ np.uint64(asker.boot)) & np.uint64(_SHUFFLE)).view(np.int64)
-        costs[self._zones != self._zone_numbers.get(asker.member.zone)] += _SHUFFLE + 1
-        costs[(self._boots == 0) | (self._boots == asker.boot)] = -1
-        found = self.table.find(fingerprints, costs, most)
+        """Positions of fingerprints, and the boot number of another holder for each."""
+        found = self.table.find(fingerprints, self._costs(asker), most)
         positions, columns = found.nonzero()
         return positions.tolist(), self._boots[found[positions, columns]].tolist()
+
+    def costs(
+        self, asker: Rumor, distance: Callable[[int], int | None]
+    ) -> tuple[NDArray[np.uint64], Words]:
+        """The boot number and the cost of each holder's number; nearer holders cost less."""
+        costs = self._costs(asker)
+        for number in np.flatnonzero(costs >= 0).tolist():
+            far = distance(int(self._boots[number]))
+            costs[number] = -1 if far is None else costs[number] + far * 2 * (_SHUFFLE + 1)
+        return self._boots, costs
+
+    def _costs(self, asker: Rumor) -> Words:
+        """Holders in the asker's zone come first. Among equals each asker has an order of its own,
+        which spreads the requests for a popular block over its copies."""
+        costs: Words = ((self._boots ^ np.uint64(asker.boot)) & np.uint64(_SHUFFLE)).view(np.int64)
+        costs[self._zones != self._zone_numbers.get(asker.member.zone)] += _SHUFFLE + 1
+        costs[(self._boots == 0) | (self._boots == asker.boot)] = -1
+        return costs
 
     def entries(self) -> dict[int, Words]:
         """The fingerprints of each holder by its boot number; this reads the whole table."""

@@ -29,6 +29,11 @@ HOLDERS_PER_ANSWER = 4
 HOLDERS_PER_DATAGRAM = KEYS_PER_QUESTION * HOLDERS_PER_ANSWER
 FETCH_BYTES = 32 << 20
 """Larger fetches are cut, so that their progress is seen and their first blocks come in time."""
+SEARCH_FETCHES = 8
+"""Fetches of searches that are in flight in one peer session."""
+WANTS = 8
+"""Wants that are in flight in one peer session."""
+WANT_KEYS = 512
 SETTLING_NS = 30 * SECOND
 """For so long after members have changed, a new home may lack entries, and all homes are asked."""
 

@@ -161,8 +161,12 @@ class Node:
             done(search)
 
         deadline = min(deadline, now + self.settings.call_timeout_ms * MS)
-        answer_ns = self.settings.answer_timeout_ms * MS * self._wan_factor
-        self.requests.run(way(search), end, deadline, answer_ns, now)
+        self.requests.run(way(search), end, deadline, self.answer_timeout_ns, now)
+
+    @property
+    def answer_timeout_ns(self) -> int:
+        """The time that another member has for an answer."""
+        return self.settings.answer_timeout_ms * MS * self._wan_factor
 
     def around(self) -> Surroundings:
         """The placement over the present members, with all else that a search reads."""

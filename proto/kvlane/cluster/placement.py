@@ -9,23 +9,19 @@ from hashlib import blake2b
 import numpy as np
 
 from kvlane.capsule import KeyArray
+from kvlane.cluster._placement_kernels import FACTORS, choose_homes
 from kvlane.cluster._placement_kernels import Words as Words
-from kvlane.cluster._placement_kernels import choose_homes
 from kvlane.cluster.limits import FINGERPRINT_BITS, RECORD_BYTES
 from kvlane.cluster.roster import Rumor
 from kvlane.errors import ProtocolError
 from kvlane.limits import KEY_BYTES
 
-_FACTORS = np.array(
-    [0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB, 0xD6E8FEB86659FD93], np.uint64
-)
-
 
 def fingerprints_of(keys: KeyArray) -> Words:
     """47 bits that depend on all bytes of a key; keys need not be hashes."""
     words = np.ascontiguousarray(keys).view("<u8")
-    mixed = (words ^ words >> 32) * _FACTORS
-    mixed = (mixed ^ mixed >> 29) @ _FACTORS
+    mixed = (words ^ words >> 32) * FACTORS
+    mixed = (mixed ^ mixed >> 29) @ FACTORS
     fingerprints: Words = (mixed >> 64 - FINGERPRINT_BITS).view(np.int64)
     return fingerprints
 

@@ -22,9 +22,13 @@ from tests.support.capsule_host import ServerRig
 
 KINDS = {Input.STORE, Input.RETRIEVE, Input.LOOKUP, Input.DELETE}
 OUTCOMES = {Input.COMPLETE, Input.NEEDS_TIERS}
+REMOTE = {Input.WANTED, Input.NEEDS_CLUSTER}
+"""The inputs for blocks of other members. An action that returns one has pinned nothing."""
 RETURNS = {
-    Action.CHECK: {Input.INVALID, Input.NEEDS_QUOTA, Input.OFFLOAD, Input.NEEDS_CLUSTER, *KINDS},
-    Action.START: {Input.OFFLOAD, Input.NEEDS_CLUSTER, *KINDS},
+    Action.CHECK: {Input.INVALID, Input.NEEDS_QUOTA, Input.OFFLOAD, *REMOTE, *KINDS},
+    Action.START: {Input.OFFLOAD, *REMOTE, *KINDS},
+    Action.PIN_ARRIVED: {Input.COMPLETE, Input.PARTLY_PINNED, *REMOTE},
+    Action.PIN_SEARCHED: OUTCOMES,
     Action.DISPATCH: KINDS,
     Action.RESERVE: OUTCOMES,
     Action.RESERVE_FREED: OUTCOMES,
@@ -38,13 +42,16 @@ ENDED_BY: dict[str, set[str]] = {
     "RESERVE_EVICTING": {"PUBLISH"},
     "PIN": {"UNPIN"},
     "PIN_PROMOTED": {"UNPIN"},
+    "PIN_ARRIVED": {"UNPIN"},
+    "PIN_SEARCHED": {"UNPIN"},
+    "WANTED": {"WANT_NEWS", "PIN_ARRIVED"},
     "MOVE": {"MOVED"},
     "ASK_TIERS": {"TIERS_DONE", "TIERS_FAILED"},
     "ASK_QUOTA": {"ADMITTED", "OVER_QUOTA"},
     "ASK_CLUSTER": {"CLUSTER_DONE"},
     "RESPOND": {"DELIVERED"},
 }
-"""For each action that starts something, the actions or inputs that end it."""
+"""For each action or input that starts something, the actions or inputs that end it."""
 
 
 def plain(kernel: Any) -> Any:
@@ -77,8 +84,9 @@ def test_the_compiled_loop_changes_only_the_state_for_pairs_without_actions() ->
 
 
 def test_every_action_has_one_branch() -> None:
-    branches = re.findall(r"action == Action\.(\w+)", inspect.getsource(plain(kernels._act)))
-    assert branches == [action.name for action in Action]
+    source = "".join(inspect.getsource(plain(each)) for each in (kernels._act, kernels._pin))
+    branches = re.findall(r"action == Action\.(\w+)", source)
+    assert sorted(branches) == sorted(action.name for action in Action)
 
 
 def walk(rules: Any) -> set[tuple[State, Input]]:
@@ -101,7 +109,8 @@ def walk(rules: Any) -> set[tuple[State, Input]]:
         ends = {each for each in Input if any(each.name in ENDED_BY[name] for name in started)}
         following = RETURNS.get(actions[-1], ends) if actions else ends
         assert following or (event, actions) == (Input.DELIVERED, [Action.RELEASE]), "it hangs"
-        pending += [(after, each, started) for each in following]
+        unpinned = started - {"PIN_ARRIVED"}
+        pending += [(after, each, unpinned if each in REMOTE else started) for each in following]
     return {(state, event) for state, event, _ in seen}
 
 

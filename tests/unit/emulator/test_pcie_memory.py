@@ -7,6 +7,7 @@ import mmap
 import os
 import resource
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +18,9 @@ from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
 from emulator.pcie.mapping import HUGE_PAGE_BYTES
 from kvlane.errors import CapacityError
+from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import Device
+from tests.support.pcie_ends import End, Place, not_permitted
 from tests.support.verbs_backends import device_of
 
 _NBYTES = 3 * HUGE_PAGE_BYTES + 5
@@ -146,3 +149,26 @@ def test_a_closed_device_keeps_no_descriptor_and_its_arrays_stay() -> None:
     assert f"{addresses[0]:x}-" in mapped
     assert not any(f"\n{address:x}-" in mapped for address in addresses[1:])
     kept[0][:] = 8
+
+
+def test_a_device_lends_its_memory_to_another_of_the_process(device: Device) -> None:
+    """A peer of the second device maps the memory, and all descriptors come back."""
+    (memory := device.alloc(1 << 20))[:] = np.arange(1 << 20) % 251
+    reader = End(PcieDevice(reach=not_permitted))
+    with closing(End(PcieDevice())) as lender, closing(reader):
+        endpoints = lender.open_qp(), reader.open_qp()
+        lender.connect(0, endpoints[1])
+        reader.connect(0, endpoints[0])
+        local = reader.alloc("local", len(memory) - 9)
+        descriptors = []
+        for _ in range(3):
+            region = lender.device.register(memory[9:], AccessFlags.REMOTE_READ)
+            lender.poll()
+            reader.request(0, WrOpcode.RDMA_READ, local, Place(region.addr, 0, region.rkey))
+            assert reader.completions(1)[0].status == WcStatus.SUCCESS
+            assert reader.content("local") == memory[9:].tobytes()
+            region.close()
+            reader.poll()
+            descriptors.append(len(os.listdir("/proc/self/fd")))
+        assert reader.counters()["bounced_bytes"] == 0
+        assert descriptors[1] == descriptors[2]

@@ -128,14 +128,16 @@ class Holders(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[int]] = ..., boots: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Attach(_message.Message):
-    __slots__ = ("endpoint", "region", "session")
+    __slots__ = ("endpoint", "region", "session", "takes_wants")
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    TAKES_WANTS_FIELD_NUMBER: _ClassVar[int]
     endpoint: _control_pb2.QpEndpoint
     region: _control_pb2.MemoryRegion
     session: int
-    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ...) -> None: ...
+    takes_wants: bool
+    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("keys", "namespace", "may_evict")

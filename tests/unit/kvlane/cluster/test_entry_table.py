@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvlane.cluster._placement_kernels import _uniform
+from kvlane.cluster._placement_kernels import _uniform, fingerprint_of
 from kvlane.cluster._table_kernels import REMOVAL
 from kvlane.cluster.placement import KeyPlacement, _seed_of, fingerprints_of, pack, unpack
 from kvlane.cluster.roster import Rumor, rumor_of
@@ -61,3 +61,9 @@ def test_keys_that_only_count_are_spread_by_capacity() -> None:
     assert len(set(fingerprints)) == len(fingerprints)
     homes = KeyPlacement(members_of([1, 2, 5]), 1).homes(fingerprints)
     assert np.allclose(np.bincount(homes.ravel()) / len(homes), [1 / 8, 2 / 8, 5 / 8], atol=0.02)
+
+
+@given(st.binary(min_size=32, max_size=32))
+def test_kernels_compute_the_same_fingerprint(key: bytes) -> None:
+    (expected,) = fingerprints_of(np.frombuffer(key, np.uint8).reshape(1, 32))
+    assert fingerprint_of(np.frombuffer(key, np.int64).copy()) == expected

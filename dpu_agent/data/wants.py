@@ -1,0 +1,119 @@
+"""The want board, through which lanes fetch blocks from other members without Python.
+
+A host's lane writes a RETRIEVE's missing keys into a want. The fetching lane sends the want to the
+holder, which answers with a STORE, or with an EXIST if it cannot send all blocks at once. A want is
+only a short cut: the cluster is searched for each block that it does not bring.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from enum import IntEnum
+from typing import Any
+
+import numpy as np
+
+from kvlane._ticket_kernels import GATE_WORDS
+from kvlane.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
+from kvlane.limits import KEY_BYTES
+from kvlane.rawmem import record_accessor
+from kvlane.verbs.records import new_records
+
+WANT_MAGIC = int.from_bytes(b"KVLW", "little")
+WANT_HEADER_BYTES = 8
+"""The magic (4 bytes), the want's row (2) and the number of keys (2). The keys follow."""
+WANT_BYTES = WANT_HEADER_BYTES + WANT_KEYS * KEY_BYTES
+FIRST_WANT_ID = 1 << 16
+"""The command that answers a want has this id plus the want's row."""
+HOLDER_NUMBERS = 1 << HOLDER_BITS
+
+
+class WantStage(IntEnum):
+    """The fetching lane's progress with a want."""
+
+    IDLE = 0
+    DUE = 1
+    SENT = 2
+
+
+def _fields(*names: str) -> np.dtype[np.void]:
+    return np.dtype([(name, "i8") for name in names])
+
+
+BOARD = _fields(
+    "gate",  # address of the lock that guards this record, all routes and all wants
+    "directory",  # address of the words of the directory's EntryTable
+    "directory_words",  # 0 = this member does not have the whole directory
+    "secret",
+    "costs",  # address of a word for each holder's number, as for EntryTable.find
+    "boots",  # address of each holder's boot number
+    "routes",  # address of one ROUTE for each connection of the fetching lane
+    "route_count",
+    "most_keys",
+    "stall_ns",  # a want is given up when its route brings nothing for so long
+    "patience_ns",  # and in any case after so long
+    "sent_wants",
+    "fetched_blocks",
+)
+ROUTE = _fields(
+    "boot",  # the holder's boot number; 0 = the route is closed
+    "owner",
+    "bell",  # address of the fetching lane's BELL
+    "wants",  # address of WANTS records
+    "messages",  # address of WANT_BYTES for each want
+    "lkey",
+    "moved_at",  # time at which the last block came
+)
+WANT = _fields(
+    "route",  # address
+    "stage",
+    "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
+    "number",  # counts the wants of the board
+    "made_at",
+    "message_bytes",
+)
+BELL = _fields("rung", "fd")
+
+board_at = record_accessor(BOARD)
+route_at = record_accessor(ROUTE)
+want_at = record_accessor(WANT)
+bell_at = record_accessor(BELL)
+
+
+class WantBoard:
+    """Owns the records. Every lane that uses the board keeps a reference to it."""
+
+    def __init__(self, route_count: int) -> None:
+        self._records = new_records(BOARD, 1)
+        self.record: Any = self._records[0]
+        self.address = int(self._records.ctypes.data)
+        self.costs = np.zeros(HOLDER_NUMBERS, np.int64)
+        self.boots = np.zeros(HOLDER_NUMBERS, np.int64)
+        self.directory: Any = None
+        """The array to which the record points."""
+        self._gate = np.zeros(GATE_WORDS, np.int64)
+        self._routes = new_records(ROUTE, route_count)
+        self._wants = new_records(WANT, route_count * WANTS)
+        self._bells: list[Any] = []
+        record, places = self.record, np.arange(route_count)
+        record["gate"], record["costs"] = self._gate.ctypes.data, self.costs.ctypes.data
+        record["boots"], record["routes"] = self.boots.ctypes.data, self._routes.ctypes.data
+        record["route_count"] = route_count
+        self._routes["wants"] = self._wants.ctypes.data + places * WANTS * WANT.itemsize
+        self._wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
+
+    def last_want_at(self, boot: int, owner: int) -> int:
+        """Return the time of the last want on the route to a holder, or 0."""
+        routes = np.asarray(self._routes)
+        chosen = (routes["boot"].view(np.uint64) == boot) & (routes["owner"] == owner)
+        return int(np.asarray(self._wants)["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
+
+    def add_bell(self, wake_fd: int) -> int:
+        """Return the address of a new BELL for the lane that sleeps on ``wake_fd``."""
+        # Other lanes may still ring after this lane has closed its own descriptor.
+        fd = os.dup(wake_fd)
+        weakref.finalize(self, os.close, fd).atexit = False
+        self._bells.append(bell := new_records(BELL, 1))
+        bell["fd"] = fd
+        return int(bell.ctypes.data)

@@ -1,0 +1,203 @@
+"""A RETRIEVE fetches by a want, and a search brings every block that the want does not."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from emulator.cluster.local import LocalAgent, LocalCluster
+from host_driver import KeyStatus, SyncDpu
+from kvlane.cluster.limits import WANTS
+from tests.support.clusters import (
+    BLOCK_BYTES,
+    SLOTS,
+    cluster_of,
+    host_of,
+    keys_of,
+    retrieved,
+    shared,
+    store,
+)
+from tests.support.driver_calls import frozen, wait_until
+
+LARGE_BYTES = 1 << 20
+_SEEDS = itertools.count(10_000)
+
+
+@pytest.fixture(scope="module", params=["udp", "pcie"])
+def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
+    with cluster_of(3, f"--set=cluster.device_options={{link: {request.param}}}") as running:
+        yield running
+
+
+def open_route(cluster: LocalCluster, agent: LocalAgent, holder: LocalAgent) -> None:
+    """Fetch blocks until one has come by a want."""
+    with host_of(holder) as source, host_of(agent) as dpu:
+
+        def fetches_by_want() -> bool:
+            store(source, key := keys_of(next(_SEEDS), 1))
+            cluster.settle()
+            with growth_of(agent) as grown:
+                assert retrieved(dpu, key) == [True]
+            return grown["searches_total"] == 0
+
+        wait_until(fetches_by_want)
+
+
+@contextmanager
+def growth_of(agent: LocalAgent) -> Iterator[dict[str, float]]:
+    grown, before = {}, agent.figures()
+    yield grown
+    grown.update({name: value - before[name] for name, value in agent.figures().items()})
+
+
+def await_rest(*hosts: SyncDpu) -> None:
+    for dpu in hosts:
+        wait_until(lambda dpu=dpu: (own := dpu.stats().store).pinned == own.writing == 0)
+
+
+def test_blocks_of_one_holder_come_without_a_search(cluster: LocalCluster) -> None:
+    keys, (agent, holder, _) = keys_of(1, 60), cluster.agents
+    open_route(cluster, agent, holder)
+    with host_of(holder) as source, host_of(agent) as dpu:
+        store(source, keys[np.arange(60) % 3 != 0])
+        store(dpu, keys[::3].copy())
+        cluster.settle()
+        with growth_of(agent) as fetched, growth_of(holder) as sent:
+            assert all(retrieved(dpu, np.concatenate([keys, keys[:5]])))
+            await_rest(source, dpu)
+    assert (fetched["wants_total"], fetched["searches_total"]) == (1, 0)
+    assert fetched["fetched_blocks_total"] == sent["sent_blocks_total"] == 40
+
+
+def test_parts_and_short_buffers_work_as_on_one_agent(cluster: LocalCluster) -> None:
+    keys, (agent, holder, _) = keys_of(2, 3), cluster.agents
+    open_route(cluster, agent, holder)
+    with host_of(holder) as source, host_of(agent) as dpu:
+        source.store(keys, [bytes(range(200))] * 3)
+        cluster.settle()
+        part, whole = bytearray(4), bytearray(200)
+        with growth_of(agent) as grown:
+            assert dpu.retrieve(keys[:1], [part], offset=100).ok.all()
+            statuses = dpu.retrieve(keys[1:], [bytearray(9), whole]).statuses.tolist()
+        await_rest(source, dpu)
+    assert statuses == [KeyStatus.BAD_LENGTH, KeyStatus.OK]
+    assert (part, whole) == (bytes(range(100, 104)), bytes(range(200)))
+    assert (grown["wants_total"], grown["searches_total"]) == (2, 0)
+
+
+def test_blocks_of_several_holders_or_of_none_are_searched(cluster: LocalCluster) -> None:
+    keys, (agent, *holders) = keys_of(3, 6), cluster.agents
+    for start, holder in enumerate(holders):
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source:
+            store(source, keys[start::3].copy())
+    cluster.settle()
+    with host_of(agent) as dpu, growth_of(agent) as grown:
+        assert retrieved(dpu, keys[:2]) == [True, True]
+        assert retrieved(dpu, keys[2:4]) == [False, True]
+    assert (grown["wants_total"], grown["searches_total"]) == (0, 2)
+
+
+def test_more_callers_than_wants_or_slots_get_all_blocks(cluster: LocalCluster) -> None:
+    keys, (agent, holder, _) = keys_of(4, SLOTS), cluster.agents
+    open_route(cluster, agent, holder)
+    picks = np.random.default_rng(4).integers(SLOTS, size=(20 * WANTS, 12))
+    with host_of(holder) as source, host_of(agent) as dpu, growth_of(agent) as grown:
+        store(source, keys)
+        cluster.settle()
+
+        def crowd_out_and_retrieve(turn: int) -> bool:
+            dpu.store(keys_of(1000 + turn, 8), np.zeros((8, BLOCK_BYTES), np.uint8))
+            return all(retrieved(dpu, keys[picks[turn]]))
+
+        with ThreadPoolExecutor(WANTS + 4) as threads:
+            assert all(threads.map(crowd_out_and_retrieve, range(len(picks))))
+        await_rest(source, dpu)
+    assert grown["wants_total"] > WANTS
+
+
+@pytest.mark.parametrize("link", ["udp", "pcie"])
+def test_large_blocks_are_sent_on_while_others_still_come(link: str) -> None:
+    sizes = (f"--block-bytes={LARGE_BYTES}", "--capacity=40MiB")
+    keys = keys_of(5, 24)
+    blocks = np.random.default_rng(5).integers(256, size=(24, LARGE_BYTES - 7), dtype=np.uint8)
+    with cluster_of(2, *sizes, f"--set=cluster.device_options={{link: {link}}}") as cluster:
+        agent, holder = cluster.agents
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source, host_of(agent) as dpu:
+            source.store(keys, blocks)
+            cluster.settle()
+            into = dpu.alloc(blocks.nbytes).reshape(blocks.shape)
+            with growth_of(agent) as grown:
+                assert dpu.retrieve(keys, into).ok.all()
+            assert np.array_equal(into, blocks)
+            await_rest(source, dpu)
+    assert (grown["searches_total"], grown["fetched_blocks_total"]) == (0, 24)
+
+
+def test_a_holder_with_the_blocks_in_files_leaves_them_to_a_search(tmp_path: Path) -> None:
+    files = (f"--nvme={tmp_path}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
+    keys = keys_of(6, 2 * SLOTS)
+    with cluster_of(1) as cluster:
+        agent, holder = cluster.agents[0], cluster.add(*files)
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source, host_of(agent) as dpu:
+            for part in np.split(keys, 16):
+                store(source, part, persistent=True)
+            cluster.settle()
+            with growth_of(agent) as grown:
+                assert all(retrieved(dpu, keys[[0, 1, -1]]))
+            await_rest(source, dpu)
+    assert (grown["wants_total"], grown["searches_total"]) == (1, 1)
+
+
+@pytest.mark.parametrize("fault", ["freeze", "kill"])
+def test_another_holder_stands_in_for_one_that_fails(fault: str) -> None:
+    keys = keys_of(7, 5)
+    with cluster_of(2, shared(answer_timeout_ms=300), "--set=cluster.zone=near") as cluster:
+        agent, near = cluster.agents
+        far = cluster.add("--set=cluster.zone=far")
+        open_route(cluster, agent, near)
+        with host_of(near) as one, host_of(far) as two:
+            store(one, keys[1:])
+            store(two, keys[1:4])
+        with host_of(agent) as dpu:
+            store(dpu, keys[:1])
+            cluster.settle()
+            with frozen(near.process.pid), growth_of(agent) as grown:
+                with ThreadPoolExecutor(1) as thread:
+                    before = agent.figures()["wants_total"]
+                    came = thread.submit(retrieved, dpu, keys)
+                    wait_until(lambda: agent.figures()["wants_total"] > before)
+                    if fault == "kill":
+                        near.process.kill()
+                assert came.result() == [True, True, True, True, False]
+            await_rest(dpu)
+    assert grown["wants_total"] == 1
+
+
+def test_a_member_that_stops_reading_keeps_no_pin_at_the_holder() -> None:
+    keys, between = keys_of(8, 4), "--set=cluster.device_options={link: pcie}"
+    options = (shared(call_timeout_ms=4000), "--set=cluster.network=wan", between)
+    with cluster_of(2, *options) as cluster:
+        agent, holder = cluster.agents
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source, host_of(agent) as dpu:
+            store(source, keys)
+            cluster.settle()
+            with ExitStack() as thaw:
+                with frozen(holder.process.pid):
+                    before = agent.figures()["wants_total"]
+                    dpu.begin_retrieve(keys, np.zeros((4, BLOCK_BYTES), np.uint8))
+                    wait_until(lambda: agent.figures()["wants_total"] > before)
+                    thaw.enter_context(frozen(agent.process.pid))
+                wait_until(lambda: source.stats().store.pinned == 4)
+                await_rest(source)
+            wait_until(lambda: all(retrieved(dpu, keys)))

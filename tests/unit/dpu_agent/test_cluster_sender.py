@@ -1,0 +1,79 @@
+"""A holder's sender: the keys with which other members read its slots, and faulty wants."""
+
+from __future__ import annotations
+
+import struct
+
+import numpy as np
+import pytest
+
+from dpu_agent.cluster.sender import Sender
+from dpu_agent.config import StoreConfig
+from dpu_agent.data.wants import WANT_MAGIC
+from dpu_agent.interface import RemoteRegion
+from dpu_agent.open_tiers import open_blocks
+from kvlane.cluster.limits import WANT_KEYS, WANTS
+from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.verbs.records import WC, new_records
+from tests.support.driver_calls import wait_until
+from tests.support.udp_ends import UdpEnd, udp_ends
+
+
+def sender_of(holder: UdpEnd) -> Sender:
+    (blocks,) = open_blocks([holder.device], StoreConfig(4 * 4096, 4096, "lru"), 1)
+    return Sender(holder.device, blocks)
+
+
+def want(row: int, count: int, keys: int) -> bytes:
+    return struct.pack("<IHH", WANT_MAGIC, row, count) + bytes(32 * keys)
+
+
+def test_a_read_key_ends_with_its_session() -> None:
+    with udp_ends() as (peer, holder):
+
+        def read(slots: RemoteRegion) -> WcStatus:
+            place = {"remote_addr": slots.addr, "rkey": slots.rkey}
+            return peer.move(holder, 8, opcode=WrOpcode.RDMA_READ, **place)
+
+        sender = sender_of(holder)
+        (_, ended), (_, lasting) = sender.open(1), sender.open(2)
+        assert read(ended) == WcStatus.SUCCESS
+        sender.close(1)
+        assert read(lasting) == WcStatus.SUCCESS
+        assert read(ended) == WcStatus.REM_ACCESS_ERR
+
+
+@pytest.mark.parametrize(
+    ("messages", "is_faulty"),
+    [
+        ([want(0, 1, 1), want(WANTS - 1, WANT_KEYS, WANT_KEYS)], False),
+        ([want(0, 1, 1), want(0, 1, 1)], True),
+        ([want(WANTS, 1, 1)], True),
+        ([want(0, 0, 0)], True),
+        ([want(0, 2, 1)], True),
+        ([want(0, WANT_KEYS + 1, WANT_KEYS + 1)], True),
+        ([want(0, 0xFFFF, 1)], True),
+        ([b"KVLW"], True),
+    ],
+    ids=["sound", "busy", "row", "empty", "short", "long", "negative", "cut"],
+)
+def test_a_faulty_want_ends_its_session(messages: list[bytes], is_faulty: bool) -> None:
+    with udp_ends(protected=False) as (peer, holder):
+        sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
+        sender.on_closed = closed.append
+        peer.qp.connect(sender.open(1)[0])
+        sender.connect(1, peer.qp.endpoint, 7)
+        for number, message in enumerate(messages):
+            peer.memory[number << 16 :][: len(message)] = np.frombuffer(message, np.uint8)
+            place = peer.region.addr + (number << 16)
+            peer.post(holder, len(message), opcode=WrOpcode.SEND, local_addr=place)
+        acknowledged = []
+
+        def is_over() -> bool:
+            peer.device.progress()
+            sender.run(0, 1_000_000, -1)
+            acknowledged.extend(range(peer.cq.poll(new_records(WC, 4))))
+            return bool(closed) or (not is_faulty and len(acknowledged) == len(messages))
+
+        wait_until(is_over)
+        assert closed == ([1] if is_faulty else [])
