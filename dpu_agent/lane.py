@@ -93,9 +93,9 @@ class Lane:
         self.server.defer_to(lambda command: defer(command, self._execute))
         self.server.join(board, self.worker.wake_fd)
 
-    def _execute(self, command: DeferredCommand, elsewhere: Statuses) -> Future[None]:
+    def _execute(self, command: DeferredCommand, elsewhere: Statuses, holder: int) -> Future[None]:
         return self.worker.call(
-            lambda: self.server.execute(command, elsewhere, time.monotonic_ns())
+            lambda: self.server.execute(command, elsewhere, time.monotonic_ns(), holder)
         )
 
     def _note_death(self, error: BaseException) -> None:

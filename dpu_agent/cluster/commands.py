@@ -14,7 +14,8 @@ from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.node import WAYS
+from kvlane.cluster.node import WAYS, Way
+from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
 _LOOK_FOR_ROOM_S = 0.002
@@ -23,8 +24,8 @@ _LOOK_FOR_ROOM_S = 0.002
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks) -> None:
-        self._edge, self._own = edge, own
+    def __init__(self, edge: Edge, own: OwnBlocks, most_wanted_keys: int) -> None:
+        self._edge, self._own, self._most_wanted_keys = edge, own, most_wanted_keys
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_slots = 0
 
@@ -33,11 +34,11 @@ class Commands:
         self._edge.spawn(self._run(command, execute))
 
     async def _run(self, command: DeferredCommand, execute: Execute) -> None:
-        elsewhere = np.full(len(command.keys), NOT_FOUND, np.uint8)
+        elsewhere, holder = np.full(len(command.keys), NOT_FOUND, np.uint8), 0
         with contextlib.ExitStack() as pins:
             try:
                 if command.opcode is Opcode.RETRIEVE:
-                    await self._gather(command, pins)
+                    holder = await self._gather(command, pins)
                 elif command.opcode is Opcode.DELETE:
                     elsewhere = await self._delete(command.keys)
                 else:
@@ -46,7 +47,7 @@ class Commands:
                     elsewhere[asked] = search.statuses
             finally:
                 unpin = pins.pop_all()
-                execute(command, elsewhere).add_done_callback(lambda _: unpin.close())
+                execute(command, elsewhere, holder).add_done_callback(lambda _: unpin.close())
 
     async def _delete(self, keys: KeyArray) -> Statuses:
         """Delete here first, so that no member copies a block while the others are searched."""
@@ -54,18 +55,26 @@ class Commands:
         statuses = (await self._edge.search(WAYS[Opcode.DELETE], keys)).statuses
         return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 
-    async def _gather(self, command: DeferredCommand, pins: contextlib.ExitStack) -> None:
-        """Fetch and pin a RETRIEVE's blocks; one that is evicted before its pin comes again."""
+    async def _gather(self, command: DeferredCommand, pins: contextlib.ExitStack) -> int:
+        """Fetch and pin a RETRIEVE's blocks; one that is evicted before its pin comes again.
+
+        Return 0, or the boot number of the holder from which the lane is to want the blocks.
+        """
         deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
         keys = command.keys
         while self._is_crowded(len(keys)) and time.monotonic_ns() < deadline:
             await asyncio.sleep(_LOOK_FOR_ROOM_S)
         self._wanted_slots += len(command.keys)
+        holder, may_want = 0, command.may_want
         try:
-            while len(keys := pins.enter_context(self._own.kept(keys))):
+            while not holder and len(keys := pins.enter_context(self._own.kept(keys))):
                 if time.monotonic_ns() >= deadline:
-                    return
-                keys = await self._fetch(keys, command.owner, deadline)
+                    break
+                may_want = may_want and len(keys) <= self._most_wanted_keys
+                way = Search.retrieve_or_want if may_want else Search.retrieve
+                keys, holder = await self._fetch(way, keys, command.owner, deadline)
+                may_want = False
+            return holder
         finally:
             self._wanted_slots -= len(command.keys)
 
@@ -75,8 +84,13 @@ class Commands:
         available = store.free_blocks + store.evictable_blocks - self._wanted_slots
         return available < min(slots, store.capacity_blocks // 2)
 
-    async def _fetch(self, keys: KeyArray, owner: int, deadline: int) -> KeyArray:
-        """Fetch each block once, however many commands want it; the keys that may have come."""
+    async def _fetch(
+        self, way: Way, keys: KeyArray, owner: int, deadline: int
+    ) -> tuple[KeyArray, int]:
+        """Fetch each block once, however many commands need it.
+
+        Return the keys that may have come, and the search's ``want_from``.
+        """
         names: list[bytes] = keys.view(f"V{KEY_BYTES}").ravel().tolist()
         earlier = {self._fetching[name] for name in names if name in self._fetching}
         own = {name: row for row, name in enumerate(names) if name not in self._fetching}
@@ -84,7 +98,7 @@ class Commands:
         fetched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._fetching.update(dict.fromkeys(own, fetched))
         try:
-            search = await self._edge.search(WAYS[Opcode.RETRIEVE], keys[rows], owner, deadline)
+            search = await self._edge.search(way, keys[rows], owner, deadline)
             came[rows] = search.statuses == OK
         finally:
             for name in own:
@@ -92,4 +106,4 @@ class Commands:
             fetched.set_result(None)
         if earlier:
             await asyncio.wait(earlier, timeout=(deadline - time.monotonic_ns()) / SECOND)
-        return keys[came]
+        return keys[came], search.want_from

@@ -37,7 +37,6 @@ class _FetchSession:
     channel: Channel | None = None
     """None while the session opens."""
     takes_wants: bool = False
-    has_route: bool = False
     requests: dict[int, tuple[Packet, asyncio.Future[Packet]]] = field(default_factory=dict)
 
 
@@ -87,8 +86,8 @@ class Fetcher:
 
     def _open_route(self, session: _FetchSession) -> None:
         """Let wants use a session. Call this after the first answer, when both ends are ready."""
-        session.has_route, lane = True, self._lane
-        self._routes.open_count += 1
+        lane = self._lane
+        self._routes.open.add(session.key)
         self._routes.refresh()
         lane.worker.call(partial(lane.server.open_route, session.session_id, session.key[0]))
 
@@ -118,7 +117,7 @@ class Fetcher:
         if self._sessions.get(session.key) is not session:
             return
         del self._sessions[session.key]
-        self._routes.open_count -= session.has_route
+        self._routes.open.discard(session.key)
         assert session.task is not None
         session.task.cancel()
         for _, answer in session.requests.values():
@@ -134,7 +133,7 @@ class Fetcher:
                 await self._attach(session, channel, holder, owner)
                 while True:
                     packet = await channel.receive()
-                    if session.takes_wants and not session.has_route:
+                    if session.takes_wants and session.key not in self._routes.open:
                         self._open_route(session)
                     _, answer = session.requests.get(packet.number, (None, None))
                     if answer is not None and not answer.done():

@@ -99,7 +99,7 @@ class ClusterMember:
         self._routes = Routes(self.node, WantBoard(most))
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
         self._handover = Handover(self.edge, self.own, self._fetcher, sources)
-        self._commands = Commands(self.edge, self.own)
+        self._commands = Commands(self.edge, self.own, int(self._routes.board.record["most_keys"]))
         self._publishing = asyncio.Lock()
         self._looked_at = time.monotonic_ns()
 

@@ -126,6 +126,9 @@ def _pin(serving: Serving, connection: Any, command: Any, action: int, now: int)
         transfers.pin_promoted(serving, connection, command, now)
     elif action == Action.AWAIT_ALL.value:
         transfers.await_all(connection, command)
+    elif action == Action.WANT_NAMED.value:
+        holder = server_at(serving.server, 0).named_holder
+        command.want = _want_missing(serving, connection, command, holder, now)
     elif action == Action.PIN_ARRIVED.value:
         event = _pin_arrived(serving, connection, command, now)
     elif action == Action.PIN_SEARCHED.value:
@@ -185,15 +188,16 @@ def _start(serving: Serving, connection: Any, command: Any, now: int) -> int:
         depths = tiers.depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
         if tiers.found_prefix(depths) < command.key_count:
             if command.opcode == Opcode.RETRIEVE.value and server.board != 0:
-                command.want = _want_missing(server, connection, command, depths, now)
+                command.want = _want_missing(serving, connection, command, np.int64(0), now)
             return Input.WANTED.value if command.want != 0 else Input.NEEDS_CLUSTER.value
     return int(_KINDS[command.opcode])
 
 
 @kernel
-def _want_missing(server: Any, connection: Any, command: Any, depths: Any, now: int) -> int:
+def _want_missing(serving: Serving, connection: Any, command: Any, holder: Any, now: int) -> int:
     """Return a want for the keys that no tier has; 0 if there is none, or a promotion is needed."""
     keys, count = capsules.keys_of(command), 0
+    depths = tiers.depths_of(serving, keys, Depth.HOT.value)
     missing = np.empty((len(keys), capsules.KEY_WORDS), np.int64)
     for i in range(len(keys)):
         if depths[i] == NOWHERE:
@@ -201,19 +205,23 @@ def _want_missing(server: Any, connection: Any, command: Any, depths: Any, now: 
             count += 1
         elif depths[i] != Depth.HOT.value:
             return 0
-    return wants.make_want(server, connection.owner, missing[:count], now)
+    return wants.make_want(
+        server_at(serving.server, 0), holder, connection.owner, missing[:count], now
+    )
 
 
 @kernel
 def _pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> int:
     server = server_at(serving.server, 0)
-    is_over = wants.is_over(server, command, now)  # first, so that no block can come unseen
+    # The want is looked at before the store, so that no block can come unseen.
+    is_over = command.want == 0 or wants.is_over(server, command, now)
     found, missing = transfers.pin_arrived(serving, connection, command, now)
     if missing > 0 and found > 0:
         return Input.PARTLY_PINNED.value
     if missing > 0 and not is_over:
         return Input.WANTED.value
-    wants.give_up_want(server, command)
+    if command.want != 0:
+        wants.give_up_want(server, command)
     return Input.NEEDS_CLUSTER.value if missing > 0 else Input.COMPLETE.value
 
 

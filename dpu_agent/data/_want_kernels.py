@@ -102,7 +102,7 @@ def _common_holder(board: Any, keys: Any) -> int:
 
     The member's loop changes the table meanwhile, which can only make this hint wrong.
     """
-    if board.directory_words == 0 or len(keys) > board.most_keys:
+    if board.directory_words == 0:
         return 0
     table, costs = (
         words_at(board.directory, board.directory_words),
@@ -132,11 +132,16 @@ def _free_want(board: Any, boot: int, owner: int) -> tuple[int, int]:
 
 
 @kernel
-def make_want(server: Any, owner: int, keys: Any, now: int) -> int:
-    """Ask for blocks; return the want's address, or 0 if no route leads to all of them."""
+def make_want(server: Any, holder: int, owner: int, keys: Any, now: int) -> int:
+    """Ask for blocks; return the want's address, or 0 if no route leads to all of them.
+
+    ``holder`` is a boot number, or 0 to ask the directory.
+    """
     board, fetching_bell = board_at(server.board, 0), 0
+    if not 0 < len(keys) <= board.most_keys:
+        return 0
     enter(board.gate)
-    address, row = _free_want(board, _common_holder(board, keys), owner)
+    address, row = _free_want(board, holder if holder != 0 else _common_holder(board, keys), owner)
     if row != NO_ROW:
         want = want_at(address, 0)
         route, nbytes = route_at(want.route, 0), len(keys) * KEY_BYTES
@@ -166,7 +171,8 @@ def is_over(server: Any, command: Any, now: int) -> bool:
         is_running |= other.stage != _IDLE and other.number <= want.number
     is_stalled = now - max(want.made_at, route.moved_at) > board.stall_ns
     leave(board.gate)
-    return bool(not is_running or is_stalled or now - want.made_at > board.patience_ns)
+    is_late = now - max(command.arrived_at, command.admitted_at) > board.patience_ns
+    return bool(not is_running or is_stalled or is_late)
 
 
 @kernel

@@ -53,6 +53,7 @@ class CommandInput(IntEnum):
     TIERS_DONE = auto()  # The lower tiers have done what the command asked for.
     TIERS_FAILED = auto()  # The lower tiers have failed, or the wait has timed out.
     CLUSTER_DONE = auto()  # The search of the cluster has ended.
+    HOLDER_FOUND = auto()  # The search has found one holder from which to want all missing keys.
     WANT_NEWS = auto()  # A want may have brought blocks, ended or become overdue.
     ADMITTED = auto()  # The tenant's quotas let the command start.
     OVER_QUOTA = auto()  # The wait for a quota cannot help, or has lasted too long.
@@ -86,6 +87,7 @@ class CommandAction(IntEnum):
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks; a block that has not come is NOT_FOUND.
     AWAIT_ALL = auto()  # Check regions, and mark the other keys as awaited.
+    WANT_NAMED = auto()  # Make a want to the holder that the search has found, if that can be.
     PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.
     PIN_SEARCHED = auto()  # Pin the awaited blocks as PIN does. Returns COMPLETE or NEEDS_TIERS.
     CHECK_REGIONS = auto()  # Mark the buffers of a job that lie in no region.
@@ -125,7 +127,10 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.ADMITTED: (_S.CHECKING, [_A.START]),
         _I.OVER_QUOTA: (_S.RESPONDING, [_A.REFUSE, _A.RESPOND]),
     },
-    _S.AWAITING_CLUSTER: {_I.CLUSTER_DONE: (_S.CHECKING, [_A.DISPATCH])},
+    _S.AWAITING_CLUSTER: {
+        _I.CLUSTER_DONE: (_S.CHECKING, [_A.DISPATCH]),
+        _I.HOLDER_FOUND: (_S.PINNING, [_A.AWAIT_ALL, _A.WANT_NAMED, _A.PIN_ARRIVED]),
+    },
     _S.RESERVING: {
         _I.COMPLETE: (_S.READING, [_A.MOVE]),
         _I.NEEDS_TIERS: (_S.READING_AND_WAITING, [_A.ASK_TIERS, _A.MOVE]),
@@ -159,7 +164,10 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     },
     _S.WRITING_AND_WANTING: {_I.MOVED: (_S.PINNING, [_A.UNPIN, _A.PIN_ARRIVED])},
     _S.AWAITING_WANT: {_I.WANT_NEWS: (_S.PINNING, [_A.PIN_ARRIVED])},
-    _S.AWAITING_SEARCH: {_I.CLUSTER_DONE: (_S.PINNING, [_A.PIN_SEARCHED])},
+    _S.AWAITING_SEARCH: {
+        _I.CLUSTER_DONE: (_S.PINNING, [_A.PIN_SEARCHED]),
+        _I.HOLDER_FOUND: (_S.PINNING, [_A.PIN_SEARCHED]),  # a RETRIEVE gets no second want
+    },
     _S.WRITING: {_I.MOVED: (_S.RESPONDING, [_A.UNPIN, _A.RESPOND])},
     _S.WRITING_AND_WAITING: {
         _I.MOVED: (_S.AWAITING_PROMOTION, [_A.UNPIN]),

@@ -22,10 +22,13 @@ class DeferredCommand:
     which: ResumedCommand
     arrived_at: int
     """The time of its arrival, or of its admission by a quota, in nanoseconds."""
+    may_want: bool
+    """False for the keys of a RETRIEVE that has had its want."""
 
 
-Execute = Callable[[DeferredCommand, Statuses], Future[None]]
-"""Makes the lane execute a command, given each key's status on other members."""
+Execute = Callable[[DeferredCommand, Statuses, int], Future[None]]
+"""Makes the lane execute a command, given each key's status on other members, and 0 or the boot
+number of the holder from which to want its blocks."""
 
 Defer = Callable[[DeferredCommand, Execute], None]
 """Takes a command from a lane's thread without blocking, and calls ``Execute`` once."""

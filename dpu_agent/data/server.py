@@ -305,9 +305,13 @@ class CapsuleServer:
                 for command in connection.take_offloaded(self._record, tenant):
                     offloader.take(command)
 
-    def execute(self, command: DeferredCommand, elsewhere: NDArray[np.uint8], now: int) -> None:
-        """Execute a deferred command; ``elsewhere`` has each key's status on other members."""
-        self._end_wait(command.which, CommandInput.CLUSTER_DONE, elsewhere, now)
+    def execute(
+        self, command: DeferredCommand, elsewhere: NDArray[np.uint8], now: int, holder: int = 0
+    ) -> None:
+        """Execute a deferred command; see ``Execute``."""
+        self._record["named_holder"] = np.uint64(holder).view(np.int64)
+        event = CommandInput.HOLDER_FOUND if holder else CommandInput.CLUSTER_DONE
+        self._end_wait(command.which, event, elsewhere, now)
 
     def interrupt(self, wanted: bool) -> None:
         """Set or clear the flag that makes ``run`` return. Any thread may call."""
@@ -367,8 +371,8 @@ class CapsuleServer:
         keys = self._told_keys[:count].copy()
         which = ResumedCommand(index, int(connection["serial"]), row, number)
         if wait in _AWAITING_MEMBERS and self._defer is not None:
-            owner = int(connection["owner"])
-            self._defer(DeferredCommand(Opcode(opcode), keys, owner, which, arrived_at))
+            owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER
+            self._defer(DeferredCommand(Opcode(opcode), keys, owner, which, arrived_at, may_want))
         elif self._lower is not None:
             wants_slots = wait in (CommandState.READING_AND_WAITING, CommandState.AWAITING_SLOTS)
             self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots))

@@ -99,6 +99,7 @@ SERVER = _fields(
     "bell",  # address of this lane's BELL on the board
     "wanting",  # number of commands that have a want
     "wants_checked_at",
+    "named_holder",  # the boot number that comes with the input HOLDER_FOUND
     "offloads",  # 1 = the lane has an offload server
     "has_moved",  # 1 = some connection has has_moved set
     "transferred",  # one bit for each offload workspace whose requests have completed

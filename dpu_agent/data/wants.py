@@ -52,7 +52,7 @@ BOARD = _fields(
     "route_count",
     "most_keys",
     "stall_ns",  # a want is given up when its route brings nothing for so long
-    "patience_ns",  # and in any case after so long
+    "patience_ns",  # and in any case when its command has waited so long
     "sent_wants",
     "fetched_blocks",
 )

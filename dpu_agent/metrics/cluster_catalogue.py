@@ -15,7 +15,7 @@ FIGURES = {
     "directory_replicas": "members that keep each entry",
     "lag_seconds": "age of this member's oldest change that a home has not acknowledged",
     "searches_total": "commands for which this member has searched the cluster",
-    "wants_total": "direct fetches: RETRIEVEs that have asked one holder before any search",
+    "wants_total": "direct fetches: RETRIEVEs that have asked one holder from compiled code",
     "remote_lookups_total": "searches that had to ask another member's directory",
     "hops_total": "rounds of requests to other members, of all searches",
     "hits_total": "keys of MATCH and EXIST that another member has confirmed",

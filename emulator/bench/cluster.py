@@ -15,7 +15,7 @@ import numpy as np
 import host_driver
 from emulator.bench.report import BenchResult, Better, Goal, Report, summarise
 from emulator.bench.rounds import Measure, Progress, alternate, median_us, per_second, rate_gbps
-from emulator.bench.workload import LINKS, MIB, BenchHost, bench_keys, driver_config
+from emulator.bench.workload import LINKS, MIB, UDP, BenchHost, bench_keys, driver_config
 from emulator.cluster.local import LocalCluster
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import FINGERPRINT_BITS, HOLDERS_PER_ANSWER
@@ -26,23 +26,26 @@ NAME = "cluster"
 _GOAL = Goal(0.45)
 _DEPTH, _BATCHES, _REPEAT = 16, 32, 2
 _CALLERS = (1, 4)
+_PLACED = "--set=cluster.shared={mirror_members: 0, replicas: 1}"
 _ENTRIES, _HOLDERS, _CHAIN = 1_000_000, 1000, 128
 
 
 def run(rounds: int, progress: Progress) -> Report:
-    """Measure on both links."""
+    """Measure on both links, and with the directory of a large cluster."""
     report = Report()
-    for link in LINKS:
+    for link, is_placed in (*((link, False) for link in LINKS), (UDP, True)):
         with ExitStack() as undo:
-            report.results += _two_agents(link, rounds, progress, undo)
+            report.results += _two_agents(link, is_placed, rounds, progress, undo)
     report.results += _directory(rounds, progress)
     return report
 
 
-def _two_agents(link: str, rounds: int, progress: Progress, undo: ExitStack) -> list[BenchResult]:
+def _two_agents(
+    link: str, is_placed: bool, rounds: int, progress: Progress, undo: ExitStack
+) -> list[BenchResult]:
     """The other agent has room for a quarter of the blocks, so each is fetched each time."""
     links = (f"--link={link}", f"--set=cluster.device_options={{link: {link}}}")
-    cluster = undo.enter_context(closing(LocalCluster(*links)))
+    cluster = undo.enter_context(closing(LocalCluster(*links, *[_PLACED] * is_placed)))
     blocks = _DEPTH * _BATCHES
     agents = [cluster.add(f"--capacity={slots * MIB}") for slots in (blocks, blocks // 4)]
     cluster.settle()
@@ -55,7 +58,9 @@ def _two_agents(link: str, rounds: int, progress: Progress, undo: ExitStack) -> 
     ) -> BenchResult:
         values = alternate(rounds, {name: ours, "own": reference}, progress, Report())
         against = ("the agent's own blocks", values["own"], goal)
-        result = summarise(f"{NAME}-{name}-{link}", unit, values[name], *against)
+        result = summarise(
+            f"{NAME}-{name}-{link}{'-placed' * is_placed}", unit, values[name], *against
+        )
         return result if goal else replace(result, better=Better.LOWER)
 
     results = []

@@ -30,10 +30,24 @@ LARGE_BYTES = 1 << 20
 _SEEDS = itertools.count(10_000)
 
 
-@pytest.fixture(scope="module", params=["udp", "pcie"])
+PLACED = {"mirror_members": 0, "replicas": 1}
+KINDS = {
+    "udp": (),
+    "pcie": ("--set=cluster.device_options={link: pcie}",),
+    "placed": (shared(**PLACED),),
+}
+
+
+@pytest.fixture(scope="module", params=KINDS)
 def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    with cluster_of(3, f"--set=cluster.device_options={{link: {request.param}}}") as running:
+    with cluster_of(3, *KINDS[request.param]) as running:
         yield running
+
+
+def lookups_of(agent: LocalAgent) -> int:
+    """The searches before one want: a member that lacks a part of the directory asks homes."""
+    figures = agent.figures()
+    return int(figures["directory_replicas"] < figures["alive_members"])
 
 
 def open_route(cluster: LocalCluster, agent: LocalAgent, holder: LocalAgent) -> None:
@@ -45,7 +59,7 @@ def open_route(cluster: LocalCluster, agent: LocalAgent, holder: LocalAgent) -> 
             cluster.settle()
             with growth_of(agent) as grown:
                 assert retrieved(dpu, key) == [True]
-            return grown["searches_total"] == 0
+            return (grown["wants_total"], grown["searches_total"]) == (1, lookups_of(agent))
 
         wait_until(fetches_by_want)
 
@@ -62,7 +76,7 @@ def await_rest(*hosts: SyncDpu) -> None:
         wait_until(lambda dpu=dpu: (own := dpu.stats().store).pinned == own.writing == 0)
 
 
-def test_blocks_of_one_holder_come_without_a_search(cluster: LocalCluster) -> None:
+def test_blocks_of_one_holder_come_by_one_want(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(1, 60), cluster.agents
     open_route(cluster, agent, holder)
     with host_of(holder) as source, host_of(agent) as dpu:
@@ -72,7 +86,7 @@ def test_blocks_of_one_holder_come_without_a_search(cluster: LocalCluster) -> No
         with growth_of(agent) as fetched, growth_of(holder) as sent:
             assert all(retrieved(dpu, np.concatenate([keys, keys[:5]])))
             await_rest(source, dpu)
-    assert (fetched["wants_total"], fetched["searches_total"]) == (1, 0)
+    assert (fetched["wants_total"], fetched["searches_total"]) == (1, lookups_of(agent))
     assert fetched["fetched_blocks_total"] == sent["sent_blocks_total"] == 40
 
 
@@ -89,7 +103,7 @@ def test_parts_and_short_buffers_work_as_on_one_agent(cluster: LocalCluster) -> 
         await_rest(source, dpu)
     assert statuses == [KeyStatus.BAD_LENGTH, KeyStatus.OK]
     assert (part, whole) == (bytes(range(100, 104)), bytes(range(200)))
-    assert (grown["wants_total"], grown["searches_total"]) == (2, 0)
+    assert (grown["wants_total"], grown["searches_total"]) == (2, 2 * lookups_of(agent))
 
 
 def test_blocks_of_several_holders_or_of_none_are_searched(cluster: LocalCluster) -> None:
@@ -103,6 +117,16 @@ def test_blocks_of_several_holders_or_of_none_are_searched(cluster: LocalCluster
         assert retrieved(dpu, keys[:2]) == [True, True]
         assert retrieved(dpu, keys[2:4]) == [False, True]
     assert (grown["wants_total"], grown["searches_total"]) == (0, 2)
+
+
+def test_a_gap_in_a_holders_chain_costs_only_its_block(cluster: LocalCluster) -> None:
+    keys, (agent, holder, _) = keys_of(9, 16), cluster.agents
+    open_route(cluster, agent, holder)
+    with host_of(holder) as source, host_of(agent) as dpu:
+        store(source, np.delete(keys, 5, axis=0))
+        cluster.settle()
+        assert retrieved(dpu, keys) == [position != 5 for position in range(16)]
+        await_rest(source, dpu)
 
 
 def test_more_callers_than_wants_or_slots_get_all_blocks(cluster: LocalCluster) -> None:

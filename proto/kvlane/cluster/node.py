@@ -61,6 +61,7 @@ class Node:
         self.publisher = Publisher(self.roster, self.mail, lambda: self.around().placement, rng)
         self.requests = Requests(self.mail)
         self.on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None
+        self.has_route: Callable[[int, int], bool] = lambda _boot, _owner: False
         self._exist = exist
         self._around: Surroundings | None = None
         self._introduce_at = self._settled_at = now
@@ -154,9 +155,10 @@ class Node:
         def end() -> None:
             counts["searches_total"] += 1
             counts["remote_lookups_total"] += search.has_asked_homes
-            if way is not Search.delete and way is not Search.locate:
+            if way not in (Search.delete, Search.locate) and not search.want_from:
+                is_fetch = way in (Search.retrieve, Search.retrieve_or_want)
                 found = int(np.count_nonzero(search.statuses == int(KeyStatus.OK)))
-                counts["fetched_blocks_total" if way is Search.retrieve else "hits_total"] += found
+                counts["fetched_blocks_total" if is_fetch else "hits_total"] += found
                 counts["misses_total"] += len(keys) - found
             done(search)
 
@@ -179,7 +181,7 @@ class Node:
             placement = KeyPlacement(homes, len(homes) if is_small else self.settings.replicas)
             is_mirror = placement.replicas == len(homes) and self.roster.me in homes
             self._around = Surroundings(
-                self.roster, self.directory, placement, is_mirror, self._distance
+                self.roster, self.directory, placement, is_mirror, self._distance, self.has_route
             )
         return self._around
 

@@ -38,6 +38,8 @@ class Surroundings:
     """True when this node is a home of every key."""
     distance: Callable[[int], int | None]
     """A member's distance by its boot number; None for one that is gone or shunned."""
+    has_route: Callable[[int, int], bool]
+    """True for a holder's boot number and an owner whose blocks a want can fetch."""
 
 
 class Search:
@@ -58,6 +60,8 @@ class Search:
         self.holders: Groups = defaultdict(list)
         """The positions that each member has confirmed."""
         self.has_asked_homes = False
+        self._may_want, self.want_from = False, 0
+        """The boot number of the holder to which ``retrieve_or_want`` leaves all keys, or 0."""
 
     def match(self) -> Rounds:
         """Find the keys up to the first one that no member holds."""
@@ -70,6 +74,11 @@ class Search:
     def retrieve(self) -> Rounds:
         """Have every block stored into this member by its nearest holder."""
         yield from self._find_all(fetch=True)
+
+    def retrieve_or_want(self) -> Rounds:
+        """Do as ``retrieve``, but only name the holder if a want can fetch all blocks from it."""
+        self._may_want = True
+        yield from self.retrieve()
 
     def locate(self) -> Rounds:
         """Find every holder. ABORTED marks a key that an unreachable member may hold."""
@@ -114,6 +123,8 @@ class Search:
     def _find_all(self, *, fetch: bool) -> Rounds:
         if not self._around.is_mirror:
             yield from self._follow_chain(fetch=fetch)
+            if self.want_from:
+                return
         yield from self._look_up(self._missing())
         while groups := self._nearest_holders(self._missing()):
             yield from self._ask(groups, fetch=fetch)
@@ -129,6 +140,11 @@ class Search:
             groups = self._nearest_holders(missing[::step])
             if step > 1:
                 groups = _with_followers(groups, missing, step)
+            boot, positions = next(iter(groups.items()))
+            is_whole = self._may_want and not self._tried and len(positions) == len(self._keys)
+            if is_whole and self._around.has_route(boot, self._owner):
+                self.want_from = boot
+                return
             yield from self._ask(groups, fetch=fetch)
             is_thorough = is_thorough or 2 * len(self._missing()) > len(missing)
 

@@ -48,7 +48,7 @@ ENDED_BY: dict[str, set[str]] = {
     "MOVE": {"MOVED"},
     "ASK_TIERS": {"TIERS_DONE", "TIERS_FAILED"},
     "ASK_QUOTA": {"ADMITTED", "OVER_QUOTA"},
-    "ASK_CLUSTER": {"CLUSTER_DONE"},
+    "ASK_CLUSTER": {"CLUSTER_DONE", "HOLDER_FOUND"},
     "RESPOND": {"DELIVERED"},
 }
 """For each action or input that starts something, the actions or inputs that end it."""
