@@ -103,9 +103,9 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         _, ended = self._end_of(operation)
         self._session.start(operation)
         await await_writer(ended, operation.request)
-        if operation.needs_host:
-            await await_writer(jobs.fallback.start(operation), operation.request)
-        return jobs.conclude(operation)
+        if operation.request.needs_host:
+            await await_writer(jobs.fallback.start(operation.request), operation.request)
+        return jobs.conclude(operation.request)
 
     def free(self, memory: Any) -> asyncio.Future[None]:
         """Deregister memory of ``alloc`` or ``register``. Once the result is awaited, no transfer

@@ -97,15 +97,16 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> OffloadResult:
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
-        operation, jobs = self._session.offload(steps, sources, into), self._session.jobs
+        jobs = self._session.jobs
+        if short := jobs.run_short(self._short_path.offload, steps, sources, into):
+            return short
+        operation = self._session.offload(steps, sources, into)
         try:
             self._session.run(operation)
         except BaseException:
             operation.request.is_cancelled = True  # after Ctrl-C, the poller's thread would go on
             raise
-        if operation.needs_host:
-            jobs.fallback.run(operation)
-        return jobs.conclude(operation)
+        return jobs.finish(operation.request)
 
     def free(self, memory: Any) -> None:
         """Deregister memory; no transfer touches it after this returns."""

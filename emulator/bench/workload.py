@@ -60,7 +60,7 @@ def random_bytes(nbytes: int) -> NDArray[np.uint8]:
 
 def require_moved(statuses: NDArray[np.uint8]) -> None:
     """Raise ``KvlaneError`` unless every status is OK: failures would distort the result."""
-    if statuses.any():
+    if statuses.tobytes().strip(b"\0"):  # with cold caches, any() takes a part of a short call
         raise KvlaneError(f"a block was not moved: {statuses.tolist()}")
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
 from host_driver.command_queue._queue_kernels import enqueue, forget_finished, run_until
 from host_driver.command_queue._response_kernels import job_at, queue_at, result_at
 from host_driver.command_queue.records import SINGLE, Left
@@ -15,6 +17,8 @@ from kvlane.rawmem import bytes_at, copy, record_accessor, words_at
 
 _single_at = record_accessor(SINGLE)
 _LINE_MASK = 63
+_SLOW_BYTES = 1 << 20
+"""An OFFLOAD of so many bytes outlasts any spinning, which would only cost the host its time."""
 
 
 @kernel
@@ -51,6 +55,24 @@ def _place(single: Any, job: Any, count: int, regions: Words, staging_bytes: int
 
 
 @kernel
+def _place_pairs(single: Any, job: Any, count: int, regions: Words) -> bool:
+    """Give the sources and targets of an OFFLOAD their remote keys; none may need staging."""
+    addrs, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
+    job.addrs, rkeys = single.buffers, words_at(job.rkeys, count)
+    for pair in range(count // 2 if single.source_bytes != 0 else 0):
+        addrs[2 * pair] = single.first_source + pair * single.source_step
+        addrs[2 * pair + 1] = single.first_target + pair * single.target_step
+        lengths[2 * pair], lengths[2 * pair + 1] = single.source_bytes, single.target_bytes
+    for i in range(count):
+        region = region_of(regions[0], regions[1], addrs[i], lengths[i])
+        if region == NOWHERE or regions[2, region] < 0 or not 0 < lengths[i] <= MAX_BLOCK_BYTES:
+            return False
+        rkeys[i], result = regions[2, region], result_at(job.results, i)
+        result.status, result.length, result.checksum = KeyStatus.ABORTED.value, 0, 0
+    return True
+
+
+@kernel
 def prepare(
     address: int, opcode: int, count: int, rows: Any, regions: Words, may_stage: bool
 ) -> bool:
@@ -66,6 +88,8 @@ def prepare(
     if opcode == Opcode.MATCH.value:
         words_at(job.results, 1)[0] = 0
         return True
+    if opcode == Opcode.OFFLOAD.value:
+        return _place_pairs(single, job, count, regions)
     if opcode != Opcode.STORE.value and opcode != Opcode.RETRIEVE.value:
         bytes_at(job.results, count)[:] = KeyStatus.ABORTED.value
         return True
@@ -104,7 +128,10 @@ def call_directly(address: int, opcode: int, count: int, rows: Any, regions: Wor
         return Left.DECLINED.value
     queue.direct = 1
     enqueue(single.queue, address)
-    left = run_until(single.queue, single.spin_ns, single.stay_ns, True, single.wake_fd)
+    spin_ns, stay_ns = single.spin_ns, single.stay_ns
+    if opcode == Opcode.OFFLOAD.value and count * words_at(job.lengths, 1)[0] >= 2 * _SLOW_BYTES:
+        spin_ns, stay_ns = np.int64(0), single.long_stay_ns
+    left = run_until(single.queue, spin_ns, stay_ns, True, single.wake_fd)
     if left != Left.DONE.value:
         return left
     if job.refusal != 0:

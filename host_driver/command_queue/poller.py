@@ -66,6 +66,7 @@ class Poller:
         self._kept_until_ns = 0
         """Until then the thread leaves the queue to the caller of ``post`` or ``lend``."""
         self._in_direct_call = self._had_direct_call = False
+        self._is_parked_long = False
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -277,6 +278,8 @@ class Poller:
 
     def _accept(self, operation: Operation[Any]) -> None:
         self._inbox.append(operation)
+        if self._is_parked_long:
+            self._unparked.set()
         if self._queue.failure is not None:
             self._end_rejected()
 
@@ -371,8 +374,7 @@ class Poller:
     def _drive_until_stopped(self) -> None:
         while not self._stopping.is_set() and self._queue.failure is None:
             if self._is_left_to_callers():
-                self._unparked.wait(PARKED_WAIT_S)
-                self._unparked.clear()
+                self._park()
                 continue
             left = self._drive()
             if left is Left.ASKED:
@@ -383,6 +385,14 @@ class Poller:
                 # A wake-up that is meant for a driving caller must stay.
                 if self._turn_of is None and not self._in_direct_call:
                     self._clear_wake()
+
+    def _park(self) -> None:
+        """Wait; beside direct calls that need no thread, wait long, as each look costs the host."""
+        self._is_parked_long = self._in_direct_call and self._device.moves_alone
+        is_long = self._is_parked_long and not self._inbox and not self._queue.operations
+        self._unparked.wait(IDLE_WAIT_MS / 1000 if is_long else PARKED_WAIT_S)
+        self._is_parked_long = False
+        self._unparked.clear()
 
     def _is_left_to_callers(self) -> bool:
         """True while the thread stays parked. Asleep in the NIC, each response would wake it."""

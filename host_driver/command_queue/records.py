@@ -49,6 +49,13 @@ SINGLE = _words(
     "staging_rkey",
     "staging_bytes",
     "block_bytes",  # the namespace's, or 0
+    "first_source",  # for an OFFLOAD over two arrays: this and the next five describe their rows
+    "source_step",
+    "source_bytes",  # 0 = Python has listed the buffers
+    "first_target",
+    "target_step",
+    "target_bytes",
+    "long_stay_ns",  # replaces stay_ns for a large OFFLOAD
     "queue",  # this and the next three are the arguments of run_until
     "spin_ns",
     "stay_ns",

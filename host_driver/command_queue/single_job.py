@@ -11,6 +11,8 @@ from host_driver.command_queue._single_kernels import deliver
 from host_driver.command_queue.jobs import Job
 from host_driver.command_queue.records import SINGLE
 from host_driver.operations.base import Operation, TimedKeys
+from host_driver.operations.buffers import BlockList
+from host_driver.regions._placement_kernels import address_of
 from host_driver.regions.staging import Staging
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KEY_RESULT, KeyStatus, Opcode
@@ -18,7 +20,7 @@ from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
 # Plain integers, because Python and numba both take longer over an enum.
 STORE, RETRIEVE, MATCH = Opcode.STORE.value, Opcode.RETRIEVE.value, Opcode.MATCH.value
-EXIST, DELETE = Opcode.EXIST.value, Opcode.DELETE.value
+EXIST, DELETE, OFFLOAD = Opcode.EXIST.value, Opcode.DELETE.value, Opcode.OFFLOAD.value
 _OPCODES = {opcode.value: opcode for opcode in Opcode}
 _OK = np.uint8(KeyStatus.OK)
 _AT = {name: index for index, name in enumerate(SINGLE.names or ())}
@@ -51,6 +53,19 @@ class SingleJob(Job):
         for name, value in {"span_count": 1, **constants, **addresses}.items():
             self.words[_AT[name]] = value
 
+    def name_rows(self, sources: Any, targets: Any) -> None:
+        """Make the rows of two arrays the buffers of an OFFLOAD."""
+        words, at = self.words, _AT["first_source"]
+        for rows in (sources, targets):
+            words[at], words[at + 1] = address_of(rows[:1]), rows.strides[0]
+            words[at + 2], at = rows.shape[1], at + 3
+
+    def name_pairs(self, sources: BlockList, targets: BlockList) -> None:
+        """Make two lists the buffers of an OFFLOAD."""
+        end, self.words[_AT["source_bytes"]] = 2 * len(sources), 0
+        self.buffers[:end:2], self.lengths[:end:2] = sources.addrs, sources.lengths
+        self.buffers[1:end:2], self.lengths[1:end:2] = targets.addrs, targets.lengths
+
     def result(self, opcode: int, count: int) -> Any:
         """Copy the results into the form that the API returns."""
         if opcode == MATCH:
@@ -60,6 +75,8 @@ class SingleJob(Job):
             return RetrieveResult(
                 statuses[:count].copy(), lengths[:count].copy(), sums[:count].copy()
             )
+        if opcode == OFFLOAD:
+            return statuses[1:count:2].copy(), lengths[1:count:2].copy()
         if opcode == STORE:
             return StoreResult(statuses[:count].copy())
         return self._statuses[:count] == _OK if opcode == EXIST else self._statuses[:count].copy()

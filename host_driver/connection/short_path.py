@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 
 from host_driver.command_queue._single_kernels import prepare
-from host_driver.command_queue.poller import Poller
+from host_driver.command_queue.poller import LONG_STAY_NS, STAY_LIMIT_NS, Poller
 from host_driver.command_queue.records import Left
-from host_driver.command_queue.single_job import RETRIEVE, SingleJob, SingleOperation
+from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
 from host_driver.config import DriverConfig
 from host_driver.operations.buffers import Blocks, Keys, block_list
 from host_driver.regions.registrations import Registrations
@@ -54,6 +54,7 @@ class ShortPath:
         self._verifies = config.verify_checksums
         self._free: deque[SingleJob] = deque(maxlen=MAX_QUEUE_DEPTH)
         constants = poller.direct_constants() | {
+            "long_stay_ns": max(min(LONG_STAY_NS, self._timeout_ns), STAY_LIMIT_NS),
             "block_bytes": block_bytes,
             "staging": staging.region.addr,
             "staging_rkey": staging.region.rkey,
@@ -64,9 +65,27 @@ class ShortPath:
     def call(self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS) -> Any:
         """Run a blocking call, and return its result."""
         job, rows = self._load(opcode, keys, blocks)
-        if job is None:
+        return None if job is None else self._run(job, opcode, len(keys), rows)
+
+    def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Any:
+        """Run a blocking OFFLOAD over two arrays of byte rows, or two ``BlockList``.
+
+        Return the statuses and the lengths; an error carries both in ``results``.
+        """
+        nbytes = 2 * KEY_BYTES * len(sources)
+        if self._is_closed or not len(packed_steps) <= nbytes <= KEY_BYTES * MAX_KEYS_PER_CAPSULE:
             return None
-        count, regions = len(keys), self._memory.snapshot
+        if (job := self._take_job(packed_steps.ljust(nbytes, b"\0"))) is None:
+            return None
+        job.owners = sources, targets
+        if type(sources) is np.ndarray:
+            job.name_rows(sources, targets)
+        else:
+            job.name_pairs(sources, targets)
+        return self._run(job, OFFLOAD, 2 * len(sources), NO_BLOCKS)
+
+    def _run(self, job: SingleJob, opcode: int, count: int, rows: Any) -> Any:
+        regions = self._memory.snapshot
         left = self._poller.call_directly(job, opcode, count, rows, regions)
         if left == _DONE:
             result = job.result(opcode, count)
@@ -125,19 +144,25 @@ class ShortPath:
                 listed = block_list(
                     blocks, name="into" if writable else "blocks", writable=writable
                 )
-        if self.spans is not None and not self.spans.skips():
+        if (job := self._take_job(packed)) is None:
             return None, None
-        try:
-            job = self._free.pop()
-        except IndexError:
-            job = self._new_job()
-        job.key_bytes[: len(packed)] = packed
-        job.deadline_ns = monotonic_ns() + self._timeout_ns
         if listed is None:
             job.owners = blocks
             return job, blocks
         job.buffers[:count], job.lengths[:count], job.owners = listed.addrs, listed.lengths, listed
         return job, NO_BLOCKS
+
+    def _take_job(self, keys: bytes) -> SingleJob | None:
+        """Return a free job with these keys, or None for a call that is to be traced."""
+        if self.spans is not None and not self.spans.skips():
+            return None
+        try:
+            job = self._free.pop()
+        except IndexError:
+            job = self._new_job()
+        job.key_bytes[: len(keys)] = keys
+        job.deadline_ns = monotonic_ns() + self._timeout_ns
+        return job
 
 
 def _joined(keys: Any) -> bytes:

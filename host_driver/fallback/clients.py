@@ -104,7 +104,7 @@ class SyncFallbackDpu(FallbackClient, OffloadCalls[OffloadResult]):
         request = OffloadRequest(steps, sources, into)
         self._switch.begin_host_call()
         run_on_host(request)
-        return request.conclude(None)
+        return request.conclude()
 
     def stats(self) -> control_pb2.GetStatsResponse:
         """Return the agent's counters; an outage raises ``AgentUnreachableError``."""
@@ -178,7 +178,7 @@ class FallbackDpu(FallbackClient, OffloadCalls[Coroutine[Any, Any, OffloadResult
         self._switch.begin_host_call()
         job = asyncio.get_running_loop().run_in_executor(None, run_on_host, request)
         await await_writer(job, request)
-        return request.conclude(None)
+        return request.conclude()
 
     async def stats(self) -> control_pb2.GetStatsResponse:
         """Return the agent's counters; an outage raises ``AgentUnreachableError``."""

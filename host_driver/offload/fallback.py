@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from host_driver.offload.operation import OffloadOperation
 from host_driver.offload.request import UNSUPPORTED, OffloadRequest
 from host_driver.results import bytes_of
 from kvlane.capsule import KeyStatus
@@ -28,29 +27,29 @@ class HostFallback:
         self._running: set[threading.RLock] = set()
         """A held lock for each running call; that call's signal handler may close the session."""
 
-    def run(self, operation: OffloadOperation) -> None:
+    def run(self, request: OffloadRequest) -> None:
         """Process the UNSUPPORTED buffers, until the call is cancelled or the session ends."""
-        request, lock = operation.request, threading.RLock()
+        lock = threading.RLock()
         warm_up(request.steps)
         with lock:
             try:
                 self._running.add(lock)
                 for index in np.flatnonzero(request.statuses == UNSUPPORTED).tolist():
-                    operation.error = self._why_ended()
-                    if operation.error is not None or request.is_cancelled:
+                    request.error = self._why_ended()
+                    if request.error is not None or request.is_cancelled:
                         return
                     request.statuses[index] = _run_buffer(request, index)
                     request.on_host[index] = True
             finally:
                 self._running.discard(lock)
 
-    def start(self, operation: OffloadOperation) -> asyncio.Future[None]:
+    def start(self, request: OffloadRequest) -> asyncio.Future[None]:
         """Call ``run`` in a thread, so that the event loop goes on."""
         loop = asyncio.get_running_loop()
         try:
-            return loop.run_in_executor(self._threads, self.run, operation)
+            return loop.run_in_executor(self._threads, self.run, request)
         except RuntimeError:  # the session has closed meanwhile, which ``run`` reports
-            return loop.run_in_executor(None, self.run, operation)
+            return loop.run_in_executor(None, self.run, request)
 
     def close(self) -> None:
         """Wait for the buffers that are being written; the session has ended before."""

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.command_queue.jobs import Job, JobKeys, Moves, full_spans
-from host_driver.offload.request import ABORTED, BAD_TAG, OK, UNSUPPORTED, OffloadRequest
+from host_driver.offload.request import ABORTED, OK, UNSUPPORTED, OffloadRequest
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.operations.transfer import STAGING_PIECES
@@ -17,9 +17,10 @@ from host_driver.regions._placement_kernels import sum_room
 from host_driver.regions.block_kernels import copy_blocks
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.staging import ALIGNMENT_BYTES, Staging
-from host_driver.results import OffloadResult, bytes_of
+from host_driver.results import OffloadResult
 from kvlane.capsule import KEY_RESULT, Opcode
 from kvlane.codecs.steps import NONCE_BYTES, Step, pack_steps
+from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
 COMMAND_BYTES = 32 << 20
@@ -93,10 +94,10 @@ class OffloadOperation(Operation[OffloadResult]):
         """True when no further command will follow."""
         return self._next == self.request.count
 
-    @property
-    def needs_host(self) -> bool:
-        """True if the operation has ended well, and buffers are left."""
-        return self.error is None and self.request.count_of(UNSUPPORTED) > 0
+    def note(self, error: KvlaneError) -> None:
+        """Record the error for the whole call too."""
+        super().note(error)
+        self.request.error = self.request.error or error
 
     def next_job(self) -> Job | None:
         """Return the next command, or None while it must wait for staging or earlier ones."""
@@ -171,17 +172,12 @@ class OffloadOperation(Operation[OffloadResult]):
         statuses, lengths = sent.results["status"], sent.results["length"]
         if self._has_gaps:
             statuses[request.statuses[span] == UNSUPPORTED] = UNSUPPORTED
-        if np.count_nonzero(statuses):
-            lengths[statuses != OK] = 0
-            for index in np.flatnonzero(statuses == BAD_TAG):
-                bytes_of(request.targets.owners[sent.start + index]).fill(0)
         if job.staged_addr is not None:
             staged = np.flatnonzero(self._table[_RKEY, 1::2][span] < 0)
             outputs = sent.table[_ADDR, 1::2][staged]
-            copy_blocks(
-                request.targets.addrs[span][staged], outputs, lengths[staged].astype(np.int64)
-            )
-        request.lengths[span], request.statuses[span] = lengths, statuses
+            sizes = np.where(statuses == OK, lengths, 0)[staged].astype(np.int64)
+            copy_blocks(request.targets.addrs[span][staged], outputs, sizes)
+        request.take_results(sent.start, statuses, lengths)
 
     def _release(self, job: Job) -> None:
         addr, job.staged_addr = job.staged_addr, None

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from host_driver.operations.buffers import BlockList, Blocks, block_list
-from host_driver.results import OffloadResult
+from host_driver.results import OffloadResult, bytes_of
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import Step, pack_steps
@@ -19,13 +20,22 @@ OK, ABORTED = KeyStatus.OK.value, KeyStatus.ABORTED.value
 BAD_TAG, UNSUPPORTED = KeyStatus.BAD_TAG.value, KeyStatus.UNSUPPORTED.value
 
 
+def listed_steps(steps: Steps) -> tuple[Step, ...]:
+    """Check the ``steps`` argument of a call."""
+    if type(steps) is Step:
+        return (steps,)
+    listed = tuple(steps) if type(steps) is list or isinstance(steps, Sequence) else (steps,)
+    for step in listed:
+        if type(step) is not Step:
+            raise ConfigError("steps has an item that is no Step; pass [Step('zstd')] or the like")
+    return listed
+
+
 class OffloadRequest:
     """One call. The agent works on it first, and then the host."""
 
     def __init__(self, steps: Steps, sources: Blocks, into: Blocks | None) -> None:
-        self.steps = tuple(steps) if isinstance(steps, Sequence) else (steps,)
-        if set(map(type, self.steps)) - {Step}:
-            raise ConfigError("steps has an item that is no Step; pass [Step('zstd')] or the like")
+        self.steps = listed_steps(steps)
         self.packed_steps = pack_steps(self.steps)
         self.sources = block_list(sources, name="sources", writable=False, least_bytes=0)
         self.count = count = len(self.sources)
@@ -41,6 +51,7 @@ class OffloadRequest:
         self.statuses.fill(ABORTED)
         self.lengths = np.zeros(count, np.uint32)
         self.on_host = np.zeros(count, np.bool_)
+        self.error: KvlaneError | None = None
         self.is_cancelled = False
         """Any thread may set this; no further command or buffer begins then."""
 
@@ -48,12 +59,29 @@ class OffloadRequest:
         """Count the buffers with a status; bytes do that faster than numpy."""
         return self.statuses.tobytes().count(status)
 
+    @property
+    def needs_host(self) -> bool:
+        """True if the agent's part has ended well, and buffers are left."""
+        return self.error is None and self.count_of(UNSUPPORTED) > 0
+
+    def take_results(
+        self, first: int, statuses: NDArray[np.uint8], lengths: NDArray[np.uint32]
+    ) -> None:
+        """Record the agent's results from buffer ``first`` on, and wipe after a wrong tag."""
+        if np.count_nonzero(statuses):
+            lengths[statuses != OK] = 0
+            for index in np.flatnonzero(statuses == BAD_TAG):
+                bytes_of(self.targets.owners[first + index]).fill(0)
+        span = slice(first, first + len(statuses))
+        self.lengths[span], self.statuses[span] = lengths, statuses
+
     def result(self) -> OffloadResult:
         """Return the outcome so far."""
         return OffloadResult(self.statuses, self.lengths, self.on_host, self.targets.owners)
 
-    def conclude(self, error: KvlaneError | None) -> OffloadResult:
+    def conclude(self) -> OffloadResult:
         """Return the result, or raise. A wrong tag outranks ``error``, which invites a retry."""
+        error = self.error
         if bad_tags := self.count_of(BAD_TAG):
             error = AuthenticationError(
                 f"the tag of sources[{np.argmax(self.statuses == BAD_TAG)}] does not match "

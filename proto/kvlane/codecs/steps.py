@@ -26,6 +26,7 @@ _HIGHEST_LEVEL = {"zstd": 19, "lz4": 12, "deflate": 12}
 _PACKED = struct.Struct("<BBBBIIBBH")
 """Algorithm, flags, level, dtype, group, channels, and the lengths of key, nonce and aad."""
 _UNDO, _DIGEST_ONLY = 1, 2
+_COUNTS = [bytes([count]) for count in range(MAX_STEPS + 1)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,8 @@ class Step:
     nonce: bytes = b""
     """The first buffer's nonce; each further buffer adds 1. Empty draws a random one."""
     aad: bytes = b""
+    _packed: bytes = field(default=b"", init=False, repr=False, compare=False)
+    """Set by the first ``pack_steps``."""
 
     def __post_init__(self) -> None:
         name = self.algorithm
@@ -86,13 +89,19 @@ def pack_steps(steps: Sequence[Step]) -> bytes:
     """Write a count, then each step's 16 bytes with its key, nonce and aad."""
     if not 1 <= len(steps) <= MAX_STEPS:
         raise ConfigError(f"a job has {len(steps)} steps; pass 1 to {MAX_STEPS}")
-    parts = [bytes([len(steps)])]
+    packed = _COUNTS[len(steps)]
     for step in steps:
-        tails = (step.key, step.nonce, step.aad)
-        flags = _UNDO * bool(step.undo) | _DIGEST_ONLY * bool(step.digest_only)
-        numbers = (ALGORITHMS.index(step.algorithm), flags, step.level, DTYPES.index(step.dtype))
-        parts += [_PACKED.pack(*numbers, step.group, step.channels, *map(len, tails)), *tails]
-    return b"".join(parts)
+        packed += step._packed or _pack(step)
+    return packed
+
+
+def _pack(step: Step) -> bytes:
+    tails = (step.key, step.nonce, step.aad)
+    flags = _UNDO * bool(step.undo) | _DIGEST_ONLY * bool(step.digest_only)
+    numbers = (ALGORITHMS.index(step.algorithm), flags, step.level, DTYPES.index(step.dtype))
+    packed = _PACKED.pack(*numbers, step.group, step.channels, *map(len, tails)) + b"".join(tails)
+    object.__setattr__(step, "_packed", packed)
+    return packed
 
 
 def unpack_steps(data: bytes) -> tuple[Step, ...]:
