@@ -1,7 +1,8 @@
-"""The compiled passes of quantisation. One entry serves all formats, and takes addresses."""
+"""The compiled passes of quantisation. The entries serve all formats, and take addresses."""
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
@@ -25,12 +26,15 @@ from kvlane.codecs.number_formats import (
 )
 from kvlane.jit import kernel
 from kvlane.jit.target import TARGET
-from kvlane.rawmem import copy, stack_bytes
+from kvlane.rawmem import array_accessor, copy, stack_bytes
 
 _NUMBERS = {work: number for number, work in enumerate(PASSES)}
 _FIRST_ENCODE, _FIRST_DECODE = map([work.action for work in PASSES].index, (ENCODE, DECODE))
 _BY_COLUMN = sum(work.by_column << number for work, number in _NUMBERS.items())
 _VECTOR_BYTES = 2 * LANES
+_ELEMENTS_AT_ONCE, _GROUPS_AT_ONCE = 4096, 256
+_SCALES_BYTES = 4 * _GROUPS_AT_ONCE
+_halves_at, _singles_at = array_accessor(np.dtype(np.uint16)), array_accessor(np.dtype(np.uint32))
 
 
 def _emit_peaks(emit: VectorEmitter, work: TensorPass, args: Any, row: Any) -> None:
@@ -169,6 +173,57 @@ def walk(
         elements += 2 * rows * width
         codes += rows * ((width * bits + 7) // 8)
         scales += 0 if by_column else rows * scale_bytes
+
+
+@kernel
+def walk_groups(
+    passes: tuple[int, int, int, int],
+    elements: int,
+    codes: int,
+    peaks: int,
+    table: int,
+    count: int,
+    width: int,
+) -> None:
+    """Find the peaks of a few groups and encode them, while they are in the first cache.
+
+    ``passes`` has the numbers of both passes, a code's bits and a scale's bytes.
+    """
+    find, encode, bits, scale_bytes = passes
+    scales = stack_bytes(_SCALES_BYTES)
+    scales_at: Any = np.int64(scales.ctypes.data)
+    rows = min(max(_ELEMENTS_AT_ONCE // width, 1), _GROUPS_AT_ONCE)
+    while count > 0:
+        part = min(rows * width, count)
+        found = _halves_at(peaks, (part + width - 1) // width)
+        for row in range(len(found)):
+            found[row] = 0
+        walk(find, elements, codes, peaks, part, width, bits, np.int64(2))
+        for row in range(len(found)):
+            if scale_bytes == 2:
+                _halves_at(scales_at, rows)[row] = _halves_at(table, 1 << 15)[found[row]]
+            else:
+                _singles_at(scales_at, rows)[row] = _singles_at(table, 1 << 15)[found[row]]
+        walk(encode, elements, codes, scales_at, part, width, bits, scale_bytes)
+        count, elements, peaks = count - part, elements + 2 * part, peaks + 2 * rows
+        codes += rows * ((width * bits + 7) // 8)
+
+
+def quantise_groups(
+    work: TensorPass, tensor: Bytes, out: Bytes, table: NDArray[Any], width: int, peaks_at: int
+) -> None:
+    """Do what FIND_PEAKS and ENCODE do for groups. ``out`` gets the codes, then the peaks."""
+    passes, table_at = _group_passes(work, table.itemsize), address_of(table)
+    codes = address_of(out)
+    walk_groups(
+        passes, address_of(tensor), codes, codes + peaks_at, table_at, len(tensor) // 2, width
+    )
+
+
+@functools.cache
+def _group_passes(work: TensorPass, scale_bytes: int) -> tuple[int, int, int, int]:
+    find = _NUMBERS[TensorPass(FIND_PEAKS, work.dtype, False)]
+    return find, _NUMBERS[work], CODES[work.algorithm].bits, scale_bytes
 
 
 def run_pass(

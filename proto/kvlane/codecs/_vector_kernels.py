@@ -126,8 +126,7 @@ class VectorEmitter:
         sizes = chain(elements, and_=0x7FFF)
         excess = chain(offsets, sub=(1 << dropped - 1) - 1)
         rounded = chain(sizes, lshr=dropped, and_=1, add=sizes, sub=excess, ashr=dropped)
-        signs = chain(elements, smax=-128, smin=127, trunc=I8, and_=0x80)
-        codes = chain(rounded, smax=-128, smin=127, trunc=I8, or_=signs)
+        codes = chain(elements, lshr=8, and_=0x80, or_=rounded, trunc=I8)
         return codes, self._are_normal(sizes, offsets, element, code)
 
     def decode_normal(
@@ -146,9 +145,8 @@ class VectorEmitter:
         chain, top = self.chain, code.overflow - 1 << element.mantissa_bits - code.mantissa_bits
         least = chain(offsets, smax=0, add=1 << element.mantissa_bits)
         most = chain(offsets, add=top, smin=element.overflow - 1)
-        return chain(
-            sizes, smax=least, smin=most, xor=sizes, bitcast=ir.IntType(16 * LANES), equals=0
-        )
+        is_outside = self.builder.or_(chain(least, above=sizes), chain(sizes, above=most))
+        return chain(is_outside, bitcast=ir.IntType(LANES), equals=0)
 
     def powers(self, offsets: Any, element: NumberFormat, code: NumberFormat, sign: int) -> Any:
         """Return the scales of FP8 offsets as float32, or with ``sign`` -1 their reciprocals."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 import struct
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -80,12 +81,16 @@ def apply(step: Step, source: Bytes, out: Bytes) -> int:
     numbers = (ALGORITHMS.index(step.algorithm), DTYPES.index(step.dtype))
     _HEADER.pack_into(room(out, shape.nbytes).data, 0, _MARK, *numbers, scaling, width, count)
     codes, by_column = out[HEADER_BYTES : shape.codes_end], scaling == _BY_CHANNEL
+    work = TensorPass(ENCODE, step.dtype, by_column, step.algorithm)
+    if scaling == _BY_GROUP and (compiled := _compiled()) is not None:
+        table, body = _scale_table(work)[0], out[HEADER_BYTES : shape.nbytes]
+        compiled.quantise_groups(work, source, body, table, shape.width, len(codes))
+        return shape.nbytes
     peaks = np.zeros(shape.peaks + LANES, np.uint16)
     if shape.peaks:
         _runner()(TensorPass(FIND_PEAKS, step.dtype, by_column), source, codes, peaks, shape.width)
     peaks = peaks[: shape.peaks]
     out[shape.codes_end : shape.nbytes] = peaks.view(np.uint8)
-    work = TensorPass(ENCODE, step.dtype, by_column, step.algorithm)
     _runner()(work, source, codes, _scales(work, peaks), shape.width)
     return shape.nbytes
 
@@ -138,8 +143,14 @@ def _scale_table(work: TensorPass) -> tuple[NDArray[Any], int]:
 
 
 @functools.cache
-def _runner() -> Callable[[TensorPass, Bytes, Bytes, NDArray[Any], int], None]:
+def _compiled() -> ModuleType | None:
     from kvlane.codecs import _pass_kernels
     from kvlane.jit import JIT_ENABLED
 
-    return _pass_kernels.run_pass if JIT_ENABLED else plain_passes.run_pass
+    return _pass_kernels if JIT_ENABLED else None
+
+
+@functools.cache
+def _runner() -> Callable[[TensorPass, Bytes, Bytes, NDArray[Any], int], None]:
+    run_pass: Callable[..., None] = (_compiled() or plain_passes).run_pass
+    return run_pass
