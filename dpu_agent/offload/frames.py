@@ -13,7 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.data.frame_mark import MARK_BYTES
-from kvlane.codecs.steps import ALGORITHMS, DTYPES, KIND_OF, KINDS, NONCE_BYTES, TAG_BYTES
+from kvlane.codecs.steps import (
+    ALGORITHMS,
+    DTYPES,
+    KEY_BYTES,
+    KIND_OF,
+    KINDS,
+    NONCE_BYTES,
+    TAG_BYTES,
+)
 from kvlane.errors import CodecError, StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 
@@ -25,6 +33,8 @@ HEADER = struct.Struct(f"<{MARK_BYTES}sI{_RECIPE.size}s")
 """The mark, the plain length and the recipe. No version may move the first two or its number."""
 KEY_ID_BYTES, SALT_BYTES = 8, 24
 NONCE_AT = HEADER.size + KEY_ID_BYTES + SALT_BYTES
+BODY_AT = NONCE_AT + NONCE_BYTES
+"""The length of an encrypted frame's header."""
 _DIGEST_BYTES = {"": 0, "crc32c": 4, "sha256": 32}
 _NAMES = ("", *ALGORITHMS)
 
@@ -48,7 +58,7 @@ class Recipe:
     @property
     def header_bytes(self) -> int:
         """The bytes before the body."""
-        return NONCE_AT + NONCE_BYTES if self.encrypt else HEADER.size
+        return BODY_AT if self.encrypt else HEADER.size
 
     @property
     def digest_bytes(self) -> int:
@@ -77,6 +87,10 @@ class Recipe:
         if recipe.pack() != packed:
             raise damaged("its steps are malformed")
         return recipe
+
+
+ONLY_ENCRYPTED = {Recipe(encrypt=name).pack(): name for name in KEY_BYTES}
+"""The algorithm of each packed recipe that has no other step."""
 
 
 def damaged(cause: str) -> CodecError:

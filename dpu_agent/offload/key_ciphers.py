@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import threading
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -17,7 +18,15 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from dpu_agent.offload.config import OffloadConfig
-from dpu_agent.offload.frames import HEADER, KEY_ID_BYTES, NONCE_AT, SALT_BYTES, Bytes, damaged
+from dpu_agent.offload.frames import (
+    BODY_AT,
+    HEADER,
+    KEY_ID_BYTES,
+    NONCE_AT,
+    SALT_BYTES,
+    Bytes,
+    damaged,
+)
 from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.key_service import derive_key
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
@@ -26,7 +35,6 @@ from kvlane.errors import AuthenticationError, ConfigError, StorageError
 WORKING_KEY_LIMIT_BYTES = 1 << 36
 """A working key is replaced after so many bytes, which keeps it within GCM's safety margin."""
 _CACHED_WORKING_KEYS = 1024
-_BODY_AT = NONCE_AT + NONCE_BYTES
 
 
 @dataclass(slots=True)
@@ -39,7 +47,7 @@ class _WorkingKey:
 
 
 class TenantCipher:
-    """One tenant's keys in an agent. Each block checks by one stat that they are current."""
+    """One tenant's keys in an agent. Each block, or batch of decryptions, checks them by a stat."""
 
     def __init__(self, directory: KeyDirectory, tenant: str) -> None:
         self._directory, self._file = directory, os.fsencode(directory.file_of(tenant))
@@ -58,25 +66,39 @@ class TenantCipher:
         """Write the completed header, the encrypted body and the tag; return their length."""
         working, nonce = self._next_nonce(algorithm, len(body))
         header += working.origin + nonce
-        view, end = out.data, _BODY_AT + len(body) + TAG_BYTES
-        view[:_BODY_AT] = header
-        working.gcm.encrypt_into(nonce, body.data, header + key, view[_BODY_AT:end])
+        view, end = out.data, BODY_AT + len(body) + TAG_BYTES
+        view[:BODY_AT] = header
+        working.gcm.encrypt_into(nonce, body.data, header + key, view[BODY_AT:end])
         return end
 
     def decrypt(self, algorithm: str, key: bytes, frame: Bytes, body: Bytes) -> None:
         """Decrypt a frame into ``body``, which has the exact size."""
-        view, stamp = frame.data, self._stat()
-        header = view[:_BODY_AT].tobytes()
-        origin = header[HEADER.size : NONCE_AT]
-        with self._lock:
-            if stamp != self._stamp:
-                self._reload()
-            gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
-        try:
-            gcm.decrypt_into(header[NONCE_AT:], view[_BODY_AT:], header + key, body.data)
-        except InvalidTag:
-            body[:] = 0
-            raise AuthenticationError("a stored block has a wrong tag; store it again") from None
+        next(self.decrypt_each(algorithm, [(key, frame.data)], [body.data]))
+
+    def decrypt_each(
+        self,
+        algorithm: str,
+        frames: Sequence[tuple[bytes, memoryview]],
+        bodies: Sequence[memoryview],
+    ) -> Iterator[memoryview]:
+        """Decrypt frames, each with its block's key; yield each body when it is full."""
+        stamp, origin, gcm = self._stat(), b"", None
+        for (key, frame), body in zip(frames, bodies, strict=True):
+            header = frame[:BODY_AT].tobytes()
+            if gcm is None or not header.startswith(origin, HEADER.size):
+                origin = header[HEADER.size : NONCE_AT]
+                with self._lock:
+                    if stamp != self._stamp:
+                        self._reload()
+                    gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
+            try:
+                gcm.decrypt_into(header[NONCE_AT:], frame[BODY_AT:], header + key, body)
+            except InvalidTag:
+                body[:] = bytes(len(body))
+                raise AuthenticationError(
+                    "a stored block has a wrong tag; store it again"
+                ) from None
+            yield body
 
     def _next_nonce(self, algorithm: str, nbytes: int) -> tuple[_WorkingKey, bytes]:
         stamp = self._stat()

@@ -83,7 +83,7 @@ class Pipeline:
     def __init__(self, recipe: Recipe, cipher: TenantCipher | None) -> None:
         self.algorithms = tuple(filter(None, recipe.names))
         self.text = ",".join(self.algorithms)
-        self._steps, self._cipher = _ReadySteps(recipe, undo=False), cipher
+        self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
 
@@ -104,8 +104,8 @@ class Pipeline:
             )
         header, end = HEADER.pack(mark_of(key), len(block), packed), start + len(body)
         if steps.encrypt:
-            assert self._cipher is not None
-            end = self._cipher.encrypt(steps.encrypt, key, header, body, out)
+            assert self.cipher is not None
+            end = self.cipher.encrypt(steps.encrypt, key, header, body, out)
         else:
             out.data[:start] = header
             if not is_placed:
@@ -163,13 +163,13 @@ class Pipeline:
         """Return the plain body. An uncompressed one is decrypted into ``target``."""
         if not steps.encrypt:
             return frame[steps.header_bytes :]
-        if self._cipher is None:
+        if self.cipher is None:
             raise ConfigError(f"a block is encrypted, but {_NO_KEYS}")
         nbytes = len(frame) - steps.header_bytes - TAG_BYTES
         if nbytes > len(target):
             raise damaged("it is longer than its header says")
         body = _intermediates.take(_COMPRESSED, nbytes) if steps.compress else target[:nbytes]
-        self._cipher.decrypt(steps.encrypt, key, frame, body)
+        self.cipher.decrypt(steps.encrypt, key, frame, body)
         return body
 
 

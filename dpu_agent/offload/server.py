@@ -6,76 +6,63 @@ posts requests, so nothing reaches a host after its queue pair is closed.
 
 from __future__ import annotations
 
+import itertools
 import logging
+import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 
-from dpu_agent.data.offloaded import BATCH_BUFFERS, SPARE_WORKSPACES, OffloadedCommand
+from dpu_agent.data.offloaded import SPARE_WORKSPACES, OffloadedCommand
+from dpu_agent.offload.batches import (
+    BATCH_BYTES,
+    LINE_BYTES,
+    NOTHING,
+    Move,
+    OffloadBatch,
+    item_batches,
+)
+from dpu_agent.offload.decryption import decryption_batches
 from dpu_agent.offload.pipelines import Pipeline
-from dpu_agent.offload.work import WORK_OF, Bytes, HostRange, Means, Work, WorkItem
+from dpu_agent.offload.work import WORK_OF, Means, RetrieveWork, Work
 from dpu_agent.runtime.worker import WorkerDeadError
-from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
+from kvlane.processors import keep_apart
 from kvlane.verbs.enums import AccessFlags, WrOpcode
 from kvlane.verbs.protocols import Device
 from kvlane.verbs.records import SEND_WR
 
-BATCH_BYTES = 9 << 20
-"""Input and output of a batch of several items: it stays cached, and outweighs its Python."""
 _SLACK_BYTES = 1 << 20
-_LINE_BYTES = 64
-_NOTHING = np.empty(0, np.uint8)
+_REQUEST = struct.Struct("8xq16x3qQq8x")
+"""The fields opcode, local_addr, length, lkey, remote_addr and rkey of a SEND_WR."""
+assert _REQUEST.size == SEND_WR.itemsize
 _log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class _Batch:
-    work: Work
-    items: list[tuple[WorkItem, int, int]] = field(default_factory=list)
-    """Each item with the workspace offsets of its input and its output."""
-    nbytes: int = 0
-
-    def add(self, item: WorkItem) -> None:
-        out_at = self.nbytes + item.source.length + -item.source.length % _LINE_BYTES
-        self.items.append((item, self.nbytes, out_at))
-        self.nbytes = out_at + item.room + -item.room % _LINE_BYTES
-
-    def has_room(self, item: WorkItem) -> bool:
-        fits = self.nbytes + item.source.length + item.room <= BATCH_BYTES
-        return fits and len(self.items) < BATCH_BUFFERS
 
 
 class _Workspace:
     """Registered memory for one batch. It is allocated at first use, and grows as needed."""
 
     def __init__(self, number: int) -> None:
-        self.number, self.memory, self.addr, self.lkey = number, _NOTHING, 0, 0
-        self.batch: _Batch | None = None
-        self.after_transfer: Callable[[_Workspace, _Batch], None] | None = None
+        self.number, self.memory, self.addr, self.lkey = number, NOTHING, 0, 0
+        self.batch: OffloadBatch | None = None
+        self.after_transfer: Callable[[_Workspace, OffloadBatch], None] | None = None
         self.close: Callable[[], None] = lambda: None
 
     def make_room(self, device: Device, nbytes: int) -> None:
         if nbytes > len(self.memory):
             memory = np.zeros(max(nbytes, BATCH_BYTES) + _SLACK_BYTES, np.uint8)  # in huge pages
             # memmove is several times slower between addresses of different alignment.
-            memory = memory[-memory.ctypes.data % _LINE_BYTES :]
+            memory = memory[-memory.ctypes.data % LINE_BYTES :]
             region = device.register(memory, AccessFlags.LOCAL_WRITE)
             self.close()
             self.memory, self.close = memory, region.close
             self.addr, self.lkey = region.addr, region.lkey
-
-    def buffers(self, batch: _Batch) -> Iterator[tuple[WorkItem, Bytes, Bytes]]:
-        memory = self.memory
-        for item, at, out_at in batch.items:
-            yield item, memory[at : at + item.source.length], memory[out_at : out_at + item.room]
 
 
 class OffloadServer:
@@ -94,28 +81,28 @@ class OffloadServer:
         """Each open session's pipeline."""
         self.charge: Callable[[str, int], None] = lambda _tenant, _spent_ns: None
         """Is told the tenant and the duration of each batch, by the thread that computed it."""
-        self._waiting: dict[int, deque[_Batch]] = {}
+        self._waiting: dict[int, deque[OffloadBatch]] = {}
         self._workspaces = [_Workspace(number) for number in range(threads + SPARE_WORKSPACES)]
-        self._threads = ThreadPoolExecutor(threads, "kvlane-offload")
+        numbers = itertools.count()
+        self._threads = ThreadPoolExecutor(
+            threads, "kvlane-offload", lambda: keep_apart(next(numbers), threads)
+        )
         self._closing = threading.Event()
 
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
         work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
-        batches: list[_Batch] = []
-        for item in work.items():
-            if item.status:
-                work.conclude(item, _NOTHING)
-                continue
-            if not batches or not batches[-1].has_room(item):
-                batches.append(_Batch(work))
-            batches[-1].add(item)
-        work.open_batches = len(batches)
-        if batches:
-            self._waiting.setdefault(command.session_id, deque()).extend(batches)
+        batches = decryption_batches(work) if isinstance(work, RetrieveWork) else None
+        self._queue(work, item_batches(work, work.items()) if batches is None else batches)
+        if work.open_batches:
             self._start_waiting()
         else:
             self._finish(work)
+
+    def _queue(self, work: Work, batches: list[OffloadBatch]) -> None:
+        work.open_batches += len(batches)
+        if batches:
+            self._waiting.setdefault(work.command.session_id, deque()).extend(batches)
 
     def note_transfers(self, workspaces: int) -> None:
         """Go on with the workspaces whose requests have completed."""
@@ -158,54 +145,37 @@ class OffloadServer:
             if queue[0].work.command.tenant == tenant:
                 self._waiting[session_id] = self._waiting.pop(session_id)
 
-    def _read(self, space: _Workspace, batch: _Batch) -> None:
+    def _read(self, space: _Workspace, batch: OffloadBatch) -> None:
         try:
             space.make_room(self._device, batch.nbytes)
         except (MemoryError, KvlaneError) as error:
             _log.error("no memory for offload (%s); raise the memory or memlock limit", error)
-            for item, _, _ in batch.items:
-                item.status = KeyStatus.ABORTED
-                batch.work.conclude(item, _NOTHING)
+            batch.abort()
             self._end(space, batch)
             return
-        ranges = [(at, item.source) for item, at, _ in batch.items]
-        self._transfer(space, batch, WrOpcode.RDMA_READ, ranges, self._submit)
+        self._transfer(space, batch, WrOpcode.RDMA_READ, batch.reads(), self._submit)
 
-    def _submit(self, space: _Workspace, batch: _Batch) -> None:
+    def _submit(self, space: _Workspace, batch: OffloadBatch) -> None:
         self._threads.submit(self._compute, space, batch)
 
-    def _compute(self, space: _Workspace, batch: _Batch) -> None:
-        work, begun_s, nbytes = batch.work, time.monotonic(), 0
-        for item, source, out in space.buffers(batch):
-            try:
-                if not work.is_cancelled:
-                    work.compute(item, source, out)
-                    nbytes += max(len(source), item.length)
-            except Exception as error:  # the host must get a response
-                item.status, item.length = KeyStatus.ABORTED, 0
-                if not work.is_cancelled:
-                    is_bug = not isinstance(error, KvlaneError)
-                    _log.error("an offload step has failed: %s", error, exc_info=is_bug)
+    def _compute(self, space: _Workspace, batch: OffloadBatch) -> None:
+        work, begun_s = batch.work, time.monotonic()
+        nbytes = 0 if work.is_cancelled else batch.compute(space.memory)
         if (wait_s := self._means.accelerators.occupy(work.ways, nbytes, begun_s)) > 0:
             self._closing.wait(wait_s)
         self.charge(work.command.tenant, int((time.monotonic() - begun_s) * 1e9))
         self._call_in_lane(partial(self._write, space, batch))
 
-    def _write(self, space: _Workspace, batch: _Batch) -> None:
+    def _write(self, space: _Workspace, batch: OffloadBatch) -> None:
         if batch.work.is_cancelled:
             space.batch = None
         else:
-            for item, _, out in space.buffers(batch):
-                batch.work.conclude(item, out)
-            ranges = [
-                (out_at + item.start, HostRange(item.target.addr, item.target.rkey, item.length))
-                for item, _, out_at in batch.items
-                if item.target.length and not item.status
-            ]
-            self._transfer(space, batch, WrOpcode.RDMA_WRITE, ranges, self._end)
+            writes, following = batch.conclude(space.memory)
+            self._queue(batch.work, following)
+            self._transfer(space, batch, WrOpcode.RDMA_WRITE, writes, self._end)
         self._start_waiting()
 
-    def _end(self, space: _Workspace, batch: _Batch) -> None:
+    def _end(self, space: _Workspace, batch: OffloadBatch) -> None:
         space.batch = None
         batch.work.open_batches -= 1
         if not batch.work.open_batches:
@@ -226,21 +196,17 @@ class OffloadServer:
     def _transfer(
         self,
         space: _Workspace,
-        batch: _Batch,
+        batch: OffloadBatch,
         opcode: WrOpcode,
-        ranges: list[tuple[int, HostRange]],
-        then: Callable[[_Workspace, _Batch], None],
+        moves: list[Move],
+        then: Callable[[_Workspace, OffloadBatch], None],
     ) -> None:
-        rows = [(space.addr + at, *there) for at, there in ranges if there.length]
-        if not rows:
+        if not moves:
             then(space, batch)
             return
-        requests = np.zeros(len(rows), SEND_WR)
-        columns = np.array(rows, np.uint64).view(np.int64).T
-        for name, column in zip(
-            ("local_addr", "remote_addr", "rkey", "length"), columns, strict=True
-        ):
-            requests[name] = column
-        requests["opcode"], requests["lkey"] = opcode.value, space.lkey
+        packed = bytearray()
+        for at, addr, rkey, length in moves:
+            packed += _REQUEST.pack(opcode, space.addr + at, length, space.lkey, addr, rkey)
+        requests = np.frombuffer(packed, SEND_WR)
         space.after_transfer = then
         batch.work.command.post(requests, space.number)

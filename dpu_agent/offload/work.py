@@ -8,8 +8,9 @@ may end at any time without waiting for it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -77,14 +78,18 @@ class Work:
     """One command. All methods but ``compute`` run in the lane's thread."""
 
     def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
-        self.command, self._pipeline, self._means = command, pipeline, means
-        self._ranges = [HostRange(*each[:3]) for each in command.descriptors.tolist()]
-        self._keys, self._slots = command.keys.copy(), command.slots.tolist()
+        self.command, self.pipeline, self.means = command, pipeline, means
+        self.descriptors: list[tuple[int, ...]] = command.descriptors.tolist()
+        self._keys, self.slots = command.keys.copy(), command.slots.tolist()
         self.ways: list[Way] = []
         self.unreadable: list[int] = []
         """Positions of the blocks to delete before the response."""
         self.open_batches = 0
         self.is_cancelled = False
+
+    @cached_property
+    def _ranges(self) -> list[HostRange]:
+        return [HostRange(*each[:3]) for each in self.descriptors]
 
     def items(self) -> Iterator[WorkItem]:
         """List the items. One whose status is not OK is only concluded."""
@@ -106,7 +111,7 @@ class JobWork(Work):
 
     def items(self) -> Iterator[WorkItem]:
         """List the pairs, without those that only pad the capsule."""
-        offered, statuses = self._means.accelerators, self.command.results["status"].tolist()
+        offered, statuses = self.means.accelerators, self.command.results["status"].tolist()
         try:
             self._steps = unpack_steps(self._keys.tobytes())
         except ConfigError:
@@ -125,7 +130,7 @@ class JobWork(Work):
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Run the steps."""
-        limit_bytes = self._means.accelerators.max_buffer_bytes
+        limit_bytes = self.means.accelerators.max_buffer_bytes
         try:
             item.length = run_steps(self._steps, source, out, item.position // 2, limit_bytes)
         except AuthenticationError:
@@ -141,7 +146,7 @@ class JobWork(Work):
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Count the buffer too."""
-        counts = self._means.counts
+        counts = self.means.counts
         counts["failed_buffers" if item.status else "buffers"] += 1
         counts["bad_tags"] += item.status is KeyStatus.BAD_TAG
         super().conclude(item, out)
@@ -152,12 +157,12 @@ class StoreWork(Work):
 
     def items(self) -> Iterator[WorkItem]:
         """List the blocks that have a slot."""
-        self.ways = [(name, False) for name in self._pipeline.algorithms]
+        self.ways = [(name, False) for name in self.pipeline.algorithms]
         self._sums = self.command.descriptors["checksum"].tolist()
         for position, source in enumerate(self._ranges):
-            if self._slots[position] >= 0:
-                item = WorkItem(position, source, HostRange(), self._means.slots.block_bytes)
-                if source.length > self._means.max_block_bytes:
+            if self.slots[position] >= 0:
+                item = WorkItem(position, source, HostRange(), self.means.slots.block_bytes)
+                if source.length > self.means.max_block_bytes:
                     item.status = KeyStatus.BAD_LENGTH
                 yield item
 
@@ -168,17 +173,15 @@ class StoreWork(Work):
             item.status = KeyStatus.CHECKSUM_MISMATCH
             return
         try:
-            item.length = self._pipeline.encode(self._keys[item.position].tobytes(), source, out)
+            item.length = self.pipeline.encode(self._keys[item.position].tobytes(), source, out)
             item.checksum = crc32(out[: item.length].data)
         except CodecError:
             item.status = KeyStatus.BAD_LENGTH
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Fill the slot. PUBLISH frees the slots of the items that are not OK."""
-        means = self._means
-        if not item.status and not means.slots.write(
-            self._slots[item.position], out[: item.length]
-        ):
+        means = self.means
+        if not item.status and not means.slots.write(self.slots[item.position], out[: item.length]):
             item.status = KeyStatus.ABORTED
         if not item.status:
             means.counts["encoded_blocks"] += 1
@@ -190,14 +193,21 @@ class StoreWork(Work):
 class RetrieveWork(Work):
     """RETRIEVE with at least one frame: decode the frames, and copy the raw blocks."""
 
+    def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
+        super().__init__(command, pipeline, means)
+        self.ways = [(name, True) for name in reversed(pipeline.algorithms)]
+        self._frames: set[int] = set()
+
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
-        self.ways = [(name, True) for name in reversed(self._pipeline.algorithms)]
-        self._frames: set[int] = set()
+        return self.items_at(range(len(self.slots)))
+
+    def items_at(self, positions: Iterable[int]) -> Iterator[WorkItem]:
+        """List the pinned blocks among some keys."""
         self._sums = self.command.results["checksum"].tolist()
-        for position, target in enumerate(self._ranges):
-            if self._slots[position] >= 0:
-                item = WorkItem(position, HostRange(), target, 0)
+        for position in positions:
+            if self.slots[position] >= 0:
+                item = WorkItem(position, HostRange(), self._ranges[position], 0)
                 try:
                     self._measure(item)
                 except CodecError:
@@ -207,28 +217,28 @@ class RetrieveWork(Work):
                 yield item
 
     def _measure(self, item: WorkItem) -> None:
-        slots, slot, part = self._means.slots, self._slots[item.position], self.command.part_offset
+        slots, slot, part = self.means.slots, self.slots[item.position], self.command.part_offset
         head, item.room = slots.read(slot, _HEADER_BYTES), slots.length(slot)
         if head[:MARK_BYTES].tobytes() == mark_of(self._keys[item.position].tobytes()):
             self._frames.add(item.position)
             item.room = plain_length(head)
         wanted = item.target.length
         item.start, item.length = (0, item.room) if part == WHOLE else (part, wanted)
-        if item.room > self._means.max_block_bytes:
+        if item.room > self.means.max_block_bytes:
             item.status = KeyStatus.ABORTED
         elif not 0 < item.length <= min(wanted, item.room - item.start):
             item.status, item.length = KeyStatus.BAD_LENGTH, item.room
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Decode. The decoded block gets a new checksum, so the frame is checked first."""
-        source = self._means.slots.read(self._slots[item.position])
+        source = self.means.slots.read(self.slots[item.position])
         if item.position not in self._frames:
             out[:], item.checksum = source, self._sums[item.position]
             return
         try:
             if not is_self_checking(source) and crc32(source.data) != self._sums[item.position]:
                 raise damaged("it has changed since it was stored")
-            self._pipeline.decode(self._keys[item.position].tobytes(), source, out)
+            self.pipeline.decode(self._keys[item.position].tobytes(), source, out)
             item.checksum = crc32(out.data)
         except CodecError:
             item.status, item.length = KeyStatus.NOT_FOUND, 0
@@ -237,9 +247,9 @@ class RetrieveWork(Work):
         """Note a block that cannot be decoded. Once it is deleted, a host can store it again."""
         if item.status is KeyStatus.NOT_FOUND:
             self.unreadable.append(item.position)
-            self._means.counts["unreadable_blocks"] += 1
+            self.means.counts["unreadable_blocks"] += 1
         elif not item.status and item.position in self._frames:
-            self._means.counts["decoded_blocks"] += 1
+            self.means.counts["decoded_blocks"] += 1
         super().conclude(item, out)
 
 

@@ -10,6 +10,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -47,6 +48,8 @@ _UNDOING = {ENCRYPT: "decrypt", COMPRESS: "decompress", QUANTISE: "dequantise", 
 _AGENT, _HOST, _PLAIN = "agent", "in the host", "plain RETRIEVE"
 _SPARE_BYTES = 8192
 """Room for what a step adds to a block."""
+_DEEP = 2
+"""A deep call has so many times the buffers. The host's cost of a call does not depend on them."""
 _LONG_TURN = 5
 """The few measurements of an agent that have a target take so many times as long."""
 
@@ -75,8 +78,8 @@ class OffloadBench:
         self._control = _start_agent(size, undo).control
         self._dpu = self._connect("")
         self._block = kv_block(size.block_bytes, seed=0)
-        memory = self._dpu.alloc(2 * size.depth * (size.block_bytes + _SPARE_BYTES))
-        self._sources, self._targets = memory.reshape(2, size.depth, -1)
+        memory = self._dpu.alloc(2 * _DEEP * size.depth * (size.block_bytes + _SPARE_BYTES))
+        self._sources, self._targets = memory.reshape(2, _DEEP * size.depth, -1)
 
     def measure_step(self, step: Step) -> None:
         """Measure one algorithm in one direction, on one core and through the agent."""
@@ -99,32 +102,33 @@ class OffloadBench:
         results.append(summarise(name, GBPS, ours, direct.name, theirs, _goal_of(step)))
         results.append(summarise(f"{name}-{PCIE}", GBPS, values[_AGENT], direct.name, theirs))
 
-    def measure_host(self, *steps: Step) -> None:
+    def measure_host(self, *steps: Step, is_deep: bool = False) -> None:
         """Measure this process's processor time for a job, with the agent and without."""
-        sources = self._sources_for(steps[0])
+        sources = self._sources_for(steps[0], is_deep=is_deep)
 
         def in_host() -> None:
-            for source, out in zip(sources, self._targets, strict=True):
+            for source, out in zip(sources, self._targets, strict=False):
                 run_steps(steps, source, out)
 
         calls = {_AGENT: self._job(list(steps), sources), _HOST: in_host}
         turns = {side: self._turn(call, len(sources), _LONG_TURN) for side, call in calls.items()}
         values = self._alternate({side: partial(cpu_seconds_per_gb, turns[side]) for side in turns})
-        name = "-".join([NAME, "host-cpu", *(step.kind for step in steps)])
+        name = "-".join([NAME, "host-cpu", *(step.kind for step in steps), *["deep"] * is_deep])
         self.report.results.append(
             summarise(name, "CPU s/GB", values[_AGENT], _HOST, values[_HOST], GOAL_HOST)
         )
 
-    def measure_retrieve(self) -> None:
+    def measure_retrieve(self, callers: int) -> None:
         """Measure RETRIEVE of encrypted blocks against a plain one followed by decryption."""
         step = _step_of(_AES, undo=True)
         direct = direct_call(step, self._sources_for(step)[0], self._block, self._targets[0])
         sides = {
-            _PLAIN: self._retrieving("", first_key=0),
-            OURS: self._retrieving(_AES, first_key=self._size.stored),
+            _PLAIN: self._retrieving("", 0, callers),
+            OURS: self._retrieving(_AES, self._size.stored, callers),
             _AES: self._on_one_core(direct.call),
         }
         values, name = self._alternate(sides), f"{NAME}-retrieve-decrypt"
+        name += f"-{callers}-at-once" * (callers > 1)
         pairs = zip(values[_PLAIN], values[_AES], strict=True)
         allowed = [1 / (1 / plain + 1 / aes) for plain, aes in pairs]
         self.report.results += [
@@ -132,30 +136,35 @@ class OffloadBench:
             summarise(name, GBPS, values[OURS], _PLAIN, values[_PLAIN]),
         ]
 
-    def _retrieving(self, pipeline: str, first_key: int) -> Measure:
-        size = self._size
-        host = BenchHost(self._connect(pipeline), size.block_bytes, size.depth)
+    def _retrieving(self, pipeline: str, first_key: int, callers: int) -> Measure:
+        """Return a measurement in which each caller has a connection and a thread."""
+        size, threads = self._size, self._undo.enter_context(ThreadPoolExecutor(callers))
+        dpus = [self._connect(pipeline) for _ in range(callers)]
+        hosts = [BenchHost(dpu, size.block_bytes, size.depth) for dpu in dpus]
         batches = np.split(bench_keys(first_key, size.stored), size.stored // size.depth)
-        host.store(batches)
-        retrieve = partial(host.retrieve, batches, 1)
-        return partial(rate_gbps, self._turn(retrieve, size.stored, _LONG_TURN))
+        if not dpus[0].match(batches[0]):
+            hosts[0].store(batches)
+        retrieves = (partial(host.retrieve, batches, 1) for host in hosts)
+        turns = [self._turn(retrieve, size.stored, _LONG_TURN) for retrieve in retrieves]
+        return partial(rate_gbps, lambda: sum(threads.map(lambda turn: turn(), turns)))
 
     def _connect(self, pipeline: str) -> host_driver.SyncDpu:
         config = replace(driver_config(PCIE, self._size.depth), pipeline=pipeline)
         return self._undo.enter_context(host_driver.connect_sync(self._control, config=config))
 
-    def _sources_for(self, step: Step) -> list[Bytes]:
+    def _sources_for(self, step: Step, *, is_deep: bool = False) -> Bytes:
         """Fill the registered sources with the block, which is encoded if ``step`` undoes."""
         before = [replace(step, undo=False)] if step.undo else []
         length = run_steps(before, self._block, self._sources[0])
         self._sources[1:] = self._sources[0]
-        return list(self._sources[:, :length])
+        return self._sources[: None if is_deep else self._size.depth, :length]
 
-    def _job(self, steps: list[Step], sources: list[Bytes]) -> Callable[[], None]:
+    def _job(self, steps: list[Step], sources: Bytes) -> Callable[[], None]:
         offered = self._dpu.capabilities()
         if not all(offered.find(step.algorithm, undo=step.undo) for step in steps):
             raise KvlaneError("the agent lacks a step, so the host would be measured in its place")
-        return lambda: require_moved(self._dpu.offload(steps, sources, self._targets).statuses)
+        targets = self._targets[: len(sources)]
+        return lambda: require_moved(self._dpu.offload(steps, sources, targets).statuses)
 
     def _on_one_core(self, call: Callable[[], object]) -> Measure:
         return lambda: 1 / cpu_seconds_per_gb(self._turn(call, 1))
@@ -210,6 +219,8 @@ def run(rounds: int, progress: Progress, size: OffloadSize = SIZE) -> Report:
         progress("the host's processor time")
         for chain in ([_AES], ["zstd"], ["zstd", _AES]):
             bench.measure_host(*map(_step_of, chain))
+        bench.measure_host(_step_of(_AES), is_deep=True)
         progress("RETRIEVE with decryption")
-        bench.measure_retrieve()
+        for callers in (1, 4):
+            bench.measure_retrieve(callers)
     return bench.report

@@ -22,7 +22,6 @@ from emulator.bench.engine import BareEnd
 from emulator.bench.report import Goal, MissingPeer, Report, summarise
 from emulator.bench.rounds import Progress, alternate
 from emulator.bench.transfer import GBPS
-from emulator.ibverbs.port import keep_apart
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.link.udp import UdpLink
@@ -31,6 +30,7 @@ from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import FabricConfig
 from kvlane.errors import KvlaneError
 from kvlane.jit.folder import child_environment
+from kvlane.processors import keep_apart
 from kvlane.verbs.enums import Mtu, WrOpcode
 from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
 

@@ -6,7 +6,7 @@ import logging
 import mmap
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from emulator.link.frames import Burst, Link
 from emulator.pyverbs.fabric import Port
 from emulator.roce.engine import RoceEngine
 from kvlane.calls import Callbacks
+from kvlane.processors import keep_apart
 from kvlane.verbs.records import new_records
 
 _log = logging.getLogger(__name__)
@@ -33,17 +34,6 @@ def shared_memory(nbytes: int) -> tuple[int, Any]:
     except OSError:
         os.close(fd)
         raise
-
-
-def keep_apart(index: int, threads: int) -> None:
-    """Give the calling thread its share of the processors, as number ``index`` of ``threads``.
-
-    Linux often leaves threads that wake each other on one processor, which halves their rate.
-    """
-    processors = sorted(os.sched_getaffinity(0))
-    if threads <= len(processors):
-        with suppress(OSError):
-            os.sched_setaffinity(0, processors[index::threads])
 
 
 class Bridge:

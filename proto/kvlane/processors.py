@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,3 +94,14 @@ def text_of(path: Path) -> str:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
         return ""
+
+
+def keep_apart(index: int, threads: int) -> None:
+    """Give the calling thread its share of the processors, as number ``index`` of ``threads``.
+
+    Linux often leaves threads that wake each other on one processor, which halves their rate.
+    """
+    processors = sorted(os.sched_getaffinity(0))
+    if threads <= len(processors):
+        with suppress(OSError):
+            os.sched_setaffinity(0, processors[index::threads])

@@ -17,6 +17,7 @@ from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.frames import BODY_AT
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.profile import Accelerators
 from kvlane.calls import Callbacks
@@ -27,6 +28,7 @@ from kvlane.namespace import Namespace
 from kvlane.rawmem import copy
 from kvlane.verbs.enums import WrOpcode
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
+from tests.support.pipelines import AES, KeyPlace
 
 DIGEST = pack_steps([Step("sha256", digest_only=True)])
 COPIES = Callbacks()
@@ -174,3 +176,29 @@ def test_modelled_accelerators_are_shared(tmp_path: Path, monkeypatch: pytest.Mo
     path.write_text("gb_per_s: {brotli: {forward: 1}}")
     with pytest.raises(ConfigError, match="unknown algorithm 'brotli'"):
         Accelerators(str(path), model_rates=False)
+
+
+@pytest.mark.parametrize("damaged", [None, 0, 1, 2])
+def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
+    rig: OffloadRig, tmp_path: Path, damaged: int | None
+) -> None:
+    rig.parts = Offload(OffloadConfig(**KeyPlace(tmp_path).settings))
+    host, lengths = rig.host(5, AES), [100, 1, 133]
+    host.fill([0, 1, 2])
+    short = host.descriptors(0, 1, 2)
+    short["length"] = lengths
+    assert rig.statuses(host, Opcode.STORE, key_array(1, 2, 3), short) == [KeyStatus.OK] * 3
+    if damaged is not None:
+        (slot,) = np.flatnonzero(rig.store.arrays.table["length"] == lengths[damaged] + 92)
+        rig.pool.arena.buffer[slot * BLOCK_BYTES + BODY_AT] ^= 1
+    host.send(Opcode.RETRIEVE, key_array(1, 2, 3, 4), host.descriptors(4, 5, 6, 7))
+    results = rig.response(host).results
+    for i, length in enumerate(lengths):
+        block = host.block(i)[: 0 if i == damaged else length].tobytes()
+        status = KeyStatus.NOT_FOUND if i == damaged else KeyStatus.OK
+        assert (results[i]["status"], results[i]["length"]) == (status, len(block))
+        assert host.block(4 + i).tobytes() == block.ljust(BLOCK_BYTES, b"\0")
+        assert results[i]["checksum"] == zlib.crc32(block)
+    assert results[3]["status"] == KeyStatus.NOT_FOUND
+    sound = 3 if damaged is None else 2
+    assert rig.offload.counts["decoded_blocks"] == rig.store.stats().blocks == sound

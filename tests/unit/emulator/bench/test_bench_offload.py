@@ -25,7 +25,7 @@ def test_all_targets_are_reported_even_without_openssl(monkeypatch: pytest.Monke
     report = offload.run(1, lambda _: None, offload.OffloadSize(4096, 2, 4, seconds=0.001))
     assert list(report.missing) == [OPENSSL]
     targets = Counter(row.target for row in report.results if row.target)
-    assert targets == {0.9: 2, 0.85: 15, 0.25: 6, 0.1: 3}
+    assert targets == {0.9: 2, 0.85: 16, 0.25: 6, 0.1: 4}
     through_agent = [row.target for row in report.results if row.name.endswith("-pcie")]
     assert through_agent == [None] * 2 * len(ALGORITHMS)
 

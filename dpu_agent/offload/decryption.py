@@ -1,0 +1,103 @@
+"""The short way for a RETRIEVE whose blocks are whole frames that are only encrypted.
+
+AES takes less time for a block than the Python of an item, which also holds the GIL against the
+other threads. So these batches do without items, and leave each block that fails to them.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from deflate import crc32
+
+from dpu_agent.data._capsule_kernels import WHOLE
+from dpu_agent.data.frame_mark import mark_of
+from dpu_agent.data.offloaded import BATCH_BUFFERS
+from dpu_agent.offload.batches import LINE_BYTES, Move, OffloadBatch, item_batches
+from dpu_agent.offload.frames import BODY_AT, HEADER, ONLY_ENCRYPTED
+from dpu_agent.offload.work import Bytes, RetrieveWork, Work
+from kvlane.capsule import KeyStatus
+from kvlane.codecs.steps import TAG_BYTES
+from kvlane.limits import KEY_BYTES
+
+_BATCH_BYTES = 8 << 20
+"""Small enough that one batch is sent while others are decrypted."""
+
+
+class DecryptionBatch:
+    """Frames of one algorithm. See ``OffloadBatch``."""
+
+    def __init__(self, work: RetrieveWork, algorithm: str) -> None:
+        self.work: Work = work
+        self._items_at, self.algorithm, self.nbytes = work.items_at, algorithm, 0
+        self.positions: list[int] = []
+        self._frames: list[tuple[bytes, memoryview]] = []
+        self._moves: list[Move] = []
+        self._sums: list[int] = []
+        """The checksums of the first blocks, as far as they are decrypted."""
+
+    def add(self, position: int, key: bytes, frame: memoryview, addr: int, rkey: int) -> None:
+        """Place a block behind the others."""
+        length = len(frame) - BODY_AT - TAG_BYTES
+        self.positions.append(position)
+        self._frames.append((key, frame))
+        self._moves.append((self.nbytes, addr, rkey, length))
+        self.nbytes += length + -length % LINE_BYTES
+
+    def reads(self) -> list[Move]:
+        """Return nothing: the frames lie in pinned slots."""
+        return []
+
+    def compute(self, memory: Bytes) -> int:
+        """Decrypt up to the first block that fails."""
+        view, cipher = memory.data, self.work.pipeline.cipher
+        assert cipher is not None
+        bodies = [view[at : at + length] for at, _, _, length in self._moves]
+        with suppress(Exception):  # an item meets the error again, and reports it
+            for body in cipher.decrypt_each(self.algorithm, self._frames, bodies):
+                self._sums.append(crc32(body))
+        return sum(map(len, bodies[: len(self._sums)]))
+
+    def conclude(self, memory: Bytes) -> tuple[list[Move], list[OffloadBatch]]:  # noqa: ARG002
+        """Report the decrypted blocks, and make items of the others."""
+        work, done = self.work, len(self._sums)
+        lengths, sums = work.command.results["length"], work.command.results["checksum"]
+        for position, move, checksum in zip(self.positions, self._moves, self._sums, strict=False):
+            lengths[position], sums[position] = move[3], checksum
+        work.means.counts["decoded_blocks"] += done
+        left = self.positions[done:]
+        return self._moves[:done], item_batches(work, self._items_at(left)) if left else []
+
+    def abort(self) -> None:
+        """Report all blocks as ABORTED."""
+        self.work.command.results["status"][self.positions] = KeyStatus.ABORTED
+
+
+def decryption_batches(work: RetrieveWork) -> list[OffloadBatch] | None:
+    """Cut a RETRIEVE into batches; return None if any block needs an item."""
+    command, means, arena = work.command, work.means, work.means.slots.view
+    if arena is None or work.pipeline.cipher is None or command.part_offset != WHOLE:
+        return None
+    keys, stored = command.keys.tobytes(), command.results["length"].tolist()
+    batches: list[DecryptionBatch] = []
+    for position, (addr, rkey, room, *_) in enumerate(work.descriptors):
+        if (slot := work.slots[position]) < 0:
+            continue
+        key = keys[position * KEY_BYTES : (position + 1) * KEY_BYTES]
+        frame = arena[slot * means.slots.block_bytes :][: stored[position]]
+        length = len(frame) - BODY_AT - TAG_BYTES
+        if not 0 < length <= room:
+            return None
+        mark, claimed, recipe = HEADER.unpack_from(frame)
+        algorithm = ONLY_ENCRYPTED.get(recipe)
+        if algorithm is None or claimed != length or mark != mark_of(key):
+            return None
+        if not batches or not _has_room(batches[-1], algorithm, length):
+            batches.append(DecryptionBatch(work, algorithm))
+        batches[-1].add(position, key, frame, addr, rkey)
+    return list(batches)
+
+
+def _has_room(batch: DecryptionBatch, algorithm: str, length: int) -> bool:
+    fits = batch.nbytes + length <= _BATCH_BYTES and len(batch.positions) < BATCH_BUFFERS
+    return fits and batch.algorithm == algorithm
