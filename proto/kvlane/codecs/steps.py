@@ -29,8 +29,14 @@ _UNDO, _DIGEST_ONLY = 1, 2
 _COUNTS = [bytes([count]) for count in range(MAX_STEPS + 1)]
 
 
+class _KeepsPacked:
+    """A slot for ``pack_steps``. As a field it would appear in pickles and in ``asdict``."""
+
+    __slots__ = ("_packed",)
+
+
 @dataclass(frozen=True, slots=True)
-class Step:
+class Step(_KeepsPacked):
     """One algorithm with its parameters."""
 
     algorithm: str
@@ -49,8 +55,6 @@ class Step:
     nonce: bytes = b""
     """The first buffer's nonce; each further buffer adds 1. Empty draws a random one."""
     aad: bytes = b""
-    _packed: bytes = field(default=b"", init=False, repr=False, compare=False)
-    """Set by the first ``pack_steps``."""
 
     def __post_init__(self) -> None:
         name = self.algorithm
@@ -91,7 +95,7 @@ def pack_steps(steps: Sequence[Step]) -> bytes:
         raise ConfigError(f"a job has {len(steps)} steps; pass 1 to {MAX_STEPS}")
     packed = _COUNTS[len(steps)]
     for step in steps:
-        packed += step._packed or _pack(step)
+        packed += getattr(step, "_packed", b"") or _pack(step)
     return packed
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import copy
+import pickle
+from dataclasses import asdict, astuple, replace
 from typing import Any
 
 import pytest
@@ -72,3 +74,11 @@ def test_a_pipeline_has_a_fixed_order_and_one_step_of_a_kind() -> None:
     for text in ("zstd,lz4", "rot13"):
         with pytest.raises(ConfigError, match=text):
             parse_pipeline(text)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_packing_leaves_no_trace_in_a_step(step: Step) -> None:
+    fresh, packed = replace(step), pack_steps([step])
+    assert (pickle.dumps(step), astuple(step)) == (pickle.dumps(fresh), astuple(fresh))
+    for same in (Step(**asdict(step)), copy.deepcopy(step), pickle.loads(pickle.dumps(step))):
+        assert (same, pack_steps([same])) == (step, packed)
