@@ -97,6 +97,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> OffloadResult:
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
+        self._session.require_open()
         jobs = self._session.jobs
         if short := jobs.run_short(self._short_path.offload, steps, sources, into):
             return short

@@ -29,6 +29,11 @@ class CallSpans:
         self._owed += self._ratio
         return True
 
+    def take_back(self) -> None:
+        """Undo the count of ``skips`` for a call that ``follow`` will count again."""
+        if self._export.is_caller_sampled() is None:
+            self._owed -= self._ratio
+
     def follow(self, operation: Operation[Any]) -> None:
         """Begin the span of an operation that has no job yet, if it is to be traced."""
         if self.skips():

@@ -95,7 +95,8 @@ class ShortPath:
             self._poller.run(operation := SingleOperation(job))
             return self.result_of(operation)
         else:
-            result = None
+            self._decline(job)
+            return None
         job.owners = None
         self._free.append(job)
         return result
@@ -107,8 +108,7 @@ class ShortPath:
             return None
         if prepare(job.address, opcode, len(keys), rows, self._memory.snapshot, False):
             return SingleOperation(job)
-        job.owners = None
-        self._free.append(job)
+        self._decline(job)
         return None
 
     def result_of(self, operation: SingleOperation) -> Any:
@@ -163,6 +163,13 @@ class ShortPath:
         job.key_bytes[: len(keys)] = keys
         job.deadline_ns = monotonic_ns() + self._timeout_ns
         return job
+
+    def _decline(self, job: SingleJob) -> None:
+        """Undo ``_take_job`` for a call that takes the general path after all."""
+        if self.spans is not None:
+            self.spans.take_back()
+        job.owners = None
+        self._free.append(job)
 
 
 def _joined(keys: Any) -> bytes:

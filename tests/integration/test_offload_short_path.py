@@ -110,6 +110,8 @@ def test_other_calls_take_the_general_path(dpu: SyncDpu) -> None:
     dpu.close()
     with pytest.raises(SessionError):
         dpu.checksum(sources, sources)
+    with pytest.raises(SessionError):
+        dpu.offload([], sources, sources)
 
 
 @pytest.mark.parametrize("link", ["pcie", "udp"])

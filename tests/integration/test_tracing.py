@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.sdk.trace import TracerProvider, sampling
@@ -85,6 +86,19 @@ async def test_a_share_of_calls_is_traced_also_if_the_agent_traces_none(collecto
             assert await dpu.match(keys_of(0, count)) == 0
         until(lambda: len(spans) >= 3)
     assert [each.attributes[0].value.int_value for each in spans] == [4, 8, 12]
+
+
+def test_a_call_that_leaves_the_short_path_counts_once(collector: Any) -> None:
+    url, spans = collector
+    config = DriverConfig(tracing_endpoint=url, tracing_ratio=0.25)
+    unregistered = np.zeros((2, 1, 64), np.uint8)
+    with host_driver.connect_sync("emulated:", config=config) as dpu:
+        for _ in range(12):
+            assert dpu.checksum(*unregistered).ok.all()
+        for _ in range(4):
+            dpu.match(keys_of(0, 1))
+        until(lambda: any(each.name == "kvlane.match" for each in spans))
+    assert [each.name for each in spans] == ["kvlane.offload"] * 3 + ["kvlane.match"]
 
 
 @pytest.mark.parametrize("wrong", [{"tracing_endpoint": "host:4317"}, {"tracing_ratio": 2}])
