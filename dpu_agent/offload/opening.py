@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Callable
 
@@ -26,7 +27,7 @@ class Offload:
     def __init__(self, config: OffloadConfig) -> None:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = Pipelines(config)
-        self._threads = config.threads
+        self._threads, self._lane_numbers = config.threads, itertools.count()
 
     def new_server(
         self,
@@ -37,7 +38,8 @@ class Offload:
         """Make the offload server of one lane."""
         largest = MAX_PIPELINE_SHRINK * blocks.store.block_bytes
         means = Means(self.accelerators, SlotBytes(blocks, lower), largest, Counter())
-        return OffloadServer(blocks.pool.device, means, self._threads, in_lane)
+        lane_number = next(self._lane_numbers)
+        return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)
 
     def pipeline_for(self, namespace: Namespace, asked: str, slot_bytes: int) -> Pipeline:
         """Return a session's pipeline; raise ``ConfigError`` if its blocks would fit no slot."""

@@ -74,6 +74,7 @@ class OffloadServer:
         means: Means,
         threads: int,
         in_lane: Callable[[Callable[[], None]], object],
+        lane_number: int,
     ) -> None:
         self._device, self._means, self._in_lane = device, means, in_lane
         self.counts = means.counts
@@ -83,9 +84,10 @@ class OffloadServer:
         """Is told the tenant and the duration of each batch, by the thread that computed it."""
         self._waiting: dict[int, deque[OffloadBatch]] = {}
         self._workspaces = [_Workspace(number) for number in range(threads + SPARE_WORKSPACES)]
-        numbers = itertools.count()
+        # Threads start on demand. So that first threads do not crowd, each lane begins elsewhere.
+        numbers = itertools.count(lane_number)
         self._threads = ThreadPoolExecutor(
-            threads, "kvlane-offload", lambda: keep_apart(next(numbers), threads)
+            threads, "kvlane-offload", lambda: keep_apart(next(numbers) % threads, threads)
         )
         self._closing = threading.Event()
 

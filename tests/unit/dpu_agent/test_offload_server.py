@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -202,3 +203,50 @@ def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
     assert results[3]["status"] == KeyStatus.NOT_FOUND
     sound = 3 if damaged is None else 2
     assert rig.offload.counts["decoded_blocks"] == rig.store.stats().blocks == sound
+
+
+def test_a_retrieve_of_two_ciphers_and_epochs_notices_a_destroyed_key(
+    rig: OffloadRig, tmp_path: Path
+) -> None:
+    place, tenant = KeyPlace(tmp_path), Namespace().name
+    rig.parts = Offload(OffloadConfig(**place.settings))
+    strong, weak = rig.host(5, AES), rig.host(6, "aes-128-gcm")
+    blocks = []
+
+    def store(host: CapsuleHost) -> None:
+        host.block(0)[:] = len(blocks) + 1
+        short = host.descriptors(0)
+        short["length"] = 100
+        assert rig.statuses(host, Opcode.STORE, key_array(len(blocks)), short) == [KeyStatus.OK]
+        blocks.append(host.block(0)[:100].tobytes())
+
+    def retrieved(*keys: int) -> list[bytes | None]:
+        into = strong.descriptors(*range(1, 1 + len(keys)))
+        statuses = rig.statuses(strong, Opcode.RETRIEVE, key_array(*keys), into)
+        return [
+            None if bad else strong.block(i + 1)[:100].tobytes() for i, bad in enumerate(statuses)
+        ]
+
+    store(strong)
+    place.run("rotate", tenant)
+    store(strong)
+    store(weak)
+    assert retrieved(0, 1, 2) == blocks
+    place.run("destroy", tenant, "--yes")
+    store(strong)
+    assert retrieved(3, 0, 1, 2) == [blocks[3], None, None, None]
+    assert rig.store.stats().blocks == 1
+
+
+def test_the_first_threads_of_two_lanes_get_different_processors(
+    rig: OffloadRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shares: list[list[int]] = []
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2, 3})
+    monkeypatch.setattr(os, "sched_setaffinity", lambda _, share: shares.append(share))
+    parts = Offload(OffloadConfig(threads=2))
+    for _ in range(3):
+        server = parts.new_server(Blocks(rig.store, rig.pool), None, rig.computed.put)
+        server._threads.submit(int).result()
+        server.close()
+    assert shares == [[0, 2], [1, 3], [0, 2]]
