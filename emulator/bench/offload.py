@@ -49,7 +49,7 @@ _AGENT, _HOST, _PLAIN = "agent", "in the host", "plain RETRIEVE"
 _SPARE_BYTES = 8192
 """Room for what a step adds to a block."""
 _DEEP = 2
-"""A deep call has so many times the buffers. The host's cost of a call does not depend on them."""
+"""A deep call has so many times the buffers, which share the host's fixed cost of a call."""
 _LONG_TURN = 5
 """The few measurements of an agent that have a target take so many times as long."""
 

@@ -377,3 +377,20 @@ def test_an_interrupted_post_leaves_the_queue_to_others(
     with pytest.raises(KeyboardInterrupt):
         poller.post(exist())
     assert poller._turn_of is None
+
+
+def test_a_thread_that_is_parked_long_takes_a_new_operation_at_once(
+    rig: Rig, poller: Poller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("host_driver.command_queue.poller.IDLE_WAIT_MS", 1000 * FOR_EVER_S)
+
+    def lasting_call(*_: object) -> int:
+        poller._wake()
+        until(lambda: poller._is_parked_long)
+        return 0
+
+    until(lambda: poller._thread in poller._device.asleep)  # type: ignore[attr-defined]
+    monkeypatch.setattr(rig.queue, "call_directly", lasting_call)
+    poller.call_directly(Mock(), 0, 0, None, None)
+    submitted(poller)
+    until(lambda: rig.queue.in_flight == 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
+from kvlane.codecs import plain_passes, quantisation
 from kvlane.codecs.number_formats import CODES
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import (
@@ -82,6 +84,23 @@ def test_special_values_leave_their_neighbours_alone(algorithm: str, dtype: str)
     )
     np.testing.assert_array_equal(back, [np.nan, infinity, -infinity, 3, 0, 0, 0, 0, np.nan])
     assert np.signbit(back[5]) == (algorithm in FP8)
+
+
+@every_format
+def test_one_pass_over_groups_writes_what_two_passes_do(
+    algorithm: str, dtype: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def outputs() -> Iterator[bytes]:
+        for group, count in product((1, 15, 33, 128, 4097, 1 << 24), (0, 1, 257, 4096, 8195)):
+            step, source = Step(algorithm, dtype=dtype, group=group), SHUFFLED[:count].view("u1")
+            guarded = np.full(quantisation.bound(step, len(source)) + 130, 0xA5, np.uint8)
+            quantisation.apply(step, source, guarded[65:-65])
+            yield guarded.tobytes()
+
+    fused = list(outputs())
+    monkeypatch.setattr(quantisation, "_compiled", lambda: None)
+    monkeypatch.setattr(quantisation, "_runner", lambda: plain_passes.run_pass)
+    assert fused == list(outputs())
 
 
 def test_the_documented_format() -> None:
