@@ -22,7 +22,7 @@ from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
 from kvlane.calls import PROTOTYPE
-from kvlane.errors import QueueFullError, VerbsError
+from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.enums import AccessFlags, QpState
@@ -200,9 +200,14 @@ class PcieDevice:
                 allocation, offset = found
                 place = (allocation.map_id, offset)
                 self._connections.announce(allocation)
-            key = self._board.add(int(buffer.ctypes.data), int(buffer.nbytes), access, place)
-            if found is not None and found[0].is_borrowed:
-                self._loans[key] = found[0].map_id
+            loan = found[0].map_id if found is not None and found[0].is_borrowed else None
+            try:
+                key = self._board.add(int(buffer.ctypes.data), int(buffer.nbytes), access, place)
+            except CapacityError:
+                self._end_loan(loan)
+                raise
+            if loan is not None:
+                self._loans[key] = loan
             self._regions[key] = PcieRegion(self, buffer, key)
             return self._regions[key]
 
@@ -218,10 +223,13 @@ class PcieDevice:
         with self.lock:
             if is_first:
                 self._board.forget(region.lkey)
-            if region.lkey in self._loans:
-                self._allocations.give_back(self._loans.pop(region.lkey))
-                self._connections.sweep()
+            self._end_loan(self._loans.pop(region.lkey, None))
             self._release_if_closed()
+
+    def _end_loan(self, map_id: int | None) -> None:
+        if map_id is not None:
+            self._allocations.give_back(map_id)
+            self._connections.sweep()
 
     def create_cq(self, depth: int) -> PcieCq:
         """A completion queue."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from emulator.pcie import mapping
+from emulator.pcie import layout, mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
 from emulator.pcie.mapping import HUGE_PAGE_BYTES
@@ -172,3 +172,13 @@ def test_a_device_lends_its_memory_to_another_of_the_process(device: Device) -> 
             descriptors.append(len(os.listdir("/proc/self/fd")))
         assert reader.counters()["bounced_bytes"] == 0
         assert descriptors[1] == descriptors[2]
+
+
+def test_a_refused_region_keeps_no_loan(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = device.alloc(4096)
+    monkeypatch.setattr(layout, "REGION_CAPACITY", 1)
+    with closing(PcieDevice()) as full:
+        descriptors = len(os.listdir("/proc/self/fd"))
+        with pytest.raises(CapacityError, match="regions are registered"):
+            full.register(memory, AccessFlags.REMOTE_READ)
+        assert len(os.listdir("/proc/self/fd")) <= descriptors
