@@ -18,7 +18,9 @@ from kvlane.cluster.node import WAYS, Way
 from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
-_LOOK_FOR_ROOM_S = 0.002
+_LOOK_AGAIN_S = 0.002
+_AWAIT_WRITER_NS = 50 * MS
+"""Blocks that a want or a host is writing are not fetched again for so long."""
 
 
 class Commands:
@@ -63,17 +65,22 @@ class Commands:
         deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
         keys = command.keys
         while self._is_crowded(len(keys)) and time.monotonic_ns() < deadline:
-            await asyncio.sleep(_LOOK_FOR_ROOM_S)
+            await asyncio.sleep(_LOOK_AGAIN_S)
         self._wanted_slots += len(command.keys)
-        holder, may_want = 0, command.may_want
+        holder, may_want, fetch_at = 0, command.may_want, 0
         try:
             while not holder and len(keys := pins.enter_context(self._own.kept(keys))):
-                if time.monotonic_ns() >= deadline:
+                if (now := time.monotonic_ns()) >= deadline:
                     break
+                if now < fetch_at:
+                    await asyncio.sleep(_LOOK_AGAIN_S)
+                    continue
                 may_want = may_want and len(keys) <= self._most_wanted_keys
                 way = Search.retrieve_or_want if may_want else Search.retrieve
-                keys, holder = await self._fetch(way, keys, command.owner, deadline)
-                may_want = False
+                keys, search = await self._fetch(way, keys, command.owner, deadline)
+                holder, may_want = search.want_from, False
+                if search.unmoved:
+                    fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
             return holder
         finally:
             self._wanted_slots -= len(command.keys)
@@ -86,10 +93,10 @@ class Commands:
 
     async def _fetch(
         self, way: Way, keys: KeyArray, owner: int, deadline: int
-    ) -> tuple[KeyArray, int]:
+    ) -> tuple[KeyArray, Search]:
         """Fetch each block once, however many commands need it.
 
-        Return the keys that may have come, and the search's ``want_from``.
+        Return the keys that may have come, and the search.
         """
         names: list[bytes] = keys.view(f"V{KEY_BYTES}").ravel().tolist()
         earlier = {self._fetching[name] for name in names if name in self._fetching}
@@ -106,4 +113,4 @@ class Commands:
             fetched.set_result(None)
         if earlier:
             await asyncio.wait(earlier, timeout=(deadline - time.monotonic_ns()) / SECOND)
-        return keys[came], search.want_from
+        return keys[came], search

@@ -37,6 +37,8 @@ class _FetchSession:
     channel: Channel | None = None
     """None while the session opens."""
     takes_wants: bool = False
+    fetched_at: int = 0
+    """The time of the last ``fetch`` that had keys."""
     requests: dict[int, tuple[Packet, asyncio.Future[Packet]]] = field(default_factory=dict)
 
 
@@ -49,7 +51,6 @@ class Fetcher:
         self._terms, self._routes = SessionTerms(protects=protects), routes
         self._edge, self._lane, self._most_sessions = edge, lane, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
-        """In the order of their last use."""
 
     async def fetch(self, holder: Rumor, owner: int, keys: bytes) -> Packet:
         """Have a holder store blocks here; a caller that gives up ends the whole session."""
@@ -57,6 +58,8 @@ class Fetcher:
         request = Packet(fetch=keys, number=self._edge.node.mail.new_number())
         while (session := self._session_for(holder, owner)) is None:
             await asyncio.sleep(_LOOK_FOR_ROOM_S)
+        if keys:
+            session.fetched_at = monotonic_ns()
         answer: asyncio.Future[Packet] = loop.create_future()
         session.requests[request.number] = request, answer
         if session.channel is not None:
@@ -70,6 +73,9 @@ class Fetcher:
             del session.requests[request.number]
             if not session.requests:
                 session.idle = loop.call_later(IDLE_S, self._end_idle, session, holder)
+
+    def _used_at(self, session: _FetchSession) -> int:
+        return max(session.fetched_at, self._routes.board.last_want_at(*session.key))
 
     def _end_idle(self, session: _FetchSession, holder: Rumor) -> None:
         """Close a session, or keep it open at both ends if wants have used it."""
@@ -99,13 +105,13 @@ class Fetcher:
 
     def _session_for(self, holder: Rumor, owner: int) -> _FetchSession | None:
         """The open session or a new one; None while all sessions are busy with other holders."""
-        session = self._sessions.pop((holder.boot, owner), None)
+        session = self._sessions.get((holder.boot, owner))
         if session is None:
             if len(self._sessions) >= self._most_sessions:
-                oldest = next((each for each in self._sessions.values() if not each.requests), None)
-                if oldest is None:
+                idle = [each for each in self._sessions.values() if not each.requests]
+                if not idle:
                     return None
-                self._close(oldest, "it was idle")
+                self._close(min(idle, key=self._used_at), "it was idle")
             session = _FetchSession((holder.boot, owner), self._edge.node.mail.new_number())
             session.task = self._edge.spawn(self._run(session, holder, owner))
         elif session.idle is not None:

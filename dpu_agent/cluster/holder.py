@@ -85,11 +85,13 @@ class Holder:
             overdue.cancel()
         if statuses is None:
             channel.close()
-        else:
-            channel.send(Packet(number=request.number, found=statuses.tobytes()))
+            return
+        is_unmoved = statuses == int(KeyStatus.EXISTS)
+        statuses[is_unmoved], unmoved = OK, int(is_unmoved.sum())
+        channel.send(Packet(number=request.number, found=statuses.tobytes(), unmoved=unmoved))
 
     async def _send(self, number: int, keys: KeyArray) -> Statuses | None:
-        """OK for each block that the other agent has now; None when the session has ended."""
+        """The statuses of the STORE, or NOT_FOUND; None when the session has ended."""
         loop, slots = asyncio.get_running_loop(), await self._own.pin(keys)
         statuses, held = np.full(len(keys), NOT_FOUND, np.uint8), slots >= 0
         if not held.any():
@@ -104,5 +106,5 @@ class Holder:
         if (stored := await ended.get()) is None:
             return None
         self._edge.node.mail.counts["sent_blocks_total"] += int(np.count_nonzero(stored == OK))
-        statuses[held] = np.where(stored == int(KeyStatus.EXISTS), OK, stored)
+        statuses[held] = stored
         return statuses

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -12,7 +14,7 @@ import numpy as np
 import pytest
 
 from emulator.cluster.local import LocalAgent, LocalCluster
-from host_driver import KeyStatus, SyncDpu
+from host_driver import KeyStatus, Namespace, SyncDpu
 from kvlane.cluster.limits import WANTS
 from tests.support.clusters import (
     BLOCK_BYTES,
@@ -25,9 +27,19 @@ from tests.support.clusters import (
     store,
 )
 from tests.support.driver_calls import frozen, wait_until
+from tests.support.pipelines import AES, KeyPlace, tensors
 
 LARGE_BYTES = 1 << 20
 _SEEDS = itertools.count(10_000)
+IDLE_S = 0.4
+SOON_IDLE = f"""
+import runpy, sys
+from dpu_agent.cluster import fetcher
+fetcher.IDLE_S = {IDLE_S}
+del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
+runpy.run_module("emulator", run_name="__main__")
+"""
+"""A prefix's program: it runs the agent with a short ``IDLE_S``."""
 
 
 PLACED = {"mirror_members": 0, "replicas": 1}
@@ -164,6 +176,100 @@ def test_large_blocks_are_sent_on_while_others_still_come(link: str) -> None:
             assert np.array_equal(into, blocks)
             await_rest(source, dpu)
     assert (grown["searches_total"], grown["fetched_blocks_total"]) == (0, 24)
+
+
+def test_blocks_that_wants_and_searches_both_ask_for_are_counted_once() -> None:
+    keys, callers = keys_of(10, 24), WANTS + 4
+    with cluster_of(2, f"--block-bytes={LARGE_BYTES}", "--capacity=40MiB") as cluster:
+        agent, holder = cluster.agents
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source, host_of(agent) as dpu:
+            source.store(keys, np.ones((24, LARGE_BYTES), np.uint8))
+            cluster.settle()
+            buffers = [dpu.alloc(24 * 8).reshape(24, 8) for _ in range(callers)]
+            with growth_of(agent) as grown:
+                with ThreadPoolExecutor(callers) as threads:
+                    list(threads.map(lambda into: dpu.retrieve(keys, into, offset=0), buffers))
+                await_rest(source, dpu)
+            assert np.all(buffers)
+    assert grown["fetched_blocks_total"] == 24
+
+
+def test_a_session_that_wants_use_is_not_the_one_that_makes_room() -> None:
+    with cluster_of(4, "--set=cluster.max_peer_sessions=2") as cluster:
+        agent, used, unused, new = cluster.agents
+        for holder in (used, unused, used, new):
+            open_route(cluster, agent, holder)
+        with host_of(used) as source, host_of(agent) as dpu:
+            store(source, keys := keys_of(11, 1))
+            cluster.settle()
+            with growth_of(agent) as grown:
+                assert retrieved(dpu, keys) == [True]
+    assert (grown["wants_total"], grown["searches_total"]) == (1, 0)
+
+
+def test_wants_keep_a_session_open_at_both_ends_and_idleness_ends_it() -> None:
+    with cluster_of(0) as cluster:
+        agent, holder = (cluster.add(prefix=(sys.executable, "-c", SOON_IDLE)) for _ in range(2))
+        with host_of(holder) as source, host_of(agent) as dpu:
+
+            def searches(count: int, pause_s: float) -> float:
+                """Open the session, then count the searches of some RETRIEVEs with pauses."""
+                store(source, keys := keys_of(next(_SEEDS), count))
+                open_route(cluster, agent, holder)
+                with growth_of(agent) as grown:
+                    for key in np.split(keys, count):
+                        time.sleep(pause_s)
+                        assert retrieved(dpu, key) == [True]
+                return grown["searches_total"]
+
+            # A busy machine may spoil an attempt, but cannot make one succeed.
+            wait_until(lambda: searches(32, IDLE_S / 8) == 0)
+            wait_until(lambda: searches(1, 3 * IDLE_S) == 1)
+
+
+def test_a_session_that_ends_gives_its_wants_back() -> None:
+    keys = keys_of(12, 2 * WANTS)
+    with cluster_of(2, "--set=cluster.network=wan", *KINDS["pcie"]) as cluster:
+        agent, holder = cluster.agents
+        open_route(cluster, agent, holder)
+        with host_of(holder) as source, host_of(agent) as leaving, host_of(agent) as dpu:
+            store(source, keys)
+            cluster.settle()
+            before = agent.figures()["wants_total"]
+            with frozen(holder.process.pid):
+                for key in np.split(keys[:WANTS], WANTS):
+                    leaving.begin_retrieve(key, np.zeros((1, BLOCK_BYTES), np.uint8))
+                wait_until(lambda: agent.figures()["wants_total"] == before + WANTS)
+                leaving.abandon()
+                wait_until(lambda: dpu.stats().sessions == 1)
+            wait_until(lambda: agent.figures()["held_blocks"] > WANTS)
+            open_route(cluster, agent, holder)
+            assert all(retrieved(dpu, keys))
+            await_rest(source, dpu)
+
+
+def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path: Path) -> None:
+    quotas = "--set=fairness.tenants={a: {stored_bytes: 1GiB, gb_per_s: 1, in_flight: 1}}"
+    (folder := tmp_path / "files").mkdir()
+    files = (f"--nvme={folder}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
+    tiers = (f"--set=hbm.capacity_bytes={16 * BLOCK_BYTES}", *files)
+    keys, blocks = keys_of(13, 96), tensors(96, BLOCK_BYTES // 2)
+    tenant = {"namespace": Namespace(name="a")}
+    options = (quotas, *KeyPlace(tmp_path).agent_options, f"--set=offload.pipeline={AES}")
+    with cluster_of(1, *options) as cluster:
+        holder, agent = cluster.agents[0], cluster.add(*tiers)
+        with host_of(holder, **tenant) as source, host_of(agent, **tenant) as dpu:
+            assert source.store(keys, blocks).ok.all()
+            cluster.settle()
+            into = np.zeros_like(blocks)
+            for end in range(4, 97, 4):  # each call has blocks that are here, and others
+                rows = slice(max(end - 6, 0), end)
+                into[rows] = 0
+                assert dpu.retrieve(keys[rows], into[rows]).ok.all()
+            assert np.array_equal(into, blocks)
+            await_rest(source)
+            assert agent.figures()["wants_total"] > 0
 
 
 def test_a_holder_with_the_blocks_in_files_leaves_them_to_a_search(tmp_path: Path) -> None:

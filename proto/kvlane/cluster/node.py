@@ -78,6 +78,7 @@ class Node:
     def tick(self, now: int) -> None:
         """Do what is due."""
         self.membership.tick(now)
+        self.requests.note_time(now)
         self._take_changes(now)
         for part in (self.directory, self.publisher, self.requests):
             if now >= part.due_at:
@@ -158,7 +159,8 @@ class Node:
             if way not in (Search.delete, Search.locate) and not search.want_from:
                 is_fetch = way in (Search.retrieve, Search.retrieve_or_want)
                 found = int(np.count_nonzero(search.statuses == int(KeyStatus.OK)))
-                counts["fetched_blocks_total" if is_fetch else "hits_total"] += found
+                new = max(found - search.unmoved, 0)
+                counts["fetched_blocks_total" if is_fetch else "hits_total"] += new
                 counts["misses_total"] += len(keys) - found
             done(search)
 

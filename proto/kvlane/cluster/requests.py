@@ -75,6 +75,10 @@ class Requests:
         """True while calls pass a member over, so that only the first one waits for it."""
         return max(self.silent.get(boot, -NEVER), self._failed.get(boot, -NEVER)) > self._now
 
+    def note_time(self, now: int) -> None:
+        """Let shunning end without a call, because wants ask ``is_shunned`` and are no calls."""
+        self._now = now
+
     def forget(self, boot: int) -> None:
         """Forget the failures of a member that is gone."""
         self.silent.pop(boot, None)

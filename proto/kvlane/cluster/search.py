@@ -60,6 +60,8 @@ class Search:
         self.holders: Groups = defaultdict(list)
         """The positions that each member has confirmed."""
         self.has_asked_homes = False
+        self.unmoved = 0
+        """The number of found blocks that this member had, or was writing, when they were sent."""
         self._may_want, self.want_from = False, 0
         """The boot number of the holder to which ``retrieve_or_want`` leaves all keys, or 0."""
 
@@ -170,6 +172,7 @@ class Search:
         requests = list(self._requests(groups, "fetch" if fetch else "holds"))
         yield requests
         for request in requests:
+            self.unmoved += 0 if request.answer is None else request.answer.unmoved
             for position in _confirmed(request):
                 self._statuses[position] = _OK
 

@@ -140,6 +140,17 @@ def test_a_holder_that_delivers_too_slowly_is_asked_again() -> None:
     assert not asker.node.requests.is_shunned(holder.node.mail.boot)
 
 
+def test_shunning_ends_without_another_search() -> None:
+    world = World(0, settings=SharedSettings(call_timeout_ms=45))
+    asker, holder = world.start_settled(2)
+    hold(world, holder)
+    holder.slowness_ns = 100 * MS
+    call(world, asker, Opcode.RETRIEVE, 46)
+    assert asker.node.requests.is_shunned(holder.node.mail.boot)
+    world.network.run(7 * SECOND)
+    assert not asker.node.requests.is_shunned(holder.node.mail.boot)
+
+
 @pytest.mark.parametrize("opcode", [Opcode.MATCH, Opcode.DELETE])
 def test_a_new_home_without_its_entries_hides_no_block(opcode: Opcode) -> None:
     world = World(0, settings=PLACED)

@@ -1,0 +1,45 @@
+"""A RETRIEVE's search, when another writer is already bringing its blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+
+from dpu_agent.cluster import commands
+from dpu_agent.data.deferred import DeferredCommand
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.cluster.limits import SECOND
+
+
+@pytest.mark.parametrize(("unmoved", "fetches"), [(1, 1), (0, 4)], ids=["written", "evicted"])
+def test_only_a_block_that_was_lost_is_fetched_again_at_once(
+    unmoved: int, fetches: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commands, "_AWAIT_WRITER_NS", 100 * SECOND)
+    missing_counts, searches = [1, 1, 1, 1, 0], []
+
+    @contextmanager
+    def kept(keys: np.ndarray) -> Iterator[np.ndarray]:
+        yield keys[: missing_counts.pop(0)]
+
+    async def search(*_: object) -> Any:
+        statuses = np.full(1, KeyStatus.OK, np.uint8)
+        searches.append(SimpleNamespace(statuses=statuses, want_from=0, unmoved=unmoved))
+        return searches[-1]
+
+    edge, store = Mock(search=search), Mock(free_blocks=9, evictable_blocks=0, capacity_blocks=9)
+    edge.node.settings.call_timeout_ms = 100_000
+    keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
+    command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), True)
+    commands.Commands(edge, Mock(kept=kept, store=store), 1).take(command, execute)
+    asyncio.run(edge.spawn.call_args.args[0])
+    assert (len(searches), missing_counts, execute.call_count) == (fetches, [], 1)
