@@ -62,30 +62,14 @@ class ShortPath:
         }
         self._new_job = partial(SingleJob, staging, constants)
 
-    def call(self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS) -> Any:
-        """Run a blocking call, and return its result."""
-        job, rows = self._load(opcode, keys, blocks)
-        return None if job is None else self._run(job, opcode, len(keys), rows)
-
-    def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Any:
-        """Run a blocking OFFLOAD over two arrays of byte rows, or two ``BlockList``.
-
-        Return the statuses and the lengths; an error carries both in ``results``.
-        """
-        nbytes = 2 * KEY_BYTES * len(sources)
-        if self._is_closed or not len(packed_steps) <= nbytes <= KEY_BYTES * MAX_KEYS_PER_CAPSULE:
+    def call(
+        self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS, loaded: SingleJob | None = None
+    ) -> Any:
+        """Run a blocking call, and return its result. ``loaded`` has its arguments already."""
+        job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
+        if job is None:
             return None
-        if (job := self._take_job(packed_steps.ljust(nbytes, b"\0"))) is None:
-            return None
-        job.owners = sources, targets
-        if type(sources) is np.ndarray:
-            job.name_rows(sources, targets)
-        else:
-            job.name_pairs(sources, targets)
-        return self._run(job, OFFLOAD, 2 * len(sources), NO_BLOCKS)
-
-    def _run(self, job: SingleJob, opcode: int, count: int, rows: Any) -> Any:
-        regions = self._memory.snapshot
+        count, regions = len(keys), self._memory.snapshot
         left = self._poller.call_directly(job, opcode, count, rows, regions)
         if left == _DONE:
             result = job.result(opcode, count)
@@ -100,6 +84,26 @@ class ShortPath:
         job.owners = None
         self._free.append(job)
         return result
+
+    def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Any:
+        """Run a blocking OFFLOAD over two arrays of byte rows, or two ``BlockList``.
+
+        Return the statuses and the lengths; an error carries both in ``results``.
+        """
+        count = 2 * len(sources)
+        if len(packed_steps) > count * KEY_BYTES or count > MAX_KEYS_PER_CAPSULE:
+            return None
+        keys: Any = np.ndarray(
+            (count, KEY_BYTES), _BYTES, packed_steps.ljust(count * KEY_BYTES, b"\0")
+        )
+        if (job := self._load(OFFLOAD, keys, NO_BLOCKS)[0]) is None:
+            return None
+        job.owners = sources, targets
+        if type(sources) is np.ndarray:
+            job.name_rows(sources, targets)
+        else:
+            job.name_pairs(sources, targets)
+        return self.call(OFFLOAD, keys, NO_BLOCKS, job)
 
     def operation(self, opcode: int, keys: Keys, blocks: Blocks) -> SingleOperation | None:
         """Prepare a call for the poller's thread; ``result_of`` follows its end."""
@@ -144,28 +148,22 @@ class ShortPath:
                 listed = block_list(
                     blocks, name="into" if writable else "blocks", writable=writable
                 )
-        if (job := self._take_job(packed)) is None:
+        if self.spans is not None and not self.spans.skips():
             return None, None
+        try:
+            job = self._free.pop()
+        except IndexError:
+            job = self._new_job()
+        job.key_bytes[: len(packed)] = packed
+        job.deadline_ns = monotonic_ns() + self._timeout_ns
         if listed is None:
             job.owners = blocks
             return job, blocks
         job.buffers[:count], job.lengths[:count], job.owners = listed.addrs, listed.lengths, listed
         return job, NO_BLOCKS
 
-    def _take_job(self, keys: bytes) -> SingleJob | None:
-        """Return a free job with these keys, or None for a call that is to be traced."""
-        if self.spans is not None and not self.spans.skips():
-            return None
-        try:
-            job = self._free.pop()
-        except IndexError:
-            job = self._new_job()
-        job.key_bytes[: len(keys)] = keys
-        job.deadline_ns = monotonic_ns() + self._timeout_ns
-        return job
-
     def _decline(self, job: SingleJob) -> None:
-        """Undo ``_take_job`` for a call that takes the general path after all."""
+        """Undo ``_load`` for a call that takes the general path after all."""
         if self.spans is not None:
             self.spans.take_back()
         job.owners = None
