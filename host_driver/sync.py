@@ -99,7 +99,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
         self._session.require_open()
         jobs = self._session.jobs
-        if short := jobs.run_short(self._short_path.offload, steps, sources, into):
+        if short := jobs.run_short(self._short_path, steps, sources, into):
             return short
         operation = self._session.offload(steps, sources, into)
         try:

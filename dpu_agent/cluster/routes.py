@@ -15,7 +15,7 @@ _REFRESH_S = 0.1
 
 
 class Routes:
-    """Runs on the member's loop. A stale view costs a want that brings nothing."""
+    """The board's updater, on the member's loop. A stale board costs a want in vain."""
 
     def __init__(self, node: Node, board: WantBoard) -> None:
         self._node, self.board = node, board

@@ -86,8 +86,8 @@ class CommandAction(IntEnum):
     RESERVE_EVICTING = auto()  # Evict other blocks to reserve slots for the awaited keys.
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks; a block that has not come is NOT_FOUND.
-    AWAIT_ALL = auto()  # Check regions, and mark the other keys as awaited.
-    WANT_NAMED = auto()  # Make a want to the holder that the search has found, if that can be.
+    AWAIT_ALL = auto()  # Check regions, and mark each key with a valid range as awaited.
+    WANT_NAMED = auto()  # Try to make a want to the holder that the search has found.
     PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.
     PIN_SEARCHED = auto()  # Pin the awaited blocks as PIN does. Returns COMPLETE or NEEDS_TIERS.
     CHECK_REGIONS = auto()  # Mark the buffers of a job that lie in no region.

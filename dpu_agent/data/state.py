@@ -9,12 +9,10 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-import numpy as np
-
 from dpu_agent.cache._store_kernels import StoreArrays
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.rawmem import record_accessor
+from kvlane.rawmem import int_record, record_accessor
 from kvlane.verbs.calls import VerbCalls
 
 SEND_QUEUE_DEPTH = 256
@@ -59,11 +57,7 @@ class Trouble(IntEnum):
     """Copying ``failed_slot`` out of device memory failed."""
 
 
-def _fields(*names: str) -> np.dtype[np.void]:
-    return np.dtype([(name, "i8") for name in names])
-
-
-SERVER = _fields(
+SERVER = int_record(
     "cq",
     "completions",  # address of POLL_BATCH WC
     "requests",  # address of CHUNK_REQUESTS SEND_WR
@@ -116,7 +110,7 @@ SERVER = _fields(
     "interrupt",  # 1 = another thread wants the loop to return
 )
 
-CONNECTION = _fields(
+CONNECTION = int_record(
     "in_use",
     "index",  # position of this record in the table
     "serial",
@@ -177,7 +171,7 @@ CONNECTION = _fields(
     "moved_at",  # last time at which a send completed, or no payload was posted
 )
 
-COMMAND = _fields(
+COMMAND = int_record(
     "row",  # position of this record in the table
     "response",  # address of the row's response buffer
     "slots",  # address of one word per key: its reserved or pinned slot, or -1
@@ -210,14 +204,16 @@ COMMAND = _fields(
     "parent_span",  # 0 = the command is not traced
 )
 
-REPORT = _fields("session", "opcode", "key_count", "outcome")
-MARK = _fields(
+REPORT = int_record("session", "opcode", "key_count", "outcome")
+MARK = int_record(
     *("session", "number", "state", "at", "opcode", "key_count", "status", "waited_for"),
     *("trace_high", "trace_low", "parent_span"),
 )
 """A state in which a traced command has come to rest."""
-ARRIVAL = _fields("buffer", "length", "at")
-POSTED = _fields("requests", "payload", "row", "first_key", "first_offset", "end_key", "end_offset")
+ARRIVAL = int_record("buffer", "length", "at")
+POSTED = int_record(
+    "requests", "payload", "row", "first_key", "first_offset", "end_key", "end_offset"
+)
 """A posted response, or a chunk of READs or WRITEs with the range of payload that it moves."""
 
 server_at = record_accessor(SERVER)

@@ -17,7 +17,7 @@ import numpy as np
 from kvlane._ticket_kernels import GATE_WORDS
 from kvlane.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import record_accessor
+from kvlane.rawmem import int_record, record_accessor
 from kvlane.verbs.records import new_records
 
 WANT_MAGIC = int.from_bytes(b"KVLW", "little")
@@ -37,11 +37,7 @@ class WantStage(IntEnum):
     SENT = 2
 
 
-def _fields(*names: str) -> np.dtype[np.void]:
-    return np.dtype([(name, "i8") for name in names])
-
-
-BOARD = _fields(
+BOARD = int_record(
     "gate",  # address of the lock that guards this record, all routes and all wants
     "directory",  # address of the words of the directory's EntryTable
     "directory_words",  # 0 = this member does not have the whole directory
@@ -52,11 +48,11 @@ BOARD = _fields(
     "route_count",
     "most_keys",
     "stall_ns",  # a want is given up when its route brings nothing for so long
-    "patience_ns",  # and in any case when its command has waited so long
+    "patience_ns",  # a want is also given up when its command has waited so long
     "sent_wants",
     "fetched_blocks",
 )
-ROUTE = _fields(
+ROUTE = int_record(
     "boot",  # the holder's boot number; 0 = the route is closed
     "owner",
     "bell",  # address of the fetching lane's BELL
@@ -65,7 +61,7 @@ ROUTE = _fields(
     "lkey",
     "moved_at",  # time at which the last block came
 )
-WANT = _fields(
+WANT = int_record(
     "route",  # address
     "stage",
     "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
@@ -73,7 +69,7 @@ WANT = _fields(
     "made_at",
     "message_bytes",
 )
-BELL = _fields("rung", "fd")
+BELL = int_record("rung", "fd")
 
 board_at = record_accessor(BOARD)
 route_at = record_accessor(ROUTE)
@@ -82,7 +78,7 @@ bell_at = record_accessor(BELL)
 
 
 class WantBoard:
-    """Owns the records. Every lane that uses the board keeps a reference to it."""
+    """The board's records. Every lane that uses the board keeps a reference to it."""
 
     def __init__(self, route_count: int) -> None:
         self._records = new_records(BOARD, 1)

@@ -26,8 +26,11 @@ Move = tuple[int, int, int, int]
 class OffloadBatch(Protocol):
     """The server calls ``compute`` in a thread, and all other methods in the lane."""
 
-    work: Work
     nbytes: int
+
+    @property
+    def work(self) -> Work:
+        """The command to which the batch belongs."""
 
     def reads(self) -> list[Move]:
         """Return the ranges that fill the workspace."""

@@ -1,7 +1,7 @@
-"""The short way for a RETRIEVE whose blocks are whole frames that are only encrypted.
+"""Decrypt the frames of a RETRIEVE in batches, if encryption is their only step.
 
-AES takes less time for a block than the Python of an item, which also holds the GIL against the
-other threads. So these batches do without items, and leave each block that fails to them.
+A ``WorkItem`` for each block costs Python time, during which the other threads wait for the GIL. So
+these batches make items only from the first block that fails.
 """
 
 from __future__ import annotations
@@ -15,21 +15,20 @@ from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.data.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.batches import LINE_BYTES, Move, OffloadBatch, item_batches
 from dpu_agent.offload.frames import BODY_AT, HEADER, ONLY_ENCRYPTED
-from dpu_agent.offload.work import Bytes, RetrieveWork, Work
+from dpu_agent.offload.work import Bytes, RetrieveWork
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.limits import KEY_BYTES
 
 _BATCH_BYTES = 8 << 20
-"""Small enough that one batch is sent while others are decrypted."""
+"""Smaller batches are slower, because each passes between two threads."""
 
 
 class DecryptionBatch:
     """Frames of one algorithm. See ``OffloadBatch``."""
 
     def __init__(self, work: RetrieveWork, algorithm: str) -> None:
-        self.work: Work = work
-        self._items_at, self.algorithm, self.nbytes = work.items_at, algorithm, 0
+        self.work, self.algorithm, self.nbytes = work, algorithm, 0
         self.positions: list[int] = []
         self._frames: list[tuple[bytes, memoryview]] = []
         self._moves: list[Move] = []
@@ -66,7 +65,7 @@ class DecryptionBatch:
             lengths[position], sums[position] = move[3], checksum
         work.means.counts["decoded_blocks"] += done
         left = self.positions[done:]
-        return self._moves[:done], item_batches(work, self._items_at(left)) if left else []
+        return self._moves[:done], item_batches(work, work.items_at(left)) if left else []
 
     def abort(self) -> None:
         """Report all blocks as ABORTED."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import struct
 import threading
 import time
 from collections import deque
@@ -39,9 +38,6 @@ from kvlane.verbs.protocols import Device
 from kvlane.verbs.records import SEND_WR
 
 _SLACK_BYTES = 1 << 20
-_REQUEST = struct.Struct("8xq16x3qQq8x")
-"""The fields opcode, local_addr, length, lkey, remote_addr and rkey of a SEND_WR."""
-assert _REQUEST.size == SEND_WR.itemsize
 _log = logging.getLogger(__name__)
 
 
@@ -84,7 +80,7 @@ class OffloadServer:
         """Is told the tenant and the duration of each batch, by the thread that computed it."""
         self._waiting: dict[int, deque[OffloadBatch]] = {}
         self._workspaces = [_Workspace(number) for number in range(threads + SPARE_WORKSPACES)]
-        # Threads start on demand. So that first threads do not crowd, each lane begins elsewhere.
+        # Threads start on demand, so each lane's first thread gets another share of processors.
         numbers = itertools.count(lane_number)
         self._threads = ThreadPoolExecutor(
             threads, "kvlane-offload", lambda: keep_apart(next(numbers) % threads, threads)
@@ -206,9 +202,10 @@ class OffloadServer:
         if not moves:
             then(space, batch)
             return
-        packed = bytearray()
-        for at, addr, rkey, length in moves:
-            packed += _REQUEST.pack(opcode, space.addr + at, length, space.lkey, addr, rkey)
-        requests = np.frombuffer(packed, SEND_WR)
+        offsets, addrs, rkeys, lengths = np.array(moves, np.uint64).view(np.int64).T
+        requests = np.zeros(len(moves), SEND_WR)
+        requests["opcode"], requests["lkey"] = opcode.value, space.lkey
+        requests["local_addr"], requests["length"] = space.addr + offsets, lengths
+        requests["remote_addr"], requests["rkey"] = addrs, rkeys
         space.after_transfer = then
         batch.work.command.post(requests, space.number)

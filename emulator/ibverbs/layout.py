@@ -8,7 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from emulator.roce.engine import EngineLimits
-from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE, int_record
+from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE
+from kvlane.rawmem import int_record
 
 LIMITS = EngineLimits()
 SUBMISSIONS = 256

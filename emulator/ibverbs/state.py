@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from emulator.roce.state import int_record
-from kvlane.rawmem import record_accessor
+from kvlane.rawmem import int_record, record_accessor
 
 MAX_CONTEXTS = 1024
 MAX_VECTORS = 256

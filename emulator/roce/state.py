@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.rawmem import record_accessor
+from kvlane.rawmem import int_record, record_accessor
 from kvlane.verbs.records import WC
 
 FOR_ATOMIC = -1
@@ -33,11 +33,6 @@ MAX_EVENTS = 1024
 
 MAX_FRAME_BYTES = 12 + 28 + 4 + 4096 + 3 + 4
 """BTH, the largest extension header, immediate, payload, pad, ICRC."""
-
-
-def int_record(*names: str) -> np.dtype[np.void]:
-    """Return a record type whose fields are all signed 64-bit integers."""
-    return np.dtype([(name, "i8") for name in names])
 
 
 NIC = int_record(

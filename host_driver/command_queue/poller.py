@@ -387,7 +387,8 @@ class Poller:
                     self._clear_wake()
 
     def _park(self) -> None:
-        """Wait; beside direct calls that need no thread, wait long, as each look costs the host."""
+        """Put the poller's thread to sleep. Each wake-up costs the host time, so it sleeps longer
+        during a direct call on a device that needs no driving."""
         self._is_parked_long = self._in_direct_call and self._device.moves_alone
         is_long = self._is_parked_long and not self._inbox and not self._queue.operations
         self._unparked.wait(IDLE_WAIT_MS / 1000 if is_long else PARKED_WAIT_S)

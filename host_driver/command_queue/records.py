@@ -8,16 +8,10 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-import numpy as np
-
 from kvlane.limits import MAX_QUEUE_DEPTH
+from kvlane.rawmem import int_record
 
-
-def _words(*names: str) -> np.dtype[np.void]:
-    return np.dtype([(name, "i8") for name in names])
-
-
-JOB = _words(
+JOB = int_record(
     "opcode",
     "command_flags",  # not "flags", which numpy arrays have already
     "part_offset",  # where the part of each block begins, for a RETRIEVE with PART
@@ -38,7 +32,7 @@ JOB = _words(
 )
 """A batch of commands. Results of unanswered commands stay untouched."""
 
-SINGLE = _words(
+SINGLE = int_record(
     *(JOB.names or ()),
     "first_key",  # always 0; with key_count it is the job's only span
     "key_count",
@@ -63,7 +57,7 @@ SINGLE = _words(
 )
 """A reusable JOB of one command, with all that a direct call needs."""
 
-CREDIT = _words(
+CREDIT = int_record(
     "command_id",  # or FREE_CREDIT
     "job",  # address; 0 once the response has come, and in a free credit
     "span",
@@ -71,7 +65,7 @@ CREDIT = _words(
 )
 """A credit, with its send buffer."""
 
-QUEUE = _words(
+QUEUE = int_record(
     "cq",
     "qp",
     "session",

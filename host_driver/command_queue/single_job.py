@@ -57,12 +57,14 @@ class SingleJob(Job):
         """Make the rows of two arrays the buffers of an OFFLOAD."""
         words, at = self.words, _AT["first_source"]
         for rows in (sources, targets):
-            words[at], words[at + 1] = address_of(rows[:1]), rows.strides[0]
-            words[at + 2], at = rows.shape[1], at + 3
+            for value in (address_of(rows[:1]), rows.strides[0], rows.shape[1]):
+                words[at] = value
+                at += 1
 
     def name_pairs(self, sources: BlockList, targets: BlockList) -> None:
         """Make two lists the buffers of an OFFLOAD."""
-        end, self.words[_AT["source_bytes"]] = 2 * len(sources), 0
+        end = 2 * len(sources)
+        self.words[_AT["source_bytes"]] = 0
         self.buffers[:end:2], self.lengths[:end:2] = sources.addrs, sources.lengths
         self.buffers[1:end:2], self.lengths[1:end:2] = targets.addrs, targets.lengths
 

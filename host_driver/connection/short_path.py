@@ -65,7 +65,7 @@ class ShortPath:
     def call(
         self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS, loaded: SingleJob | None = None
     ) -> Any:
-        """Run a blocking call, and return its result. ``loaded`` has its arguments already."""
+        """Run a blocking call, and return its result. ``loaded`` is a job from ``_load``."""
         job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
         if job is None:
             return None

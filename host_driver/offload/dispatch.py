@@ -11,6 +11,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.connection.short_path import MOST_LISTED_BLOCKS, ShortPath
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
 from host_driver.offload.operation import COMMAND_BYTES, OffloadOperation
@@ -33,11 +34,6 @@ from kvlane.limits import MAX_BLOCK_BYTES
 
 _COUNTERS = ("offload_agent_buffers", "offload_host_buffers", "offload_bad_tags")
 _BYTES = np.dtype(np.uint8)
-_MOST_LISTED = 16
-"""Longer lists take the general path, so that no long list is examined twice."""
-
-ShortOffload = Callable[[bytes, Any, Any], Any]
-"""``ShortPath.offload``."""
 
 
 class OffloadDispatch:
@@ -66,12 +62,12 @@ class OffloadDispatch:
 
     def _limit_bytes(self, steps: tuple[Step, ...]) -> int:
         least = MAX_BLOCK_BYTES
-        for step in steps:  # a generator costs a cold processor more than all of this
+        for step in steps:  # a loop is faster than a generator while the caches are cold
             least = min(least, self._limits.get((step.algorithm, step.undo), -1))
         return least
 
     def run_short(
-        self, path: ShortOffload, steps: Steps, sources: Blocks, into: Blocks | None
+        self, path: ShortPath, steps: Steps, sources: Blocks, into: Blocks | None
     ) -> OffloadResult | None:
         """Run a blocking call of one command over registered memory; None for any other call."""
         steps = listed_steps(steps)
@@ -88,7 +84,7 @@ class OffloadDispatch:
             return None
         error = None
         try:
-            results = path(packed, *pair)
+            results = path.offload(packed, *pair)
         except KvlaneError as failure:
             results, error = failure.results, failure
             if results is None:
@@ -106,7 +102,7 @@ class OffloadDispatch:
         return self.finish(request)
 
     def finish(self, request: OffloadRequest) -> OffloadResult:
-        """Run what the agent has left in this thread, and conclude."""
+        """Run the buffers that the agent has left, in this thread, and conclude the call."""
         if request.needs_host:
             self.fallback.run(request)
         return self.conclude(request)
@@ -137,7 +133,7 @@ def _are_rows(sources: Any, into: Any) -> TypeGuard[NDArray[np.uint8]]:
 
 def _is_short_list(buffers: Any) -> bool:
     is_listed = type(buffers) is list or getattr(buffers, "ndim", 0) > 1
-    return is_listed and 0 < len(buffers) <= _MOST_LISTED
+    return is_listed and 0 < len(buffers) <= MOST_LISTED_BLOCKS
 
 
 async def await_writer(writer: asyncio.Future[None], request: OffloadRequest) -> None:

@@ -184,6 +184,11 @@ else:
         """The interpreter keeps stores in order by itself."""
 
 
+def int_record(*names: str) -> np.dtype[np.void]:
+    """Return a record type whose fields are all signed 64-bit integers."""
+    return np.dtype([(name, "i8") for name in names])
+
+
 def record_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
     """A kernel ``(table address, index) -> record`` for a table of ``dtype``.
 

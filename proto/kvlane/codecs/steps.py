@@ -26,7 +26,6 @@ _HIGHEST_LEVEL = {"zstd": 19, "lz4": 12, "deflate": 12}
 _PACKED = struct.Struct("<BBBBIIBBH")
 """Algorithm, flags, level, dtype, group, channels, and the lengths of key, nonce and aad."""
 _UNDO, _DIGEST_ONLY = 1, 2
-_COUNTS = [bytes([count]) for count in range(MAX_STEPS + 1)]
 
 
 class _KeepsPacked:
@@ -93,7 +92,7 @@ def pack_steps(steps: Sequence[Step]) -> bytes:
     """Write a count, then each step's 16 bytes with its key, nonce and aad."""
     if not 1 <= len(steps) <= MAX_STEPS:
         raise ConfigError(f"a job has {len(steps)} steps; pass 1 to {MAX_STEPS}")
-    packed = _COUNTS[len(steps)]
+    packed = bytes([len(steps)])
     for step in steps:
         packed += getattr(step, "_packed", b"") or _pack(step)
     return packed
