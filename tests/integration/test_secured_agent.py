@@ -294,12 +294,17 @@ def test_members_fetch_over_tls_and_psp(agent: SecuredAgent) -> None:
         assert into == BLOCK
         words = [f"--target={second.control}", f"--tls-directory={agent.folder / 'root'}"]
         assert "1 fetched" in CliRunner().invoke(main, ["cluster", "status", *words]).output
+
+        def wants() -> int:
+            status = CliRunner().invoke(main, ["cluster", "status", "--json", *words]).output
+            return json.loads(status)["wants_total"]
+
+        before = wants()  # the first block comes by a want too, if a handover opened the session
         here.store(keys_of(60), [BLOCK[::-1]])
         until(lambda: there.match(keys_of(60)))
         there.retrieve(keys_of(60), [into])
         assert into == BLOCK[::-1]
-        status = CliRunner().invoke(main, ["cluster", "status", "--json", *words]).output
-        assert json.loads(status)["wants_total"] == 1
+        assert wants() == before + 1
         assert "Traceback" not in second.end()[2]
 
 
