@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import shlex
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -287,24 +289,26 @@ def test_members_fetch_over_tls_and_psp(agent: SecuredAgent) -> None:
     seeds = f"--set=cluster.seeds={member_address(agent)}"
     second = SecuredAgent(agent.folder, *as_member(agent.folder), seeds, name="second")
     with second, agent.connect("ann") as here, second.connect("ann") as there:
-        here.store(keys_of(6), [BLOCK])
-        until(lambda: there.match(keys_of(6)))
-        into = bytearray(len(BLOCK))
-        there.retrieve(keys_of(6), [into])
-        assert into == BLOCK
         words = [f"--target={second.control}", f"--tls-directory={agent.folder / 'root'}"]
-        assert "1 fetched" in CliRunner().invoke(main, ["cluster", "status", *words]).output
 
-        def wants() -> int:
+        def figures() -> np.ndarray:
             status = CliRunner().invoke(main, ["cluster", "status", "--json", *words]).output
-            return json.loads(status)["wants_total"]
+            names = "wants_total", "fetched_blocks_total", "searches_total"
+            return np.array([json.loads(status)[name] for name in names])
 
-        before = wants()  # the first block comes by a want too, if a handover opened the session
-        here.store(keys_of(60), [BLOCK[::-1]])
-        until(lambda: there.match(keys_of(60)))
-        there.retrieve(keys_of(60), [into])
-        assert into == BLOCK[::-1]
-        assert wants() == before + 1
+        def fetches_by_want() -> bool:
+            """The first fetch is a search, and the new member's share may bring a block unasked."""
+            here.store(keys := keys_of(next(numbers)), [BLOCK[::-1]])
+            until(lambda: there.match(keys))
+            before, into = figures(), bytearray(len(BLOCK))
+            there.retrieve(keys, [into])
+            assert into == BLOCK[::-1]
+            return (figures() - before).tolist() == [1, 1, 0]
+
+        numbers = itertools.count(6000)
+        until(fetches_by_want)
+        status = CliRunner().invoke(main, ["cluster", "status", *words]).output
+        assert f"{figures()[1]:.0f} fetched" in status
         assert "Traceback" not in second.end()[2]
 
 
