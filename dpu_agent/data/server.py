@@ -344,10 +344,10 @@ class CapsuleServer:
         self._hand_over()
         if self._offloader is not None:
             self._offload(self._offloader)
+        troubles = np.asarray(self._connections)["trouble"]  # a record array's rows are slow
         for index, connection in list(self._by_index.items()):
-            record = self._connections[index]
-            if record["trouble"]:
-                self._fail(connection, self._reason(record))
+            if troubles[index]:
+                self._fail(connection, self._reason(self._connections[index]))
             else:
                 connection.settle_waits()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from typing import Protocol
 
 import numpy as np
@@ -12,6 +13,7 @@ from dpu_agent.data.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
+from kvlane.verbs.protocols import RemoteRange
 
 BATCH_BYTES = 9 << 20
 """Input and output of a batch of several items: it stays cached, and outweighs its Python."""
@@ -70,8 +72,11 @@ class ItemBatch:
 
     def compute(self, memory: Bytes) -> int:
         """Compute the items in turn; a failure aborts only its item."""
+        return self._compute(self._buffers(memory))
+
+    def _compute(self, buffers: Iterable[tuple[WorkItem, Bytes, Bytes]]) -> int:
         work, nbytes = self.work, 0
-        for item, source, out in self._buffers(memory):
+        for item, source, out in buffers:
             try:
                 if not work.is_cancelled:
                     work.compute(item, source, out)
@@ -104,6 +109,45 @@ class ItemBatch:
             yield item, memory[at : at + item.source.length], memory[out_at : out_at + item.room]
 
 
+class InPlaceBatch(ItemBatch):
+    """Items that are computed in the host's memory. Without a view, an ``ItemBatch`` follows."""
+
+    _is_computed = False
+
+    def reads(self) -> list[Move]:
+        """Return nothing."""
+        return []
+
+    def compute(self, memory: Bytes) -> int:  # noqa: ARG002
+        """Compute the items, unless their buffers overlap or are out of reach."""
+        items, view = [item for item, _, _ in self._items], self.work.command.view
+        sources = [item.source for item in items]
+        targets = [(item.target.addr, item.target.rkey, item.room) for item in items]
+        if view is None or _overlap([*sources, *targets]):
+            return 0
+        with view(sources, targets) as lent:
+            if lent is None:
+                return 0
+            self._is_computed, arrays = True, [np.frombuffer(each, np.uint8) for each in lent]
+            return self._compute(zip(items, arrays, arrays[len(items) :], strict=False))
+
+    def conclude(self, memory: Bytes) -> tuple[list[Move], list[OffloadBatch]]:  # noqa: ARG002
+        """Conclude each item, or pass all on to a workspace."""
+        following = ItemBatch(self.work)
+        for item, _, _ in self._items:
+            if self._is_computed:
+                self.work.conclude(item, NOTHING)
+            else:
+                following.add(item)
+        return [], [] if self._is_computed else [following]
+
+
+def _overlap(ranges: list[RemoteRange]) -> bool:
+    return any(
+        addr + length > later for (addr, _, length), (later, _, _) in pairwise(sorted(ranges))
+    )
+
+
 def item_batches(work: Work, items: Iterable[WorkItem]) -> list[OffloadBatch]:
     """Cut items into batches, and conclude those that have failed already."""
     batches: list[ItemBatch] = []
@@ -112,6 +156,6 @@ def item_batches(work: Work, items: Iterable[WorkItem]) -> list[OffloadBatch]:
             work.conclude(item, NOTHING)
             continue
         if not batches or not batches[-1].has_room(item):
-            batches.append(ItemBatch(work))
+            batches.append(InPlaceBatch(work) if work.runs_in_place else ItemBatch(work))
         batches[-1].add(item)
     return list(batches)

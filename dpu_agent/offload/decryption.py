@@ -1,12 +1,13 @@
 """Decrypt the frames of a RETRIEVE in batches, if encryption is their only step.
 
 A ``WorkItem`` for each block costs Python time, during which the other threads wait for the GIL. So
-these batches make items only from the first block that fails.
+these batches make items only from the first block that fails. Where the link maps the host's
+memory, they decrypt straight into it, which saves the workspace's copy.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from deflate import crc32
 
@@ -34,6 +35,7 @@ class DecryptionBatch:
         self._moves: list[Move] = []
         self._sums: list[int] = []
         """The checksums of the first blocks, as far as they are decrypted."""
+        self._is_in_place = False
 
     def add(self, position: int, key: bytes, frame: memoryview, addr: int, rkey: int) -> None:
         """Place a block behind the others."""
@@ -49,9 +51,14 @@ class DecryptionBatch:
 
     def compute(self, memory: Bytes) -> int:
         """Decrypt up to the first block that fails."""
-        view, cipher = memory.data, self.work.pipeline.cipher
+        view = self.work.command.view
+        with view([], [move[1:] for move in self._moves]) if view else nullcontext() as targets:
+            self._is_in_place = targets is not None
+            return self._decrypt(targets or [memory.data[at:][:n] for at, _, _, n in self._moves])
+
+    def _decrypt(self, bodies: list[memoryview]) -> int:
+        cipher = self.work.pipeline.cipher
         assert cipher is not None
-        bodies = [view[at : at + length] for at, _, _, length in self._moves]
         with suppress(Exception):  # an item meets the error again, and reports it
             for body in cipher.decrypt_each(self.algorithm, self._frames, bodies):
                 self._sums.append(crc32(body))
@@ -65,7 +72,8 @@ class DecryptionBatch:
             lengths[position], sums[position] = move[3], checksum
         work.means.counts["decoded_blocks"] += done
         left = self.positions[done:]
-        return self._moves[:done], item_batches(work, work.items_at(left)) if left else []
+        writes = [] if self._is_in_place else self._moves[:done]
+        return writes, item_batches(work, work.items_at(left)) if left else []
 
     def abort(self) -> None:
         """Report all blocks as ABORTED."""

@@ -1,8 +1,8 @@
 """The three kinds of offloaded commands: a job, a STORE through a pipeline, a RETRIEVE of frames.
 
 A command is a list of items. Each item is read from the host, computed in a thread, concluded in
-the lane, and written to the host. ``compute`` changes only its item and its workspace, so a session
-may end at any time without waiting for it.
+the lane, and written to the host. ``compute`` changes only its item, and its workspace or view. So
+a session may end at any time: closing its queue pair waits for the views.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
-from kvlane.codecs.steps import unpack_steps
+from kvlane.codecs.steps import CHECKSUM, ENCRYPT, unpack_steps
 from kvlane.errors import (
     AuthenticationError,
     CodecError,
@@ -37,6 +37,8 @@ from kvlane.errors import (
 
 Bytes = NDArray[np.uint8]
 _HEADER_BYTES = 256
+_IN_PLACE_KINDS = (ENCRYPT, CHECKSUM)
+"""No byte steers these steps' memory accesses, so a host that changes its buffers does no harm."""
 
 
 class HostRange(NamedTuple):
@@ -86,6 +88,8 @@ class Work:
         """Positions of the blocks to delete before the response."""
         self.open_batches = 0
         self.is_cancelled = False
+        self.runs_in_place = False
+        """True if ``compute`` may get the host's own memory; ``items`` sets this."""
 
     @cached_property
     def _ranges(self) -> list[HostRange]:
@@ -117,6 +121,8 @@ class JobWork(Work):
         except ConfigError:
             self._steps = ()
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
+        is_simple = len(self._steps) == 1 and self._steps[0].kind in _IN_PLACE_KINDS
+        self.runs_in_place = is_simple and self.command.view is not None
         is_offered = self.ways and all(way in offered.bytes_per_s for way in self.ways)
         for position in range(1, len(self._ranges), 2):
             source, target = self._ranges[position - 1 : position + 1]

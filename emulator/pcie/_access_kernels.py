@@ -11,7 +11,8 @@ from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
 from kvlane.atomics import full_fence, load_acquire, store_release
 from kvlane.jit import kernel
-from kvlane.verbs.enums import AccessFlags, WcStatus
+from kvlane.rawmem import words_at
+from kvlane.verbs.enums import AccessFlags, QpState, WcStatus
 
 _REGION_BYTES = int(layout.REGION.itemsize)
 _ADDR, _LENGTH, _ACCESS, _MAP_ID, _MAP_OFFSET = 8, 16, 24, 32, 40
@@ -24,6 +25,7 @@ assert (layout.REGION.names or ())[:6] == (
     "map_offset",
 )
 _MAX_WORD = (1 << 63) - 1
+_RANGE_BYTES = 24
 
 UNREACHABLE = foreign.UNREACHABLE
 LATER = -2
@@ -70,23 +72,54 @@ def move(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]
 
 
 @kernel
-def _move_by_key(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]) -> int:
-    """Check the rkey and copy. Each word is read once, because the peer may change it."""
-    region = (
-        peer.board + layout.BOARD_REGIONS + (entry.rkey & layout.REGION_INDEX_MASK) * _REGION_BYTES
-    )
+def _place(peer: Any, wanted: tuple[int, int, int], writes: bool) -> tuple[bool, int, int]:
+    """Check a range (address, rkey, length) of a peer; return the verdict, the ID of its mapping,
+    and its address here or 0. Each word is read once, because the peer may change it."""
+    addr, rkey, length = wanted
+    region = peer.board + layout.BOARD_REGIONS + (rkey & layout.REGION_INDEX_MASK) * _REGION_BYTES
     key = load_acquire(region)
     start = load_acquire(region + _ADDR)
-    needed = AccessFlags.REMOTE_WRITE.value if at[2] else AccessFlags.REMOTE_READ.value
-    permitted = load_acquire(region + _ACCESS) & needed != 0
-    if entry.rkey <= 0 or key != entry.rkey or not permitted:
+    needed = AccessFlags.REMOTE_WRITE.value if writes else AccessFlags.REMOTE_READ.value
+    permitted = rkey > 0 and key == rkey and load_acquire(region + _ACCESS) & needed != 0
+    if not permitted or not is_inside(addr, length, start, load_acquire(region + _LENGTH)):
+        return False, 0, 0
+    map_id, map_offset = load_acquire(region + _MAP_ID), load_acquire(region + _MAP_OFFSET)
+    return True, int(map_id), mapped_at(peer, map_id, map_offset, addr - start, length)
+
+
+@kernel
+def open_view(context: int, handle: int, number: int, mark: int, ranges: int) -> int:
+    """Announce a view as ``move`` announces a copy, and give each range its address here.
+
+    ``ranges`` has rows of three words: the numbers of sources and of all ranges, then the ranges.
+    Return the address of the word that ends the view, or 0 if any range is out of reach.
+    """
+    device = layout.context_at(context, 0)
+    qp = layout.qp_at(device.qps, handle & layout.QUEUE_INDEX_MASK)
+    if qp.number != handle or qp.state != QpState.RTS.value or qp.attached == 0:
+        return 0
+    peer, counts = layout.peer_at(device.peers, qp.peer), words_at(ranges, 2)
+    word = qp.outbound + layout.CHANNEL_VIEWS + 8 * number
+    store_release(word, mark)
+    full_fence()
+    is_open = load_acquire(qp.outbound + layout.CHANNEL_VERDICT) == WcStatus.SUCCESS.value
+    is_open &= load_acquire(qp.outbound + layout.CHANNEL_AWAITS_VIEWS) == 1
+    for index in range(counts[1] if is_open else 0):
+        row = words_at(ranges + (1 + index) * _RANGE_BYTES, 3)
+        row[0] = _place(peer, (row[0], row[1], row[2]), index >= counts[0])[2]
+        is_open &= row[0] != 0
+    if not is_open:
+        store_release(word, 0)
+    return int(word) if is_open else 0
+
+
+@kernel
+def _move_by_key(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]) -> int:
+    """Check the rkey and copy."""
+    permitted, map_id, first = _place(peer, (entry.remote_addr, entry.rkey, entry.length), at[2])
+    if not permitted:
         return WcStatus.REM_ACCESS_ERR.value
-    if not is_inside(entry.remote_addr, entry.length, start, load_acquire(region + _LENGTH)):
-        return WcStatus.REM_ACCESS_ERR.value
-    local = entry.local_addr + at[0]
-    map_id = load_acquire(region + _MAP_ID)
-    offset = entry.remote_addr - start + at[0]
-    mapped = mapped_at(peer, map_id, load_acquire(region + _MAP_OFFSET), offset, at[1])
+    local, mapped = entry.local_addr + at[0], first + at[0] if first != 0 else 0
     if mapped == 0 and _may_be_mapped_soon(context, qp, map_id):
         return LATER
     if mapped == 0 and peer.why_not_reached != 0:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import select
 import time
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 
 from emulator.pcie import _entry_kernels as kernels
@@ -16,13 +16,14 @@ from emulator.pcie.messages import Message, MessageKind, Refusal, is_local, refu
 from emulator.pcie.peers import Copy, Introduction, PeerDevice, Peers, QpLink, Reach
 from emulator.pcie.regions import Allocation, Allocations, Board
 from emulator.pcie.state import State, index_of
+from emulator.pcie.views import Views
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
 from kvlane.verbs.enums import QpState
 from kvlane.verbs.protocols import QpEndpoint
 
 _log = logging.getLogger(__name__)
 QUIET_TIMEOUT_S = 2.0
-"""A peer that needs longer for one copy of 256 KiB is considered stopped."""
+"""A peer that needs longer for one copy of 256 KiB, or for one view, is considered stopped."""
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 10e-6, 1e-3
 
 
@@ -54,6 +55,7 @@ class Connections:
         self._epoll = select.epoll()
         self._epoll.register(self._socket.fileno(), select.EPOLLIN)
         self._peers = Peers(reach)
+        self.views = Views(state.address)
         self.qps: dict[int, QpLink] = {}
         """Open queue pairs by index."""
         self.parting: list[QpLink] = []
@@ -189,9 +191,11 @@ class Connections:
         if peer is None or peer.pid != received.pid:
             return
         if message.kind is MessageKind.UNMAP:
-            peer.unmap(message.first)
+            with self.views.closed():
+                peer.unmap(message.first)
         elif received.fds:
-            peer.map(message.first, received.fds[0])
+            with self.views.closed() if peer.has_mapped(message.first) else nullcontext():
+                peer.map(message.first, received.fds[0])
         else:
             self._note_lost_memory(received)
 

@@ -26,6 +26,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 _log = logging.getLogger(__name__)
 _AF_UNIX = np.uint16(1).tobytes()  # the first field of a sockaddr_un
+_ACCESS_WORDS = (
+    layout.CHANNEL_ACTIVE,
+    *range(layout.CHANNEL_VIEWS, layout.CHANNEL_VIEWS + 8 * layout.MAX_VIEWS, 8),
+)
 
 Reach = Callable[[int, int], int]
 """The type of ``why_not_reached``."""
@@ -109,6 +113,10 @@ class PeerDevice:
         self._mappings[map_id] = mapping
         self.maps["length"][map_id] = mapping.nbytes
         self.maps["address"][map_id] = mapping.address
+
+    def has_mapped(self, map_id: int) -> bool:
+        """Whether ``map`` would replace a mapping."""
+        return map_id in self._mappings
 
     def unmap(self, map_id: int) -> None:
         """Unmap one of the peer's allocations."""
@@ -209,6 +217,7 @@ class QpLink:
     def __init__(self, state: State, cq: int, options: QpOptions) -> None:
         self.cq_handle = cq
         self.channel = SharedFile("kvlane-channel", layout.CHANNEL_BYTES)
+        store_word(self.channel.mapping.address + layout.CHANNEL_AWAITS_VIEWS, 1)
         self.outbound: Mapping | None = None
         """The channel into the peer's queue pair."""
         self.peer: PeerDevice | None = None
@@ -253,20 +262,20 @@ class QpLink:
 
 
 class Copy:
-    """The copy, if any, that a peer was running on one queue pair when this was created."""
+    """The copy and the views, if any, that a peer had on one queue pair when this was created."""
 
     def __init__(self, channel: SharedFile, peer: PeerDevice) -> None:
         self._channel = channel
         self.peer = peer
-        self._word = self._load()
+        self._words = {at: word for at in _ACCESS_WORDS if (word := self._load(at)) & 1}
 
-    def _load(self) -> int:
-        return load_word(self._channel.mapping.address + layout.CHANNEL_ACTIVE)
+    def _load(self, offset: int) -> int:
+        return load_word(self._channel.mapping.address + offset)
 
     def has_ended(self) -> bool:
-        """Whether the copy can no longer access memory."""
-        if not self._word & 1 or self.peer.is_dead():
+        """Whether they can no longer access memory."""
+        if not self._words or self.peer.is_dead():
             return True
         if not self._channel.mapping.nbytes:  # closed by a thread that waited for the same copy
             return not self.peer.given_up
-        return self._load() != self._word
+        return all(self._load(at) != word for at, word in self._words.items())

@@ -6,9 +6,10 @@ blocks except ``Device.wait``. Errors are ``kvlane.errors.VerbsError``.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -145,6 +146,28 @@ class QueuePair(Protocol):
 
     def close(self) -> None:
         """Destroy: outstanding requests are flushed, no late write can land after this."""
+
+
+RemoteRange = tuple[int, int, int]
+"""The address, remote key and length of some of a peer's memory."""
+View = Callable[
+    [Sequence[RemoteRange], Sequence[RemoteRange]], AbstractContextManager[list[memoryview] | None]
+]
+
+
+@runtime_checkable
+class ViewingQueuePair(Protocol):
+    """A queue pair of a device that maps its peer's memory, as a DPU's engines reach the host's."""
+
+    def view(
+        self, sources: Sequence[RemoteRange], targets: Sequence[RemoteRange]
+    ) -> AbstractContextManager[list[memoryview] | None]:
+        """Lend ranges to read, then ranges to write; give None if any needs a READ or WRITE.
+
+        Both ends wait for an open view before they close a region or queue pair. So the thread must
+        end the view soon, and call nothing of the device meanwhile. The buffers are raw memory,
+        which nothing may touch after the view has ended.
+        """
 
 
 class Device(Protocol):

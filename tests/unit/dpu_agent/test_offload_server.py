@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import os
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -28,6 +30,7 @@ from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 from kvlane.rawmem import copy
 from kvlane.verbs.enums import WrOpcode
+from kvlane.verbs.protocols import RemoteRange
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 from tests.support.pipelines import AES, KeyPlace
 
@@ -179,12 +182,19 @@ def test_modelled_accelerators_are_shared(tmp_path: Path, monkeypatch: pytest.Mo
         Accelerators(str(path), model_rates=False)
 
 
+def view_of_this_process(_sources: Any, targets: list[RemoteRange]) -> Any:
+    arrays = [(ctypes.c_uint8 * length).from_address(addr) for addr, _, length in targets]
+    return nullcontext([memoryview(array).cast("B") for array in arrays])
+
+
+@pytest.mark.parametrize("view", [None, view_of_this_process], ids=["workspace", "in place"])
 @pytest.mark.parametrize("damaged", [None, 0, 1, 2])
 def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
-    rig: OffloadRig, tmp_path: Path, damaged: int | None
+    rig: OffloadRig, tmp_path: Path, damaged: int | None, view: Any
 ) -> None:
     rig.parts = Offload(OffloadConfig(**KeyPlace(tmp_path).settings))
     host, lengths = rig.host(5, AES), [100, 1, 133]
+    rig.server._by_id[5]._view = view
     host.fill([0, 1, 2])
     short = host.descriptors(0, 1, 2)
     short["length"] = lengths
