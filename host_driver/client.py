@@ -18,8 +18,8 @@ from host_driver.connection.client_base import Client
 from host_driver.connection.loop_turns import LoopTurns
 from host_driver.connection.opening import Opening
 from host_driver.connection.short_path import NO_BLOCKS
+from host_driver.offload.awaiting import LEAST_CALLER_BYTES, await_writer
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.dispatch import await_writer
 from host_driver.offload.request import Steps
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys
@@ -99,13 +99,23 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
         A cancelled call first waits for the work that has begun, so it writes nothing afterwards.
         """
-        operation, jobs = self._session.offload(steps, sources, into), self._session.jobs
-        _, ended = self._end_of(operation)
-        self._session.start(operation)
-        await await_writer(ended, operation.request)
-        if operation.request.needs_host:
-            await await_writer(jobs.fallback.start(operation.request), operation.request)
-        return jobs.conclude(operation.request)
+        session, jobs, path = self._session, self._session.jobs, self._short_path
+        session.require_open()
+        is_alone = path.spans is None and not session.poller.is_busy  # a span needs this task
+        call = jobs.plan_short(steps, sources, into) if is_alone else None
+        request = None
+        if call and call[0] >= LEAST_CALLER_BYTES:
+            request = await jobs.caller.run(partial(jobs.run_short, path, call))
+        if isinstance(request, OffloadResult):
+            return request
+        if request is None:
+            operation = session.offload(steps, sources, into, call)
+            request, (_, ended) = operation.request, self._end_of(operation)
+            session.start(operation)
+            await await_writer(ended, request)
+        if request.needs_host:
+            await await_writer(jobs.fallback.start(request), request)
+        return jobs.conclude(request)
 
     def free(self, memory: Any) -> asyncio.Future[None]:
         """Deregister memory of ``alloc`` or ``register``. Once the result is awaited, no transfer

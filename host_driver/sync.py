@@ -99,9 +99,10 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
         self._session.require_open()
         jobs = self._session.jobs
-        if short := jobs.run_short(self._short_path, steps, sources, into):
-            return short
-        operation = self._session.offload(steps, sources, into)
+        call = jobs.plan_short(steps, sources, into)
+        if call and (short := jobs.run_short(self._short_path, call)):
+            return short if isinstance(short, OffloadResult) else jobs.finish(short)
+        operation = self._session.offload(steps, sources, into, call)
         try:
             self._session.run(operation)
         except BaseException:

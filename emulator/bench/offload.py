@@ -6,15 +6,17 @@ as ``openssl speed`` does. Through the agent they use elapsed time, several buff
 
 from __future__ import annotations
 
+import asyncio
 import os
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -48,8 +50,6 @@ _UNDOING = {ENCRYPT: "decrypt", COMPRESS: "decompress", QUANTISE: "dequantise", 
 _AGENT, _HOST, _PLAIN = "agent", "in the host", "plain RETRIEVE"
 _SPARE_BYTES = 8192
 """Room for what a step adds to a block."""
-_DEEP = 2
-"""A deep call has so many times the buffers, which share the host's fixed cost of a call."""
 _LONG_TURN = 5
 """The few measurements of an agent that have a target take so many times as long."""
 
@@ -67,6 +67,25 @@ class OffloadSize:
 
 
 SIZE = OffloadSize()
+Rows = tuple[Bytes, Bytes]
+"""Sources and targets."""
+
+
+class AwaitedRow(NamedTuple):
+    """A way to await jobs. A call has a fixed cost, so only long calls can reach the target."""
+
+    name: str
+    depths: int
+    """A call has so many times the usual buffers."""
+    callers: int
+    goal: Goal | None
+
+
+AWAITED_ROWS = (
+    AwaitedRow("-awaited-long", 4, 1, GOAL_HOST),
+    AwaitedRow("-awaited", 1, 1, None),
+    AwaitedRow("-awaited-4-at-once", 1, 4, None),
+)
 
 
 class OffloadBench:
@@ -78,8 +97,7 @@ class OffloadBench:
         self._control = _start_agent(size, undo).control
         self._dpu = self._connect("")
         self._block = kv_block(size.block_bytes, seed=0)
-        memory = self._dpu.alloc(2 * _DEEP * size.depth * (size.block_bytes + _SPARE_BYTES))
-        self._sources, self._targets = memory.reshape(2, _DEEP * size.depth, -1)
+        self._sources, self._targets = self._rows(self._dpu, size.depth)
 
     def measure_step(self, step: Step) -> None:
         """Measure one algorithm in one direction, on one core and through the agent."""
@@ -102,20 +120,56 @@ class OffloadBench:
         results.append(summarise(name, GBPS, ours, direct.name, theirs, _goal_of(step)))
         results.append(summarise(f"{name}-{PCIE}", GBPS, values[_AGENT], direct.name, theirs))
 
-    def measure_host(self, *steps: Step, is_deep: bool = False) -> None:
-        """Measure this process's processor time for a job, with the agent and without."""
-        sources = self._sources_for(steps[0], is_deep=is_deep)
+    def measure_host(self, *steps: Step) -> None:
+        """Measure this process's processor time for blocking jobs, and for the steps themselves."""
+        sources = self._sources_for(steps[0])
+        turn = self._turn(self._job(list(steps), sources), len(sources), _LONG_TURN)
+        self._compare_host("", turn, steps, (sources, self._targets), GOAL_HOST)
 
+    def measure_awaited(self, step: Step, row: AwaitedRow) -> None:
+        """Measure the same for ``await dpu.encrypt``."""
+        count = row.depths * row.callers * self._size.depth
+        config = driver_config(PCIE, self._size.depth)
+        with closing(asyncio.new_event_loop()) as loop, ExitStack() as undo:
+            dpu = loop.run_until_complete(host_driver.connect(self._control, config=config))
+            undo.callback(lambda: loop.run_until_complete(dpu.close()))
+            sources, targets = self._rows(dpu, count)
+            sources = sources[:, : len(self._block)]
+            sources[:] = self._block
+
+            async def call_for_a_turn(own: Bytes, into: Bytes) -> int:
+                stop_s, nbytes = time.perf_counter() + _LONG_TURN * self._size.seconds, 0
+                while not nbytes or time.perf_counter() < stop_s:
+                    require_moved((await dpu.encrypt(own, into, key=step.key)).statuses)
+                    nbytes += own.size
+                return nbytes
+
+            async def turn() -> int:
+                parts = np.split(sources, row.callers), np.split(targets, row.callers)
+                return sum(await asyncio.gather(*map(call_for_a_turn, *parts)))
+
+            def run_turn() -> int:
+                return loop.run_until_complete(turn())
+
+            self._compare_host(row.name, run_turn, [step], (sources, targets), row.goal)
+
+    def _compare_host(
+        self,
+        name: str,
+        turn: Callable[[], int],
+        steps: Sequence[Step],
+        rows: Rows,
+        goal: Goal | None,
+    ) -> None:
         def in_host() -> None:
-            for source, out in zip(sources, self._targets, strict=False):
+            for source, out in zip(*rows, strict=False):
                 run_steps(steps, source, out)
 
-        calls = {_AGENT: self._job(list(steps), sources), _HOST: in_host}
-        turns = {side: self._turn(call, len(sources), _LONG_TURN) for side, call in calls.items()}
+        turns = {_AGENT: turn, _HOST: self._turn(in_host, len(rows[0]), _LONG_TURN)}
         values = self._alternate({side: partial(cpu_seconds_per_gb, turns[side]) for side in turns})
-        name = "-".join([NAME, "host-cpu", *(step.kind for step in steps), *["deep"] * is_deep])
+        name = "-".join([NAME, "host-cpu", *(step.kind for step in steps)]) + name
         self.report.results.append(
-            summarise(name, "CPU s/GB", values[_AGENT], _HOST, values[_HOST], GOAL_HOST)
+            summarise(name, "CPU s/GB", values[_AGENT], _HOST, values[_HOST], goal)
         )
 
     def measure_retrieve(self, callers: int) -> None:
@@ -152,18 +206,23 @@ class OffloadBench:
         config = replace(driver_config(PCIE, self._size.depth), pipeline=pipeline)
         return self._undo.enter_context(host_driver.connect_sync(self._control, config=config))
 
-    def _sources_for(self, step: Step, *, is_deep: bool = False) -> Bytes:
+    def _rows(self, dpu: host_driver.Dpu | host_driver.SyncDpu, count: int) -> Rows:
+        memory = dpu.alloc(2 * count * (self._size.block_bytes + _SPARE_BYTES))
+        sources, targets = memory.reshape(2, count, -1)
+        return sources, targets
+
+    def _sources_for(self, step: Step) -> Bytes:
         """Fill the registered sources with the block, which is encoded if ``step`` undoes."""
         before = [replace(step, undo=False)] if step.undo else []
         length = run_steps(before, self._block, self._sources[0])
         self._sources[1:] = self._sources[0]
-        return self._sources[: None if is_deep else self._size.depth, :length]
+        return self._sources[:, :length]
 
     def _job(self, steps: list[Step], sources: Bytes) -> Callable[[], None]:
         offered = self._dpu.capabilities()
         if not all(offered.find(step.algorithm, undo=step.undo) for step in steps):
             raise KvlaneError("the agent lacks a step, so the host would be measured in its place")
-        targets = self._targets[: len(sources)]
+        targets = self._targets
         return lambda: require_moved(self._dpu.offload(steps, sources, targets).statuses)
 
     def _on_one_core(self, call: Callable[[], object]) -> Measure:
@@ -219,7 +278,8 @@ def run(rounds: int, progress: Progress, size: OffloadSize = SIZE) -> Report:
         progress("the host's processor time")
         for chain in ([_AES], ["zstd"], ["zstd", _AES]):
             bench.measure_host(*map(_step_of, chain))
-        bench.measure_host(_step_of(_AES), is_deep=True)
+        for row in AWAITED_ROWS:
+            bench.measure_awaited(_step_of(_AES), row)
         progress("RETRIEVE with decryption")
         for callers in (1, 4):
             bench.measure_retrieve(callers)

@@ -66,7 +66,7 @@ class Poller:
         self._kept_until_ns = 0
         """Until then the thread leaves the queue to the caller of ``post`` or ``lend``."""
         self._in_direct_call = self._had_direct_call = False
-        self._is_parked_long = False
+        self._is_parked_long = self._is_lending = False
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -126,7 +126,8 @@ class Poller:
         """Drive in the caller for one short turn; the thread stays parked for ``STAY_LIMIT_NS``."""
         now, kept_until_ns = self._clock(), self._kept_until_ns
         self._kept_until_ns = now + STAY_LIMIT_NS
-        if now >= kept_until_ns or self._turn_of is not None:
+        self._is_lending = True  # first: a direct call either sees this or is woken
+        if now >= kept_until_ns or self._turn_of is not None or self._in_direct_call:
             self._wake()
         with self._gate, self._lock:
             self._queue.clear_interrupt()
@@ -137,7 +138,7 @@ class Poller:
 
     def end_lending(self) -> None:
         """Let the thread drive again at once."""
-        self._kept_until_ns = 0
+        self._kept_until_ns, self._is_lending = 0, False
         self._unparked.set()
         self._wake()
 
@@ -161,7 +162,7 @@ class Poller:
                 self._in_direct_call = self._had_direct_call = True
                 if self._is_woken:
                     self._clear_wake()
-                if self._inbox:
+                if self._inbox or self._is_lending:
                     self._wake()
                     return Left.DECLINED
                 return self._queue.call_directly(job, opcode, count, rows, regions)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,6 +25,7 @@ EXIST, DELETE, OFFLOAD = Opcode.EXIST.value, Opcode.DELETE.value, Opcode.OFFLOAD
 _OPCODES = {opcode.value: opcode for opcode in Opcode}
 _OK = np.uint8(KeyStatus.OK)
 _AT = {name: index for index, name in enumerate(SINGLE.names or ())}
+_ROWS, _ROWS_AT = struct.Struct("6q"), 8 * _AT["first_source"]
 
 
 class SingleJob(Job):
@@ -55,11 +57,9 @@ class SingleJob(Job):
 
     def name_rows(self, sources: Any, targets: Any) -> None:
         """Make the rows of two arrays the buffers of an OFFLOAD."""
-        words, at = self.words, _AT["first_source"]
-        for rows in (sources, targets):
-            for value in (address_of(rows[:1]), rows.strides[0], rows.shape[1]):
-                words[at] = value
-                at += 1
+        first = address_of(sources[:1]), sources.strides[0], sources.shape[1]
+        second = address_of(targets[:1]), targets.strides[0], targets.shape[1]
+        _ROWS.pack_into(self.words, _ROWS_AT, *first, *second)
 
     def name_pairs(self, sources: BlockList, targets: BlockList) -> None:
         """Make two lists the buffers of an OFFLOAD."""

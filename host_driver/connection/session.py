@@ -22,7 +22,7 @@ from host_driver.connection.forking import belongs_to_this_process, why_left
 from host_driver.connection.session_watch import SessionState
 from host_driver.connection.short_path import ShortPath
 from host_driver.control import ControlClient, ControlSession
-from host_driver.offload.dispatch import OffloadDispatch
+from host_driver.offload.dispatch import OffloadDispatch, ShortCall
 from host_driver.offload.operation import OffloadOperation
 from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import (
@@ -108,7 +108,7 @@ class Session:
         self._why_closed = _CLOSED
         self._close_lock = threading.Lock()
         undo.callback(self.memory.close)
-        undo.callback(self.jobs.fallback.close)
+        undo.callback(self.jobs.close)
         undo.callback(self.executor.shutdown)
         undo.callback(self._oversized_thread.shutdown)
         undo.callback(poller.stop, SessionError("closed before the operation ended"))
@@ -149,10 +149,13 @@ class Session:
         """A DELETE of each key."""
         return DeleteOperation(self._request(keys))
 
-    def offload(self, steps: Steps, sources: Blocks, into: Blocks | None) -> OffloadOperation:
+    def offload(
+        self, steps: Steps, sources: Blocks, into: Blocks | None, declined: ShortCall | None = None
+    ) -> OffloadOperation:
         """An OFFLOAD of the buffers that the agent can take."""
         self.require_open()
-        return self.jobs.operation(OffloadRequest(steps, sources, into), self._deadline_ns())
+        request = (declined[-1] if declined else None) or OffloadRequest(steps, sources, into)
+        return self.jobs.operation(request, self._deadline_ns())
 
     def start(self, operation: Operation[Any], *, traced: bool = True) -> None:
         """Start an operation and return at once; its callbacks come from other threads."""

@@ -17,6 +17,8 @@ _CIPHER_OF = {nbytes: name for name, nbytes in KEY_BYTES.items()}
 class OffloadCalls(Generic[R]):
     """Each call runs one step; buffers, result and errors are those of ``offload``."""
 
+    _last_step: Step | None = None
+
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> R:
         """Run ``steps`` over ``sources[i]``, and write the output to ``into[i]``."""
         raise NotImplementedError
@@ -35,15 +37,26 @@ class OffloadCalls(Generic[R]):
         Nonces are random by default. With ``nonce``, buffer i takes ``nonce + i``, and no other
         call may use any of these with the same key.
         """
-        step = Step(_cipher(key), key=key, aad=aad, nonce=nonce)
-        return self.offload(step, sources, into)
+        return self.offload(self._cipher_step(key, aad, nonce, undo=False), sources, into)
 
     def decrypt(
         self, sources: Blocks, into: Blocks | None = None, *, key: bytes, aad: bytes = b""
     ) -> R:
         """Undo ``encrypt``. A wrong tag wipes its output and raises ``AuthenticationError``."""
-        step = Step(_cipher(key), undo=True, key=key, aad=aad)
-        return self.offload(step, sources, into)
+        return self.offload(self._cipher_step(key, aad, b"", undo=True), sources, into)
+
+    def _cipher_step(self, key: bytes, aad: bytes, nonce: bytes, *, undo: bool) -> Step:
+        """Reuse the last step, whose checks would be a fifth of the host's time for a call."""
+        last = self._last_step
+        if not (
+            last
+            and last.key is key
+            and last.aad is aad
+            and last.nonce is nonce
+            and last.undo is undo
+        ):
+            last = self._last_step = Step(_cipher(key), undo, key=key, aad=aad, nonce=nonce)
+        return last
 
     def compress(
         self,

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeGuard
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.connection.short_path import MOST_LISTED_BLOCKS, ShortPath
+from host_driver.offload.awaiting import CallerThread
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
-from host_driver.offload.operation import COMMAND_BYTES, OffloadOperation
+from host_driver.offload.operation import COMMAND_BYTES, OPEN_COMMANDS, OffloadOperation
 from host_driver.offload.request import (
     ABORTED,
     BAD_TAG,
@@ -34,6 +33,12 @@ from kvlane.limits import MAX_BLOCK_BYTES
 
 _COUNTERS = ("offload_agent_buffers", "offload_host_buffers", "offload_bad_tags")
 _BYTES = np.dtype(np.uint8)
+_SHORT_BYTES = OPEN_COMMANDS * COMMAND_BYTES
+"""A cancelled call waits for as many bytes on either path."""
+
+ShortCall = tuple[int, tuple[Step, ...], bytes, Any, Any, OffloadRequest | None]
+"""A bound of the sources' bytes; the steps, also packed; sources and targets, as two arrays or as
+the lists of the request that follows."""
 
 
 class OffloadDispatch:
@@ -44,6 +49,7 @@ class OffloadDispatch:
     ) -> None:
         self._memory, self._staging = memory, staging
         self.fallback = HostFallback(why_ended)
+        self.caller = CallerThread()
         self.counters = dict.fromkeys(_COUNTERS, 0)
         self._counting = threading.RLock()
         self.set_offered(OffloadCapabilities())
@@ -66,25 +72,32 @@ class OffloadDispatch:
             least = min(least, self._limits.get((step.algorithm, step.undo), -1))
         return least
 
-    def run_short(
-        self, path: ShortPath, steps: Steps, sources: Blocks, into: Blocks | None
-    ) -> OffloadResult | None:
-        """Run a blocking call of one command over registered memory; None for any other call."""
+    def plan_short(self, steps: Steps, sources: Blocks, into: Blocks | None) -> ShortCall | None:
+        """Check a call's arguments; return None unless one command can carry it."""
         steps = listed_steps(steps)
-        packed, request = pack_steps(steps), None
         pair: tuple[Any, Any] = sources, into
         if _are_rows(sources, into):
-            longest = sources.shape[1]
+            request, packed, longest = None, pack_steps(steps), sources.shape[1]
         elif into is not None and _is_short_list(sources) and _is_short_list(into):
             request = OffloadRequest(steps, sources, into)
-            pair, longest = (request.sources, request.targets), request.sources.lengths.max()
+            pair, packed = (request.sources, request.targets), request.packed_steps
+            longest = request.sources.lengths.max()
         else:
             return None
-        if longest > self._limit_bytes(steps) or longest * len(sources) > COMMAND_BYTES:
+        nbytes = longest * len(sources)
+        if longest > self._limit_bytes(steps) or nbytes > _SHORT_BYTES:
             return None
+        return nbytes, steps, packed, *pair, request
+
+    def run_short(self, path: ShortPath, call: ShortCall) -> OffloadResult | OffloadRequest | None:
+        """Run a call and block. Return a request that needs ``finish``, unless all went well.
+
+        Return None if the call needs the general path after all, as unregistered memory does.
+        """
+        _, steps, packed, sources, targets, request = call
         error = None
         try:
-            results = path.offload(packed, *pair)
+            results = path.offload(packed, sources, targets)
         except KvlaneError as failure:
             results, error = failure.results, failure
             if results is None:
@@ -95,11 +108,16 @@ class OffloadDispatch:
         if request is None and error is None and statuses.tobytes().count(OK) == count:
             with self._counting:
                 self.counters["offload_agent_buffers"] += count
-            return OffloadResult(statuses, lengths, np.zeros(count, np.bool_), into)
-        request = request or OffloadRequest(steps, sources, into)
+            return OffloadResult(statuses, lengths, np.zeros(count, np.bool_), targets)
+        request = request or OffloadRequest(steps, sources, targets)
         request.error = error
         request.take_results(0, statuses, lengths)
-        return self.finish(request)
+        return request
+
+    def close(self) -> None:
+        """End the threads, and wait for the buffers that the host is writing."""
+        self.caller.close()
+        self.fallback.close()
 
     def finish(self, request: OffloadRequest) -> OffloadResult:
         """Run the buffers that the agent has left, in this thread, and conclude the call."""
@@ -134,15 +152,3 @@ def _are_rows(sources: Any, into: Any) -> TypeGuard[NDArray[np.uint8]]:
 def _is_short_list(buffers: Any) -> bool:
     is_listed = type(buffers) is list or getattr(buffers, "ndim", 0) > 1
     return is_listed and 0 < len(buffers) <= MOST_LISTED_BLOCKS
-
-
-async def await_writer(writer: asyncio.Future[None], request: OffloadRequest) -> None:
-    """Await a part of a call. A cancellation stops it, and is raised only after its last write."""
-    try:
-        await asyncio.shield(writer)
-    except asyncio.CancelledError:
-        request.is_cancelled = True
-        while not writer.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([writer])
-        raise
