@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -28,6 +29,7 @@ from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions, ViewingQu
 from kvlane.verbs.records import new_records
 
 _OFFLOAD_FIELDS = ["number", "row", "buffer", "key_count", "opcode", "command_flags", "part_offset"]
+_offload_fields = itemgetter(*map((state.COMMAND.names or ()).index, _OFFLOAD_FIELDS))
 
 
 def completions_max(queue_depth: int) -> int:
@@ -129,7 +131,8 @@ class Connection:
     def take_offloaded(self, server: Any, tenant: str) -> Iterator[OffloadedCommand]:
         """Yield the commands that wait for the offload server, oldest first."""
         record, commands = self._record, np.asarray(self._commands)
-        waiting = commands[commands["wants_offload"] != 0][_OFFLOAD_FIELDS].tolist()
+        rows = commands["wants_offload"].nonzero()[0].tolist()
+        waiting = [_offload_fields(commands[row].item()) for row in rows]
         record["wants_offload"] = commands["wants_offload"] = 0
         index, serial = int(record["index"]), int(record["serial"])
         for _, row, buffer, count, opcode, flags, part_offset in sorted(waiting):

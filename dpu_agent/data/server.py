@@ -93,6 +93,7 @@ class CapsuleServer:
         self._told_keys = np.zeros((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self._server = new_records(state.SERVER, 1)
         self._record = self._server[0]
+        self._interrupt = np.asarray(self._server)["interrupt"]
         self._fill_server_record(boot_id)
         self._terms = LaneTerms(self._record, self._connections, rows)
         self._by_id: dict[int, Connection] = {}
@@ -315,7 +316,7 @@ class CapsuleServer:
 
     def interrupt(self, wanted: bool) -> None:
         """Set or clear the flag that makes ``run`` return. Any thread may call."""
-        self._record["interrupt"] = int(wanted)
+        self._interrupt[0] = wanted
 
     def _free_index(self) -> int:
         for index in range(len(self._connections)):

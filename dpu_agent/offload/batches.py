@@ -29,6 +29,8 @@ class OffloadBatch(Protocol):
     """The server calls ``compute`` in a thread, and all other methods in the lane."""
 
     nbytes: int
+    is_delivered: bool
+    """True if ``compute`` has left all outputs in the host, so that only the results are due."""
 
     @property
     def work(self) -> Work:
@@ -51,7 +53,7 @@ class ItemBatch:
     """A batch of any items."""
 
     def __init__(self, work: Work) -> None:
-        self.work, self.nbytes = work, 0
+        self.work, self.nbytes, self.is_delivered = work, 0, False
         self._items: list[tuple[WorkItem, int, int]] = []
         """Each item with the workspace offsets of its input and its output."""
 
@@ -112,8 +114,6 @@ class ItemBatch:
 class InPlaceBatch(ItemBatch):
     """Items that are computed in the host's memory. Without a view, an ``ItemBatch`` follows."""
 
-    _is_computed = False
-
     def reads(self) -> list[Move]:
         """Return nothing."""
         return []
@@ -128,18 +128,18 @@ class InPlaceBatch(ItemBatch):
         with view(sources, targets) as lent:
             if lent is None:
                 return 0
-            self._is_computed, arrays = True, [np.frombuffer(each, np.uint8) for each in lent]
+            self.is_delivered, arrays = True, [np.frombuffer(each, np.uint8) for each in lent]
             return self._compute(zip(items, arrays, arrays[len(items) :], strict=False))
 
     def conclude(self, memory: Bytes) -> tuple[list[Move], list[OffloadBatch]]:  # noqa: ARG002
         """Conclude each item, or pass all on to a workspace."""
         following = ItemBatch(self.work)
         for item, _, _ in self._items:
-            if self._is_computed:
+            if self.is_delivered:
                 self.work.conclude(item, NOTHING)
             else:
                 following.add(item)
-        return [], [] if self._is_computed else [following]
+        return [], [] if self.is_delivered else [following]
 
 
 def _overlap(ranges: list[RemoteRange]) -> bool:

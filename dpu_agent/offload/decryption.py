@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from contextlib import nullcontext, suppress
 
-from deflate import crc32
-
 from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.data.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.batches import LINE_BYTES, Move, OffloadBatch, item_batches
 from dpu_agent.offload.frames import BODY_AT, HEADER, ONLY_ENCRYPTED
+from dpu_agent.offload.summing import crc32_of
 from dpu_agent.offload.work import Bytes, RetrieveWork
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.steps import TAG_BYTES
@@ -35,7 +34,7 @@ class DecryptionBatch:
         self._moves: list[Move] = []
         self._sums: list[int] = []
         """The checksums of the first blocks, as far as they are decrypted."""
-        self._is_in_place = False
+        self._is_in_place = self.is_delivered = False
 
     def add(self, position: int, key: bytes, frame: memoryview, addr: int, rkey: int) -> None:
         """Place a block behind the others."""
@@ -61,7 +60,8 @@ class DecryptionBatch:
         assert cipher is not None
         with suppress(Exception):  # an item meets the error again, and reports it
             for body in cipher.decrypt_each(self.algorithm, self._frames, bodies):
-                self._sums.append(crc32(body))
+                self._sums.append(crc32_of(body))
+        self.is_delivered = self._is_in_place and len(self._sums) == len(bodies)
         return sum(map(len, bodies[: len(self._sums)]))
 
     def conclude(self, memory: Bytes) -> tuple[list[Move], list[OffloadBatch]]:  # noqa: ARG002

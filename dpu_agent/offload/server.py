@@ -1,7 +1,7 @@
 """One lane's offload server: it passes batches of items through registered workspaces.
 
 A batch is read, computed and written in turn, and several batches overlap. Only the lane's thread
-posts requests, so nothing reaches a host after its queue pair is closed.
+posts requests, and closing a queue pair waits for its views. So nothing reaches a host after that.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ class OffloadServer:
         self.charge: Callable[[str, int], None] = lambda _tenant, _spent_ns: None
         """Is told the tenant and the duration of each batch, by the thread that computed it."""
         self._waiting: dict[int, deque[OffloadBatch]] = {}
+        self._computed: deque[tuple[_Workspace, OffloadBatch]] = deque()
         self._workspaces = [_Workspace(number) for number in range(threads + SPARE_WORKSPACES)]
         # Threads start on demand, so each lane's first thread gets another share of processors.
         numbers = itertools.count(lane_number)
@@ -93,7 +94,7 @@ class OffloadServer:
         batches = decryption_batches(work) if isinstance(work, RetrieveWork) else None
         self._queue(work, item_batches(work, work.items()) if batches is None else batches)
         if work.open_batches:
-            self._start_waiting()
+            self._take_computed()
         else:
             self._finish(work)
 
@@ -154,6 +155,7 @@ class OffloadServer:
         self._transfer(space, batch, WrOpcode.RDMA_READ, batch.reads(), self._submit)
 
     def _submit(self, space: _Workspace, batch: OffloadBatch) -> None:
+        batch.work.computing.add(space.number)
         self._threads.submit(self._compute, space, batch)
 
     def _compute(self, space: _Workspace, batch: OffloadBatch) -> None:
@@ -162,7 +164,16 @@ class OffloadServer:
         if (wait_s := self._means.accelerators.occupy(work.ways, nbytes, begun_s)) > 0:
             self._closing.wait(wait_s)
         self.charge(work.command.tenant, int((time.monotonic() - begun_s) * 1e9))
-        self._call_in_lane(partial(self._write, space, batch))
+        self._computed.append((space, batch))
+        work.computing.discard(space.number)
+        # Waking the lane costs much, and the command's next batch will do it anyway.
+        if not (batch.is_delivered and work.computing) or self._waiting:
+            self._call_in_lane(self._take_computed)
+
+    def _take_computed(self) -> None:
+        while self._computed:
+            self._write(*self._computed.popleft())
+        self._start_waiting()
 
     def _write(self, space: _Workspace, batch: OffloadBatch) -> None:
         if batch.work.is_cancelled:
@@ -171,7 +182,6 @@ class OffloadServer:
             writes, following = batch.conclude(space.memory)
             self._queue(batch.work, following)
             self._transfer(space, batch, WrOpcode.RDMA_WRITE, writes, self._end)
-        self._start_waiting()
 
     def _end(self, space: _Workspace, batch: OffloadBatch) -> None:
         space.batch = None

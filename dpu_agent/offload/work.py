@@ -14,7 +14,6 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
-from deflate import crc32
 from numpy.typing import NDArray
 
 from dpu_agent.data._capsule_kernels import WHOLE
@@ -24,6 +23,7 @@ from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
+from dpu_agent.offload.summing import crc32_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
 from kvlane.codecs.steps import CHECKSUM, ENCRYPT, unpack_steps
@@ -87,6 +87,8 @@ class Work:
         self.unreadable: list[int] = []
         """Positions of the blocks to delete before the response."""
         self.open_batches = 0
+        self.computing: set[int] = set()
+        """The workspaces whose batches the threads have not finished."""
         self.is_cancelled = False
         self.runs_in_place = False
         """True if ``compute`` may get the host's own memory; ``items`` sets this."""
@@ -175,12 +177,12 @@ class StoreWork(Work):
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Compare the host's checksum, if it sent one, and encode."""
         compares = self.command.flags & CommandFlags.CHECKSUM
-        if compares and crc32(source.data) != self._sums[item.position]:
+        if compares and crc32_of(source.data) != self._sums[item.position]:
             item.status = KeyStatus.CHECKSUM_MISMATCH
             return
         try:
             item.length = self.pipeline.encode(self._keys[item.position].tobytes(), source, out)
-            item.checksum = crc32(out[: item.length].data)
+            item.checksum = crc32_of(out[: item.length].data)
         except CodecError:
             item.status = KeyStatus.BAD_LENGTH
 
@@ -242,10 +244,10 @@ class RetrieveWork(Work):
             out[:], item.checksum = source, self._sums[item.position]
             return
         try:
-            if not is_self_checking(source) and crc32(source.data) != self._sums[item.position]:
+            if not is_self_checking(source) and crc32_of(source.data) != self._sums[item.position]:
                 raise damaged("it has changed since it was stored")
             self.pipeline.decode(self._keys[item.position].tobytes(), source, out)
-            item.checksum = crc32(out.data)
+            item.checksum = crc32_of(out.data)
         except CodecError:
             item.status, item.length = KeyStatus.NOT_FOUND, 0
 

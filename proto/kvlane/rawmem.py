@@ -297,7 +297,7 @@ def crc32_sliced(seed: int, address: int, length: int) -> int:
     return result
 
 
-_CRC32_ADDRESS = _libdeflate_crc32_address()
+CRC32_ADDRESS = _libdeflate_crc32_address()
 
 if not JIT_ENABLED:
 
@@ -305,11 +305,11 @@ if not JIT_ENABLED:
         """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
         return zlib.crc32(bytes_at(address, length).tobytes(), int(seed))
 
-elif _CRC32_ADDRESS is not None:
+elif CRC32_ADDRESS is not None:
     _libdeflate_crc32 = external(
         "kvlane_libdeflate_crc32",
         types.uint32(types.uint32, types.int64, types.uint64),
-        _CRC32_ADDRESS,
+        CRC32_ADDRESS,
     )
 
     @kernel

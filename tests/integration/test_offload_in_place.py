@@ -51,7 +51,10 @@ def viewed_bytes(dpu: SyncDpu) -> int:
 @MEMORY
 def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_shared: bool) -> None:
     with connected(agent) as dpu:
-        keys, blocks = host_driver.block_chain(dpu.root_key, range(COUNT), 1), payload(COUNT, NBYTES)
+        keys, blocks = (
+            host_driver.block_chain(dpu.root_key, range(COUNT), 1),
+            payload(COUNT, NBYTES),
+        )
         assert dpu.store(keys, blocks).ok.all()
         into, before = rows_of(dpu, NBYTES + 8, is_shared=is_shared), viewed_bytes(dpu)
         result = dpu.retrieve(keys, into)
@@ -64,7 +67,10 @@ def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_share
 
 def test_a_destroyed_key_leaves_no_byte_in_the_host(agent: AgentProcess, place: KeyPlace) -> None:
     with connected(agent, "gone") as dpu:
-        keys, into = host_driver.block_chain(dpu.root_key, range(COUNT), 1), rows_of(dpu, NBYTES, is_shared=True)
+        keys, into = (
+            host_driver.block_chain(dpu.root_key, range(COUNT), 1),
+            rows_of(dpu, NBYTES, is_shared=True),
+        )
         assert dpu.store(keys, payload(COUNT, NBYTES)).ok.all()
         place.run("destroy", "gone", "--yes")
         assert set(dpu.retrieve(keys, into).statuses.tolist()) == {KeyStatus.NOT_FOUND}

@@ -23,6 +23,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import BODY_AT
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.profile import Accelerators
+from dpu_agent.offload.summing import crc32_of
 from kvlane.calls import Callbacks
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode, Response
 from kvlane.codecs.steps import Step, pack_steps
@@ -260,3 +261,9 @@ def test_the_first_threads_of_two_lanes_get_different_processors(
         server._threads.submit(int).result()
         server.close()
     assert shares == [[0, 2], [1, 3], [0, 2]]
+
+
+@pytest.mark.parametrize("nbytes", [0, 1, 4099])
+def test_checksums_are_zlibs(nbytes: int) -> None:
+    data = np.random.default_rng(1).integers(0, 256, nbytes + 1, np.uint8)[1:]
+    assert crc32_of(data.data) == crc32_of(memoryview(data.tobytes())) == zlib.crc32(data)
