@@ -8,6 +8,7 @@ memory, they decrypt straight into it, which saves the workspace's copy.
 from __future__ import annotations
 
 from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING
 
 from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.frame_mark import mark_of
@@ -20,6 +21,11 @@ from kvlane.capsule import KeyStatus
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.limits import KEY_BYTES
 
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    from dpu_agent.offload.key_ciphers import TenantCipher
+
 _BATCH_BYTES = 8 << 20
 """Smaller batches are slower, because each passes between two threads."""
 
@@ -30,7 +36,8 @@ class DecryptionBatch:
     def __init__(self, work: RetrieveWork, algorithm: str) -> None:
         self.work, self.algorithm, self.nbytes = work, algorithm, 0
         self.positions: list[int] = []
-        self._frames: list[tuple[bytes, memoryview]] = []
+        self._keys: list[bytes] = []
+        self._frames: list[memoryview] = []
         self._moves: list[Move] = []
         self._sums: list[int] = []
         """The checksums of the first blocks, as far as they are decrypted."""
@@ -40,7 +47,8 @@ class DecryptionBatch:
         """Place a block behind the others."""
         length = len(frame) - BODY_AT - TAG_BYTES
         self.positions.append(position)
-        self._frames.append((key, frame))
+        self._keys.append(key)
+        self._frames.append(frame)
         self._moves.append((self.nbytes, addr, rkey, length))
         self.nbytes += length + -length % LINE_BYTES
 
@@ -50,16 +58,21 @@ class DecryptionBatch:
 
     def compute(self, memory: Bytes) -> int:
         """Decrypt up to the first block that fails."""
-        view = self.work.command.view
+        view, cipher, gcms = self.work.command.view, self.work.pipeline.cipher, []
+        assert cipher is not None
+        # The keys come first: a key service may be slow, and both ends wait for an open view.
+        with suppress(Exception):  # an item meets the error again, and reports it
+            for gcm in cipher.working_keys(self.algorithm, self._frames):
+                gcms.append(gcm)
         with view([], [move[1:] for move in self._moves]) if view else nullcontext() as targets:
             self._is_in_place = targets is not None
-            return self._decrypt(targets or [memory.data[at:][:n] for at, _, _, n in self._moves])
+            bodies = targets or [memory.data[at:][:n] for at, _, _, n in self._moves]
+            return self._decrypt(cipher, gcms, bodies)
 
-    def _decrypt(self, bodies: list[memoryview]) -> int:
-        cipher = self.work.pipeline.cipher
-        assert cipher is not None
-        with suppress(Exception):  # an item meets the error again, and reports it
-            for body in cipher.decrypt_each(self.algorithm, self._frames, bodies):
+    def _decrypt(self, cipher: TenantCipher, gcms: list[AESGCM], bodies: list[memoryview]) -> int:
+        with suppress(Exception):  # an item meets this error again too
+            for gcm, key, frame, body in zip(gcms, self._keys, self._frames, bodies, strict=False):
+                cipher.decrypt_frame(gcm, key, frame, body)
                 self._sums.append(crc32_of(body))
         self.is_delivered = self._is_in_place and len(self._sums) == len(bodies)
         return sum(map(len, bodies[: len(self._sums)]))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -73,32 +73,30 @@ class TenantCipher:
 
     def decrypt(self, algorithm: str, key: bytes, frame: Bytes, body: Bytes) -> None:
         """Decrypt a frame into ``body``, which has the exact size."""
-        next(self.decrypt_each(algorithm, [(key, frame.data)], [body.data]))
+        (gcm,) = self.working_keys(algorithm, [frame.data])
+        self.decrypt_frame(gcm, key, frame.data, body.data)
 
-    def decrypt_each(
-        self,
-        algorithm: str,
-        frames: Sequence[tuple[bytes, memoryview]],
-        bodies: Sequence[memoryview],
-    ) -> Iterator[memoryview]:
-        """Decrypt frames, each with its block's key; yield each body when it is full."""
+    def working_keys(self, algorithm: str, frames: Iterable[memoryview]) -> Iterator[AESGCM]:
+        """Yield each frame's working key. This may wait for files and for the key service."""
         stamp, origin, gcm = self._stat(), b"", None
-        for (key, frame), body in zip(frames, bodies, strict=True):
-            header = frame[:BODY_AT].tobytes()
-            if gcm is None or not header.startswith(origin, HEADER.size):
-                origin = header[HEADER.size : NONCE_AT]
+        for frame in frames:
+            if (own := frame[HEADER.size : NONCE_AT].tobytes()) != origin or gcm is None:
+                origin = own
                 with self._lock:
                     if stamp != self._stamp:
                         self._reload()
                     gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
-            try:
-                gcm.decrypt_into(header[NONCE_AT:], frame[BODY_AT:], header + key, body)
-            except InvalidTag:
-                body[:] = bytes(len(body))
-                raise AuthenticationError(
-                    "a stored block has a wrong tag; store it again"
-                ) from None
-            yield body
+            yield gcm
+
+    @staticmethod
+    def decrypt_frame(gcm: AESGCM, key: bytes, frame: memoryview, body: memoryview) -> None:
+        """Decrypt the frame of the block ``key``; a wrong tag wipes ``body``."""
+        header = frame[:BODY_AT].tobytes()
+        try:
+            gcm.decrypt_into(header[NONCE_AT:], frame[BODY_AT:], header + key, body)
+        except InvalidTag:
+            body[:] = bytes(len(body))
+            raise AuthenticationError("a stored block has a wrong tag; store it again") from None
 
     def _next_nonce(self, algorithm: str, nbytes: int) -> tuple[_WorkingKey, bytes]:
         stamp = self._stat()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, Step, SyncDpu
+from kvlane.errors import AuthenticationError
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import payload
 from tests.support.pipelines import AES, KEY, KeyPlace
@@ -101,3 +103,35 @@ def test_overlapping_buffers_and_other_steps_take_a_workspace(agent: AgentProces
         assert dpu.compress(plain[:, :999], other).ok.all()
         assert dpu.offload([Step("crc32c"), Step(AES, key=KEY)], plain[:, :999], other).ok.all()
         assert viewed_bytes(dpu) == before
+
+
+def test_failures_in_place_have_the_workspaces_statuses(agent: AgentProcess) -> None:
+    with connected(agent) as dpu:
+        plain, summed, out = (rows_of(dpu, 68, is_shared=True)[:4] for _ in range(3))
+        plain[:], before = payload(4, 68), viewed_bytes(dpu)
+        sources = [plain[0, :64], plain[1, :64], plain[2, :0], plain[3, :65]]
+        result = dpu.offload(Step("crc32c"), sources, summed)
+        assert result.statuses.tolist() == [KeyStatus.OK] * 3 + [KeyStatus.BAD_LENGTH]
+        assert result.lengths.tolist() == [68, 68, 4, 0]
+        summed[1, 0] ^= 1
+        result = dpu.offload(Step("crc32c", undo=True), summed[:2], out[:2])
+        assert result.statuses.tolist() == [KeyStatus.OK, KeyStatus.BAD_DATA]
+        assert np.array_equal(result.outputs[0], plain[0, :64])
+        assert dpu.encrypt(plain[:, :40], summed, key=KEY).ok.all()
+        summed[2, 20] ^= 1
+        with pytest.raises(AuthenticationError) as caught:
+            dpu.decrypt(summed, out, key=KEY)
+        assert caught.value.results.ok.tolist() == [True, True, False, True]
+        assert not out[2].any()
+        assert np.array_equal(out[3, :40], plain[3, :40])
+        assert viewed_bytes(dpu) - before == 193 + 4 * 68 + 4 * 68 + 4 * 108 + 8 * 68
+
+
+def test_the_batches_of_many_long_jobs_all_end(agent: AgentProcess) -> None:
+    def sum_repeatedly(dpu: SyncDpu, count: int) -> None:
+        sources, targets = dpu.alloc(count << 22).reshape(count, -1), dpu.alloc(count * 4)
+        for _ in range(20):
+            assert dpu.checksum(sources, targets.reshape(count, 4)).ok.all()
+
+    with connected(agent) as one, connected(agent, "b") as other, ThreadPoolExecutor() as threads:
+        list(threads.map(sum_repeatedly, (one, one, other), (3, 5, 12)))

@@ -21,6 +21,7 @@ from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import BODY_AT
+from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.summing import crc32_of
@@ -214,6 +215,25 @@ def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
     assert results[3]["status"] == KeyStatus.NOT_FOUND
     sound = 3 if damaged is None else 2
     assert rig.offload.counts["decoded_blocks"] == rig.store.stats().blocks == sound
+
+
+def test_the_key_service_is_asked_before_a_view_opens(
+    rig: OffloadRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, events, unwrap = OffloadConfig(**KeyPlace(tmp_path).settings), [], KeyDirectory.unwrap
+    rig.parts = Offload(config)
+    (writer := rig.host(5, AES)).fill([0])
+    pair = writer.descriptors(0)
+    pair["length"] = 100
+    assert rig.statuses(writer, Opcode.STORE, key_array(1), pair) == [KeyStatus.OK]
+    KeyDirectory(config).add_key(Namespace().name, only_first=False)
+    rig.parts = Offload(config)  # it knows only the new key
+    reader = rig.host(6, AES)
+    rig.server._by_id[6]._view = lambda *at: events.append("view") or view_of_this_process(*at)
+    monkeypatch.setattr(KeyDirectory, "unwrap", lambda *of: events.append("key") or unwrap(*of))
+    statuses = rig.statuses(reader, Opcode.RETRIEVE, key_array(1), reader.descriptors(0))
+    assert statuses == [KeyStatus.OK]
+    assert events == (["key"] if rig.offload._means.slots.view is None else ["key", "view"])
 
 
 def test_a_retrieve_of_two_ciphers_and_epochs_notices_a_destroyed_key(
