@@ -101,11 +101,13 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """
         session, jobs, path = self._session, self._session.jobs, self._short_path
         session.require_open()
-        is_alone = path.spans is None and not session.poller.is_busy  # a span needs this task
+        is_alone = not (jobs.caller.is_taken or session.poller.is_busy)
+        is_alone &= path.spans is None  # a span needs this task
         call = jobs.plan_short(steps, sources, into) if is_alone else None
         request = None
-        if call and call[0] >= LEAST_CALLER_BYTES:
-            request = await jobs.caller.run(partial(jobs.run_short, path, call))
+        is_long = call and call[0] >= LEAST_CALLER_BYTES
+        if call and is_long and (loaded := path.offload(*call[2], is_deferred=True)):
+            request = await jobs.caller.run(partial(jobs.run_short, loaded, call))
         if isinstance(request, OffloadResult):
             return request
         if request is None:

@@ -100,7 +100,8 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         self._session.require_open()
         jobs = self._session.jobs
         call = jobs.plan_short(steps, sources, into)
-        if call and (short := jobs.run_short(self._short_path, call)):
+        loaded = call and self._short_path.offload(*call[2])
+        if call and loaded and (short := jobs.run_short(loaded, call)):
             return short if isinstance(short, OffloadResult) else jobs.finish(short)
         operation = self._session.offload(steps, sources, into, call)
         try:

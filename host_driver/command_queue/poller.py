@@ -66,7 +66,9 @@ class Poller:
         self._kept_until_ns = 0
         """Until then the thread leaves the queue to the caller of ``post`` or ``lend``."""
         self._in_direct_call = self._had_direct_call = False
-        self._is_parked_long = self._is_lending = False
+        self._is_parked_long = False
+        self._is_lending = False
+        """True while ``lend`` waits for the lock, which a direct call would hold for long."""
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -130,6 +132,7 @@ class Poller:
         if now >= kept_until_ns or self._turn_of is not None or self._in_direct_call:
             self._wake()
         with self._gate, self._lock:
+            self._is_lending = False  # a loop that stops never calls ``end_lending``
             self._queue.clear_interrupt()
             self._guarded(self._take_inbox)
             if self._queue.operations and self._queue.failure is None:
@@ -138,7 +141,7 @@ class Poller:
 
     def end_lending(self) -> None:
         """Let the thread drive again at once."""
-        self._kept_until_ns, self._is_lending = 0, False
+        self._kept_until_ns = 0
         self._unparked.set()
         self._wake()
 

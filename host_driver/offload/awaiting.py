@@ -9,6 +9,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from host_driver.command_queue.poller import LEAVE_LIMIT_S
 from host_driver.offload.request import OffloadRequest
 
 LEAST_CALLER_BYTES = 1 << 20
@@ -57,7 +58,7 @@ class CallerThread:
     def __init__(self) -> None:
         self._calls: SimpleQueue[_BlockingCall | None] = SimpleQueue()
         self._lock = threading.RLock()
-        self._is_taken = self._is_closed = False
+        self.is_taken = self._is_closed = False
         self._thread: threading.Thread | None = None
 
     async def run(self, function: Callable[[], T | None]) -> T | None:
@@ -80,21 +81,23 @@ class CallerThread:
 
     def _submit(self, call: _BlockingCall) -> bool:
         with self._lock:
-            if self._is_taken:
+            if self.is_taken:
                 return False
             if self._thread is None:
                 thread = threading.Thread(target=self._serve, name="kvlane-caller", daemon=True)
                 thread.start()
                 self._thread = thread
             self._calls.put(call)
-            self._is_taken = True
+            self.is_taken = True
         return True
 
     def close(self) -> None:
-        """Take no more calls, and let the thread end after the present one."""
+        """Take no more calls, and wait for the present one, which may still wipe a target."""
         with self._lock:
-            self._is_taken = self._is_closed = True
+            self.is_taken = self._is_closed = True
             self._calls.put(None)
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._thread.join(LEAVE_LIMIT_S)  # in a signal handler, it may wait for this thread
 
     def _serve(self) -> None:
         while self._make(self._calls.get()):
@@ -108,7 +111,7 @@ class CallerThread:
         except BaseException as error:
             call.error = error
         with self._lock:
-            self._is_taken = self._is_closed
+            self.is_taken = self._is_closed
         with suppress(RuntimeError):  # the loop has closed
             call.loop.call_soon_threadsafe(call.end)
         return True

@@ -9,7 +9,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.connection.short_path import MOST_LISTED_BLOCKS, ShortPath
+from host_driver.connection.short_path import MOST_LISTED_BLOCKS
 from host_driver.offload.awaiting import CallerThread
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
@@ -36,9 +36,9 @@ _BYTES = np.dtype(np.uint8)
 _SHORT_BYTES = OPEN_COMMANDS * COMMAND_BYTES
 """A cancelled call waits for as many bytes on either path."""
 
-ShortCall = tuple[int, tuple[Step, ...], bytes, Any, Any, OffloadRequest | None]
-"""A bound of the sources' bytes; the steps, also packed; sources and targets, as two arrays or as
-the lists of the request that follows."""
+ShortCall = tuple[int, tuple[Step, ...], tuple[bytes, Any, Any], OffloadRequest | None]
+"""A bound of the sources' bytes, the steps, the arguments of ``ShortPath.offload``, and the request
+if the buffers are lists."""
 
 
 class OffloadDispatch:
@@ -87,17 +87,20 @@ class OffloadDispatch:
         nbytes = longest * len(sources)
         if longest > self._limit_bytes(steps) or nbytes > _SHORT_BYTES:
             return None
-        return nbytes, steps, packed, *pair, request
+        return nbytes, steps, (packed, *pair), request
 
-    def run_short(self, path: ShortPath, call: ShortCall) -> OffloadResult | OffloadRequest | None:
-        """Run a call and block. Return a request that needs ``finish``, unless all went well.
+    def run_short(
+        self, loaded: Callable[[], Any], call: ShortCall
+    ) -> OffloadResult | OffloadRequest | None:
+        """Run what ``ShortPath.offload`` has loaded, and block.
 
-        Return None if the call needs the general path after all, as unregistered memory does.
+        Return a request that needs ``finish``, unless all went well. Return None if the call needs
+        the general path after all, as unregistered memory does.
         """
-        _, steps, packed, sources, targets, request = call
+        _, steps, (_, sources, targets), request = call
         error = None
         try:
-            results = path.offload(packed, sources, targets)
+            results = loaded()
         except KvlaneError as failure:
             results, error = failure.results, failure
             if results is None:

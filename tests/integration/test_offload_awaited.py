@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any
 
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from host_driver import Dpu, KeyStatus, Step
+from host_driver.command_queue.poller import Poller
 from host_driver.connection.session import Session
-from kvlane.errors import AuthenticationError, KvlaneError
+from host_driver.offload.dispatch import OffloadDispatch
+from host_driver.offload.request import OffloadRequest
+from kvlane.errors import AuthenticationError, ConfigError, KvlaneError
 from tests.soak.offload import agent_on, connect
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import frozen, payload, wait_until
+from tests.support.driver_calls import PATIENCE_S, frozen, payload, until, wait_until
 from tests.support.pipelines import KEY
 
 NBYTES = 1 << 20
@@ -134,3 +140,58 @@ async def test_closing_ends_the_call_and_the_thread(agent: Linked, dpu: Dpu) -> 
         with pytest.raises(KvlaneError):
             await call
     wait_until(lambda: not caller.is_alive())
+
+
+@pytest.mark.parametrize("is_announced", [True, False], ids=["known region", "new region"])
+async def test_a_call_that_has_begun_writes_nothing_after_free(
+    dpu: Dpu, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+) -> None:
+    sources, _ = await registered(dpu)
+    targets = (memory := dpu.alloc(2 * (NBYTES + 28))).reshape(2, -1)
+    if is_announced:
+        await dpu.checksum(sources[:, :1], targets)
+        wait_until(lambda: not dpu._session.poller.is_busy)
+    is_freed, run_short = threading.Event(), OffloadDispatch.run_short
+    monkeypatch.setattr(
+        OffloadDispatch, "run_short", lambda *given: is_freed.wait(PATIENCE_S) and run_short(*given)
+    )
+    call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
+    await asyncio.sleep(0)
+    await dpu.free(memory)
+    memory[:] = 0
+    is_freed.set()
+    with suppress(ConfigError):  # a new region may be freed before it is announced
+        await call
+    assert not memory.any()
+
+
+async def test_closing_waits_for_the_wipe_after_a_wrong_tag(
+    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sources, targets = await registered(dpu)
+    is_answered, take_results = threading.Event(), OffloadRequest.take_results
+
+    def take_late(*given: Any) -> None:
+        is_answered.set()
+        wait_until(lambda: dpu._session.jobs.caller._is_closed)
+        time.sleep(0.2)
+        take_results(*given)
+
+    monkeypatch.setattr(OffloadRequest, "take_results", take_late)
+    monkeypatch.setattr("host_driver.offload.awaiting.LEAVE_LIMIT_S", PATIENCE_S)
+    call = asyncio.create_task(dpu.decrypt(sources, targets, key=KEY))
+    await until(is_answered.is_set)
+    await dpu.close()
+    targets[:] = 1
+    with pytest.raises(AuthenticationError):
+        await call
+    assert targets.all()
+
+
+async def test_a_loop_that_stops_between_its_turns_leaves_direct_calls_possible(
+    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sources, targets = await registered(dpu)
+    dpu._session.poller.lend(0)
+    monkeypatch.setattr(Poller, "run", lambda *_: pytest.fail("the direct call was declined"))
+    assert (await dpu.encrypt(sources, targets, key=KEY)).ok.all()
