@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
-from itertools import pairwise
 from typing import Protocol
 
 import numpy as np
 
 from dpu_agent.data.offloaded import BATCH_BUFFERS
-from dpu_agent.offload.work import Bytes, Work, WorkItem
+from dpu_agent.offload.work import Bytes, Work, WorkItem, overlap
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
-from kvlane.verbs.protocols import RemoteRange
 
 BATCH_BYTES = 9 << 20
 """Input and output of a batch of several items: it stays cached, and outweighs its Python."""
@@ -123,7 +121,7 @@ class InPlaceBatch(ItemBatch):
         items, view = [item for item, _, _ in self._items], self.work.command.view
         sources = [item.source for item in items]
         targets = [(item.target.addr, item.target.rkey, item.room) for item in items]
-        if view is None or _overlap([*sources, *targets]):
+        if view is None or overlap([*sources, *targets]):
             return 0
         with view(sources, targets) as lent:
             if lent is None:
@@ -140,12 +138,6 @@ class InPlaceBatch(ItemBatch):
             else:
                 following.add(item)
         return [], [] if self.is_delivered else [following]
-
-
-def _overlap(ranges: list[RemoteRange]) -> bool:
-    return any(
-        addr + length > later for (addr, _, length), (later, _, _) in pairwise(sorted(ranges))
-    )
 
 
 def item_batches(work: Work, items: Iterable[WorkItem]) -> list[OffloadBatch]:

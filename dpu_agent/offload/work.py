@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -34,6 +35,7 @@ from kvlane.errors import (
     OutputTooSmallError,
     StorageError,
 )
+from kvlane.verbs.protocols import RemoteRange
 
 Bytes = NDArray[np.uint8]
 _HEADER_BYTES = 256
@@ -47,6 +49,13 @@ class HostRange(NamedTuple):
     addr: int = 0
     rkey: int = 0
     length: int = 0
+
+
+def overlap(ranges: list[RemoteRange]) -> bool:
+    """Return whether any two ranges share a byte."""
+    return any(
+        addr + length > later for (addr, _, length), (later, _, _) in pairwise(sorted(ranges))
+    )
 
 
 @dataclass(slots=True)
@@ -124,7 +133,7 @@ class JobWork(Work):
             self._steps = ()
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
         is_simple = len(self._steps) == 1 and self._steps[0].kind in _IN_PLACE_KINDS
-        self.runs_in_place = is_simple and self.command.view is not None
+        self.runs_in_place = is_simple and self._seems_viewable()
         is_offered = self.ways and all(way in offered.bytes_per_s for way in self.ways)
         for position in range(1, len(self._ranges), 2):
             source, target = self._ranges[position - 1 : position + 1]
@@ -135,6 +144,14 @@ class JobWork(Work):
                 item.status = KeyStatus.UNSUPPORTED
             if any(source) or any(target):
                 yield item
+
+    def _seems_viewable(self) -> bool:
+        """Try the first pair, because a batch without a view passes its thread in vain."""
+        source, target = self._ranges[:2]
+        if self.command.view is None or overlap([source, target]):
+            return False
+        with self.command.view([(*source[:2], 0)], [(*target[:2], 0)]) as lent:
+            return lent is not None
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Run the steps."""

@@ -41,7 +41,10 @@ def connected(agent: AgentProcess, tenant: str = "a") -> SyncDpu:
 
 def rows_of(dpu: SyncDpu, nbytes: int, *, is_shared: bool) -> np.ndarray:
     if is_shared:
-        return dpu.alloc(COUNT * nbytes).reshape(COUNT, nbytes)
+        rows = dpu.alloc(COUNT * nbytes).reshape(COUNT, nbytes)
+        dpu.compress(rows[:1, :1], rows[1:2])  # unlike a view, a copy waits for the new mapping
+        rows[:] = 0
+        return rows
     dpu.register(rows := np.zeros((COUNT, nbytes), np.uint8))
     return rows
 
@@ -135,3 +138,13 @@ def test_the_batches_of_many_long_jobs_all_end(agent: AgentProcess) -> None:
 
     with connected(agent) as one, connected(agent, "b") as other, ThreadPoolExecutor() as threads:
         list(threads.map(sum_repeatedly, (one, one, other), (3, 5, 12)))
+
+
+def test_a_later_private_buffer_sends_its_batch_to_a_workspace(agent: AgentProcess) -> None:
+    with connected(agent) as dpu:
+        shared, private = (rows_of(dpu, NBYTES, is_shared=each) for each in (True, False))
+        sources = [shared[0], private[0]]
+        shared[0], private[0] = payload(2, NBYTES)
+        result = dpu.checksum(sources, shared[1:3], algorithm="sha256")
+        assert list(map(bytes, result.outputs)) == [hashlib.sha256(s).digest() for s in sources]
+        assert not result.on_host.any()
