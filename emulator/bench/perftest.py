@@ -6,6 +6,7 @@ spins on two processors and works on its own memory.
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import socket
@@ -13,9 +14,12 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from ctypes import CDLL, c_ulong
 from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL
+
+import numpy as np
 
 from emulator.bench._verbs_kernels import keep_busy
 from emulator.bench.engine import BareEnd
@@ -28,6 +32,7 @@ from emulator.link.udp import UdpLink
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import FabricConfig
+from emulator.roce.state import MAX_RD_ATOMIC
 from kvlane.errors import KvlaneError
 from kvlane.jit.folder import child_environment
 from kvlane.processors import keep_apart
@@ -44,6 +49,8 @@ PROGRAMS = {
 }
 _SENDS, _RECEIVES = 128, 512
 _PATIENCE_S = 120
+_ENGINE, _WORD_COPIES = "the transport engine", "word-copies"
+_WORD_BYTES, _LINE_BYTES = 8, 64
 
 
 def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float = 0.5) -> Report:
@@ -56,11 +63,29 @@ def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float 
         for program, (opcode, nbytes) in PROGRAMS.items():
             sides = {
                 program: partial(_program_gbps, server, program, messages),
-                "the transport engine": partial(_engine_gbps, opcode, nbytes, seconds),
+                _ENGINE: partial(_engine_gbps, opcode, nbytes, seconds),
             }
-            (_, ours), reference = alternate(rounds, sides, progress, report).items()
-            report.results.append(summarise(f"{NAME}-{program}", GBPS, ours, *reference, GOAL))
+            if opcode is WrOpcode.ATOMIC_FETCH_AND_ADD:
+                sides[_WORD_COPIES] = partial(_word_copies_gbps, seconds)
+            values = alternate(rounds, sides, progress, report)
+            reference = _ENGINE, values.pop(_ENGINE)
+            for name, ours in values.items():
+                goal = GOAL if name == program else None
+                report.results.append(summarise(f"{NAME}-{name}", GBPS, ours, *reference, goal))
     return report
+
+
+def _word_copies_gbps(seconds: float) -> float:
+    """Time ``process_vm_writev`` alone, for perftest's words. Each atomic needs it at both ends."""
+    memory, write = np.ones((MAX_RD_ATOMIC, _LINE_BYTES), np.uint8), CDLL(None).process_vm_writev
+    words = [(row.ctypes.data, _WORD_BYTES) for row in memory]
+    vectors = np.array([(memory.ctypes.data, _WORD_BYTES * len(words)), *words], np.int64)
+    arguments = vectors.ctypes.data, 1, vectors[1:].ctypes.data, len(words), 0
+    call = partial(write, os.getpid(), *map(c_ulong, arguments))
+    copied_bytes, stop_s = 0, time.perf_counter() + seconds
+    while time.perf_counter() < stop_s:
+        copied_bytes += max(call(), 0)
+    return copied_bytes / seconds / 1e9
 
 
 def _program_gbps(server: DeviceServer, program: str, messages: int) -> float:

@@ -14,5 +14,6 @@ def test_each_program_gets_a_ratio() -> None:
     if not shutil.which("ib_write_bw"):
         lacking("install perftest")
     report = perftest.run(1, lambda _: None, messages=200, seconds=0.2)
-    assert [row.name for row in report.results] == [f"perftest-{p}" for p in perftest.PROGRAMS]
+    names = [*perftest.PROGRAMS, "word-copies"]
+    assert [row.name for row in report.results] == [f"perftest-{name}" for name in names]
     assert all(row.ratio > 0 for row in report.results)
