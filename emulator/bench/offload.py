@@ -168,9 +168,8 @@ class OffloadBench:
         turns = {_AGENT: turn, _HOST: self._turn(in_host, len(rows[0]), _LONG_TURN)}
         values = self._alternate({side: partial(cpu_seconds_per_gb, turns[side]) for side in turns})
         name = "-".join([NAME, "host-cpu", *(step.kind for step in steps)]) + name
-        self.report.results.append(
-            summarise(name, "CPU s/GB", values[_AGENT], _HOST, values[_HOST], goal)
-        )
+        result = summarise(name, "CPU s/GB", values[_AGENT], _HOST, values[_HOST], goal)
+        self.report.results.append(replace(result, better=Better.LOWER))
 
     def measure_retrieve(self, callers: int) -> None:
         """Measure RETRIEVE of encrypted blocks against a plain one followed by decryption."""

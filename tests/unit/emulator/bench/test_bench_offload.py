@@ -28,6 +28,7 @@ def test_all_targets_are_reported_even_without_openssl(monkeypatch: pytest.Monke
     assert targets == {0.9: 2, 0.85: 16, 0.25: 6, 0.1: 4}
     through_agent = [row.target for row in report.results if row.name.endswith("-pcie")]
     assert through_agent == [None] * 2 * len(ALGORITHMS)
+    assert {row.better.value for row in report.results if "host-cpu" in row.name} == {"lower"}
 
 
 @pytest.mark.parametrize("algorithm", ["zstd", "lz4", "deflate"])
