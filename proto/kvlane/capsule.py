@@ -107,7 +107,7 @@ class KeyStatus(IntEnum):
     """STORE with PERSISTENT: the block is stored but would not survive a crash, because the nvme
     tier is absent, full or failed."""
     BAD_TAG = 9
-    """OFFLOAD: decryption found a wrong tag, and nothing was written."""
+    """OFFLOAD: decryption found a wrong tag; the target is unchanged or zeroed."""
     BAD_DATA = 10
     """OFFLOAD: the source is damaged, or has the wrong shape for a step."""
     UNSUPPORTED = 11
