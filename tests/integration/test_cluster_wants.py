@@ -95,6 +95,7 @@ def test_blocks_of_one_holder_come_by_one_want(cluster: LocalCluster) -> None:
         store(source, keys[np.arange(60) % 3 != 0])
         store(dpu, keys[::3].copy())
         cluster.settle()
+        await_rest(source)  # the holder counts an earlier want's blocks when it unpins them
         with growth_of(agent) as fetched, growth_of(holder) as sent:
             assert all(retrieved(dpu, np.concatenate([keys, keys[:5]])))
             await_rest(source, dpu)
@@ -259,6 +260,7 @@ def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path:
     options = (quotas, *KeyPlace(tmp_path).agent_options, f"--set=offload.pipeline={AES}")
     with cluster_of(1, *options) as cluster:
         holder, agent = cluster.agents[0], cluster.add(*tiers)
+        cluster.settle()  # a late welcome would hand the blocks over, and no want would be needed
         with host_of(holder, **tenant) as source, host_of(agent, **tenant) as dpu:
             assert source.store(keys, blocks).ok.all()
             cluster.settle()

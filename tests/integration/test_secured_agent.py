@@ -305,10 +305,14 @@ def test_members_fetch_over_tls_and_psp(agent: SecuredAgent) -> None:
             assert into == BLOCK[::-1]
             return (figures() - before).tolist() == [1, 1, 0]
 
+        def shows_the_fetched() -> bool:
+            """The share may bring a block between the two reports."""
+            status = CliRunner().invoke(main, ["cluster", "status", *words]).output
+            return f" {figures()[1]:,.0f} fetched" in status
+
         numbers = itertools.count(6000)
         until(fetches_by_want)
-        status = CliRunner().invoke(main, ["cluster", "status", *words]).output
-        assert f"{figures()[1]:.0f} fetched" in status
+        until(shows_the_fetched)
         assert "Traceback" not in second.end()[2]
 
 
