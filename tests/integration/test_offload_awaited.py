@@ -96,6 +96,26 @@ async def test_unregistered_memory_takes_the_general_path(dpu: Dpu) -> None:
     require_sealed(sources, targets)
 
 
+async def test_a_call_that_loses_the_thread_to_another_takes_the_general_path(
+    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sources, targets = await registered(dpu)
+    caller, plan_short = dpu._session.jobs.caller, OffloadDispatch.plan_short
+
+    def lose_the_thread(*given: Any) -> Any:
+        caller.is_taken = True
+        return plan_short(*given)
+
+    with monkeypatch.context() as patches:
+        patches.setattr(OffloadDispatch, "plan_short", lose_the_thread)
+        patches.setattr(OffloadDispatch, "run_short", lambda *_: pytest.fail("it ran twice"))
+        require_sealed(sources, (await dpu.encrypt(sources, targets, key=KEY)).outputs)
+    caller.is_taken, targets[:] = False, 0
+    wait_until(lambda: not dpu._session.poller.is_busy)
+    forbid_the_general_path(monkeypatch)
+    require_sealed(sources, (await dpu.encrypt(sources, targets, key=KEY)).outputs)
+
+
 async def test_a_cancelled_call_ends_after_its_last_write(
     agent: Linked, dpu: Dpu, monkeypatch: pytest.MonkeyPatch
 ) -> None:

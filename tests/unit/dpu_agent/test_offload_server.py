@@ -97,6 +97,25 @@ def test_each_pair_has_its_own_status(rig: OffloadRig) -> None:
     assert not any(host.block(index).any() for index in (2, 3, 4))
 
 
+@pytest.mark.parametrize(
+    "first", [None, (0, 0, 0), ((1 << 64) - 1, 0xFFFFFFFF, 0xFFFFFFFF)], ids=["sound", "0", "most"]
+)
+def test_a_job_whose_first_pair_gets_no_view_asks_for_no_other(
+    rig: OffloadRig, first: RemoteRange | None
+) -> None:
+    host, asked = rig.host(5), []
+    rig.server._by_id[5]._view = lambda *ranges: asked.append(ranges) or nullcontext()
+    host.fill([0])
+    pairs = host.descriptors(0, 1, 0, 2)
+    if first is not None:
+        pairs["addr"][:2], pairs["rkey"][:2], pairs["length"][:2] = first
+    statuses = rig.statuses(host, *job(pairs))[1::2]
+    assert statuses == [KeyStatus.OK if first is None else KeyStatus.BAD_REGION, KeyStatus.OK]
+    assert host.block(2)[:32].tobytes() == hashlib.sha256(host.block(0)).digest()
+    assert len(asked) <= 1
+    assert not any(length for ranges in asked for ((_, _, length),) in ranges)
+
+
 def test_malformed_jobs_are_answered(rig: OffloadRig) -> None:
     host = rig.host(5)
     for steps in (b"", b"\xff" * 64, b"\x09", b"\x01\x63"):

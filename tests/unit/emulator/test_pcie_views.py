@@ -52,7 +52,8 @@ class Viewed:
 
 
 @pytest.fixture
-def ends() -> Iterator[Viewed]:
+def ends(monkeypatch: pytest.MonkeyPatch) -> Iterator[Viewed]:
+    monkeypatch.setattr("emulator.pcie.connections.QUIET_TIMEOUT_S", PATIENCE_S)
     with closing(PcieDevice()) as viewer, closing(PcieDevice()) as owner:
         yield Viewed(viewer, owner)
 
@@ -76,6 +77,13 @@ def test_one_wrong_range_refuses_the_view(ends: Viewed, change: RemoteRange) -> 
     assert not ends.opens([], [wrong, ends.whole])
     assert ends.viewer.counters()["viewed_bytes"] == 0
     assert ends.opens([ends.whole], [ends.whole])
+
+
+def test_an_empty_range_needs_a_key_and_a_place_too(ends: Viewed) -> None:
+    addr, rkey, _ = ends.whole
+    assert ends.opens([(addr, rkey, 0)], [(addr + _NBYTES, rkey, 0)])
+    for wrong in ((0, 0, 0), (addr - 1, rkey, 0), ((1 << 64) - 1, rkey, 0), (addr, 0xFFFFFFFF, 0)):
+        assert not ends.opens([wrong], [wrong])
 
 
 def test_a_key_gives_only_its_access(ends: Viewed) -> None:
