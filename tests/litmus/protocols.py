@@ -34,11 +34,18 @@ _POST, _POLL = (f"emulator/ibverbs/c/verbs/{name}.c" for name in ("posting", "po
 _LEAVE, _ENTER = f"{_LOCK}:leave: _PASSING_AT", f"{_LOCK}:enter: _PASSING_AT"
 _PUT, _GET = f"{_RING}:publish: CHANNEL_TAIL", f"{_RING}:available: CHANNEL_TAIL"
 _SET_KEY = f"{_WORDS}:store_word: (address, value)"
-_GET_KEY = f"{_ACCESS}:_move_by_key: key = "
+_GET_KEY = f"{_ACCESS}:_place: key = "
 _SUBMIT, _SUBMITTED = f"{_POST}:submit: page->tail", f"{_BRIDGE}:_has_submissions: _TAIL"
 _OFFER = f"{_HELP}:publish: _TICKET"
 _COUNT = "dpu_agent/data/_tier_kernels.py:_has_blocks: return"
 _POLLED = f"{_POLL}:take: page->tail"
+
+REVOKED_VIEW = Protocol(
+    MEETS,
+    (f"{_ACCESS}:open_view: store_release(word, mark)", _GET_KEY),
+    (_SET_KEY, f"{_WORDS}:load_word: return"),
+)
+"""A view announces itself as a copy does, so the verdict on ``pcie-revoked-key`` covers it."""
 
 PROTOCOLS = {
     "lock-writes": Protocol(PUBLISHES, (USER, _LEAVE), (_ENTER, USER)),
