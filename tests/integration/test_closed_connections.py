@@ -15,7 +15,10 @@ import host_driver
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 
 def mapped():
-    return int(Path("/proc/self/statm").read_text().split()[0]) * 4096
+    # Only writable memory counts: a thread's new malloc arena reserves 64 MiB without access.
+    rows = [line.split() for line in Path("/proc/self/maps").read_text().splitlines()]
+    ranges = [row[0].split("-") for row in rows if "w" in row[1]]
+    return sum(int(end, 16) - int(start, 16) for start, end in ranges)
 
 link, staging = sys.argv[1], int(sys.argv[2])
 config = host_driver.DriverConfig(device_options={"link": link}, staging_bytes=staging)
