@@ -20,7 +20,8 @@ from host_driver.connection.opening import Opening
 from host_driver.connection.short_path import NO_BLOCKS
 from host_driver.offload.awaiting import LEAST_CALLER_BYTES, await_writer
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.request import Steps
+from host_driver.offload.dispatch import ShortCall
+from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
@@ -99,15 +100,12 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
         A cancelled call first waits for the work that has begun, so it writes nothing afterwards.
         """
-        session, jobs, path = self._session, self._session.jobs, self._short_path
+        session, jobs = self._session, self._session.jobs
         session.require_open()
         is_alone = not (jobs.caller.is_taken or session.poller.is_busy)
-        is_alone &= path.spans is None  # a span needs this task
-        call = jobs.plan_short(steps, sources, into) if is_alone else None
-        request = None
-        is_long = call and call[0] >= LEAST_CALLER_BYTES
-        if call and is_long and (loaded := path.offload(*call[2], is_deferred=True)):
-            request = await jobs.caller.run(partial(jobs.run_short, loaded, call))
+        is_traced = self._short_path.spans is not None  # a span needs this task
+        call = jobs.plan_short(steps, sources, into) if is_alone and not is_traced else None
+        request = await self._offload_in_caller_thread(call) if call else None
         if isinstance(request, OffloadResult):
             return request
         if request is None:
@@ -142,6 +140,16 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def _offload_in_caller_thread(
+        self, call: ShortCall
+    ) -> OffloadResult | OffloadRequest | None:
+        """Run a long call on the short path; return None if it needs the general path."""
+        (nbytes, _, arguments, _), jobs = call, self._session.jobs
+        if nbytes < LEAST_CALLER_BYTES:
+            return None
+        loaded = self._short_path.offload(*arguments, is_deferred=True)
+        return await jobs.caller.run(partial(jobs.run_short, loaded, call)) if loaded else None
 
     async def _run_short(self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS) -> Any:
         operation = self._short_path.operation(opcode, keys, blocks)

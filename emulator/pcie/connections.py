@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import select
 import time
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 
 from emulator.pcie import _entry_kernels as kernels
@@ -194,7 +194,7 @@ class Connections:
             with self.views.closed():
                 peer.unmap(message.first)
         elif received.fds:
-            with self.views.closed() if peer.has_mapped(message.first) else nullcontext():
+            with self.views.closed():  # a mapping may replace another
                 peer.map(message.first, received.fds[0])
         else:
             self._note_lost_memory(received)

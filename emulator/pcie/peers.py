@@ -114,10 +114,6 @@ class PeerDevice:
         self.maps["length"][map_id] = mapping.nbytes
         self.maps["address"][map_id] = mapping.address
 
-    def has_mapped(self, map_id: int) -> bool:
-        """Whether ``map`` would replace a mapping."""
-        return map_id in self._mappings
-
     def unmap(self, map_id: int) -> None:
         """Unmap one of the peer's allocations."""
         mapping = self._mappings.pop(map_id, None)
@@ -262,7 +258,7 @@ class QpLink:
 
 
 class Copy:
-    """The copy and the views, if any, that a peer had on one queue pair when this was created."""
+    """A snapshot of a peer's running copy and open views on one queue pair."""
 
     def __init__(self, channel: SharedFile, peer: PeerDevice) -> None:
         self._channel = channel
@@ -273,7 +269,7 @@ class Copy:
         return load_word(self._channel.mapping.address + offset)
 
     def has_ended(self) -> bool:
-        """Whether they can no longer access memory."""
+        """Return True once the copy and all views have ended, or their process has."""
         if not self._words or self.peer.is_dead():
             return True
         if not self._channel.mapping.nbytes:  # closed by a thread that waited for the same copy

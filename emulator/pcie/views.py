@@ -10,7 +10,7 @@ import ctypes
 import itertools
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 
@@ -65,15 +65,10 @@ class Views:
     @contextmanager
     def closed(self) -> Iterator[None]:
         """Wait for the open views, and refuse new ones meanwhile."""
-        taken = []
-        try:
+        with ExitStack() as held:
             for lock in self._locks:
-                lock.acquire()
-                taken.append(lock)
+                held.enter_context(lock)
             yield
-        finally:
-            for lock in taken:
-                lock.release()
 
 
 def _buffers(ranges: list[list[int]], sources: int) -> list[memoryview]:

@@ -73,7 +73,7 @@ class ShortPath:
     ) -> Any:
         """Run a blocking call, and return its result. ``loaded`` is a job from ``_load``.
 
-        ``placed_in`` is a snapshot of regions that hold all its buffers; then it is never declined.
+        ``placed_in`` is a snapshot of regions with all buffers. A call with one is never declined.
         """
         job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
         if job is None:
@@ -101,7 +101,7 @@ class ShortPath:
     ) -> Callable[[], Any] | None:
         """Load an OFFLOAD over two arrays of byte rows, or two ``BlockList``; return its call.
 
-        That blocks, and gives the statuses and the lengths; an error carries both in ``results``.
+        The call blocks and returns statuses and lengths; an error carries both in ``results``.
         A deferred call keeps the present regions: after a ``free`` it fails, and stages nothing.
         """
         count = 2 * len(sources)

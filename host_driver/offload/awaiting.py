@@ -49,7 +49,7 @@ class _BlockingCall:
 
 
 class CallerThread:
-    """Makes one blocking call at a time for event loops.
+    """A thread that makes one blocking call at a time for event loops.
 
     The short path costs the host a fraction of the poller's way, but it blocks its caller. An
     executor with its futures would cost as much again as that call.

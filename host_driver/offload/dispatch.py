@@ -92,7 +92,7 @@ class OffloadDispatch:
     def run_short(
         self, loaded: Callable[[], Any], call: ShortCall
     ) -> OffloadResult | OffloadRequest | None:
-        """Run what ``ShortPath.offload`` has loaded, and block.
+        """Run the blocking call that ``ShortPath.offload`` has returned.
 
         Return a request that needs ``finish``, unless all went well. Return None if the call needs
         the general path after all, as unregistered memory does.
