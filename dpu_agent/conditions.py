@@ -69,6 +69,8 @@ class Conditions:
         self._seen: dict[str, tuple[int, str]] = {}
         """The last time and cause of each condition; it is replaced, and never changed."""
         self.reload_refusal = ""
+        self.sources: list[Callable[[], Mapping[str, str]]] = []
+        """Other parts of the agent, each asked at every reading for its causes by name."""
 
     @property
     def present(self) -> dict[str, str]:
@@ -109,6 +111,8 @@ class Conditions:
             _log.info("condition %s has ended", name)
 
     def _causes(self, vitals: Vitals) -> Iterator[tuple[str, str]]:
+        for source in self.sources:
+            yield from source().items()
         if vitals.disks.is_squeezed and not vitals.disks.troubles:
             yield "disk_full", "other files have taken the room of the nvme tier"
         for directory, number in vitals.disks.troubles.items():

@@ -47,6 +47,16 @@ def test_a_condition_begins_and_ends(name: str, change: dict) -> None:
         assert bool(conditions.present) == lingers
 
 
+def test_a_source_begins_and_ends_a_condition() -> None:
+    conditions, causes = Conditions(), {"disk_failed": "a cause"}
+    conditions.sources.append(lambda: causes)
+    conditions.take(WELL)
+    assert conditions.present == {"disk_failed": f"a cause; {REMEDIES['disk_failed']}"}
+    causes.clear()
+    conditions.take(replace(WELL, now_ns=1))
+    assert not conditions.present
+
+
 def test_short_memory_refuses_sessions() -> None:
     conditions = Conditions()
     conditions.take(replace(WELL, memory_left_bytes=5 << 20))
