@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
@@ -47,6 +48,7 @@ from dpu_agent.sessions import HostSession, SessionTable
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
+from kvlane.capsule import KeyArray
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
@@ -104,6 +106,7 @@ class Agent:
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
+        self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
         if lower is not None:
             lower.start(self.report_worker_death)
@@ -343,6 +346,16 @@ class Agent:
         """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""
         for lane in self._lanes:
             await _in_worker(lane, partial(lane.defer_to, defer, board))
+
+    async def purge_by(self, purge: Callable[[KeyArray], Coroutine[Any, Any, bool]]) -> None:
+        """Let each STORE of a known key wait for ``purge``; see ``FramePurge``."""
+        self.purge = purge
+
+        def begin(keys: KeyArray) -> Future[bool]:
+            return asyncio.run_coroutine_threadsafe(purge(keys), self._loop)
+
+        for lane in self._lanes:
+            await _in_worker(lane, partial(lane.purge_by, begin))
 
     async def drain(self) -> int:
         """Refuse new sessions from now on; return how many are open."""

@@ -9,9 +9,12 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import SessionsConfig
+from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer, DeferredCommand
 from dpu_agent.data.server import CapsuleServer
@@ -21,6 +24,7 @@ from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.server import OffloadServer
 from dpu_agent.runtime.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lane_tier import LaneTier
+from kvlane.capsule import KeyArray
 
 _log = logging.getLogger(__name__)
 
@@ -92,6 +96,19 @@ class Lane:
         """Pass the commands that need a cluster to ``defer``; called in the lane's thread."""
         self.server.defer_to(lambda command: defer(command, self._execute))
         self.server.join(board, self.worker.wake_fd)
+
+    def purge_by(self, purge: Callable[[KeyArray], Future[bool]]) -> None:
+        """Let a STORE of a known key wait for ``purge``, and abort it unless that gives True."""
+
+        def resume(awaited: AwaitedBlocks, purged: Future[bool]) -> None:
+            if not purged.cancelled():
+                succeeded, now = purged.result(), time.monotonic_ns()
+                with suppress(WorkerDeadError):
+                    self._call_or_die(lambda: self.server.resume(awaited, now, succeeded=succeeded))
+
+        self.server.purge_by(
+            lambda awaited: purge(awaited.keys).add_done_callback(partial(resume, awaited))
+        )
 
     def _execute(self, command: DeferredCommand, elsewhere: Statuses, holder: int) -> Future[None]:
         return self.worker.call(

@@ -143,7 +143,7 @@ def open_tiers(
             seed, policy = _index_seed(), policies(_NVME)
             nvme = NvmeTier(config.nvme, store, address, seed=seed, clock=clock, new_policy=policy)
             learnt.keep(_NVME, nvme.store)
-            ports = [replace(blocks, cold=nvme.store) for blocks in ports]
+            ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]
             if below is not None:
                 below.tier.stand_on(nvme.mover)
         undo.pop_all()

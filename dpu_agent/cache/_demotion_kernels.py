@@ -70,6 +70,21 @@ def describe(arrays: StoreArrays, slots: SlotArray) -> Victims:
 
 
 @kernel
+def peek(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
+    """Return a row of slot, length and checksum for each key; -1 for a key without a block."""
+    found = np.full((len(keys), 3), -1, np.int64)
+    enter(arrays.gate)
+    slots = find_published(arrays, keys)
+    for i in range(len(slots)):
+        if slots[i] >= 0:
+            found[i, 0] = slots[i]
+            found[i, 1] = np.int64(arrays.table[slots[i]]["length"])
+            found[i, 2] = np.int64(arrays.table[slots[i]]["checksum"])
+    leave(arrays.gate)
+    return found
+
+
+@kernel
 def choose_victims(arrays: StoreArrays, most: int) -> Victims:
     """Pin and return up to ``most`` blocks that the policy would evict next."""
     enter(arrays.gate)

@@ -97,7 +97,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
         event = _outcome(may_wait and capsules.count_succeeded(command) > 0)
     elif action == Action.MARK_VOLATILE.value:
         if command.command_flags & _PERSISTENT:
-            transfers.mark_volatile(serving.cold, command)
+            transfers.mark_volatile(serving, command)
     elif action == Action.LOOK_UP.value:
         _look_up(serving, connection, command, reported, now)
     elif action == Action.DELETE.value:
@@ -106,6 +106,8 @@ def _act(  # noqa: PLR0915 - one branch for each action
         _merge(command, reported)
     elif action == Action.MARK_ABORTED.value:
         capsules.statuses_of(command)[:] = KeyStatus.ABORTED.value
+    elif action == Action.ABORT_ALL.value:
+        transfers.mark_all(connection, command, KeyStatus.ABORTED.value)
     elif action == Action.RESPOND.value:
         _respond(server, connection, command, now)
     elif action == Action.RELEASE.value:
@@ -125,7 +127,7 @@ def _pin(serving: Serving, connection: Any, command: Any, action: int, now: int)
     elif action == Action.PIN_PROMOTED.value:
         transfers.pin_promoted(serving, connection, command, now)
     elif action == Action.AWAIT_ALL.value:
-        transfers.await_all(connection, command)
+        transfers.mark_all(connection, command, tiers.WANTED)
     elif action == Action.WANT_NAMED.value:
         holder = server_at(serving.server, 0).named_holder
         command.want = _want_missing(serving, connection, command, holder, now)
@@ -182,6 +184,9 @@ def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
 def _start(serving: Serving, connection: Any, command: Any, now: int) -> int:
     server = server_at(serving.server, 0)
     words_at(server.executed, 256)[command.opcode] += 1
+    may_purge = server.purges != 0 and command.opcode == Opcode.STORE.value
+    if may_purge and tiers.has_any(serving, capsules.keys_of(command)):
+        return Input.NEEDS_TIERS.value
     if server.defers and command.opcode not in (Opcode.STORE.value, Opcode.OFFLOAD.value):
         if command.opcode == Opcode.DELETE.value:
             return Input.NEEDS_CLUSTER.value

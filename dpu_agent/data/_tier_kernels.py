@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.data._capsule_kernels import SUCCEEDED, offsets, results_of
 from dpu_agent.data._counting_kernels import count_for_tenant
@@ -20,7 +21,7 @@ from kvlane.atomics import load_acquire
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import copy, words_at
+from kvlane.rawmem import bytes_at, copy, words_at
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""
@@ -29,7 +30,11 @@ NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")
 _HOT, _WARM, _COLD = map(int, Depth)
-_ALL_KEYS_WAIT = (CommandState.AWAITING_CLUSTER.value, CommandState.AWAITING_DELETION.value)
+_ALL_KEYS_WAIT = (
+    CommandState.AWAITING_CLUSTER.value,
+    CommandState.AWAITING_DELETION.value,
+    CommandState.AWAITING_PURGE.value,
+)
 
 
 @kernel
@@ -64,6 +69,26 @@ def depths_of(serving: Serving, keys: Any, first: int) -> Any:
     _search_tier(serving.warm, keys, depths, _WARM)
     _search_tier(serving.cold, keys, depths, _COLD)
     return depths
+
+
+@kernel
+def copies_in_files(serving: Serving, keys: Any) -> Any:
+    """Return the rows of ``peek`` for the files. A copy whose last read failed counts as none."""
+    copies, unreadable = peek(serving.cold, keys), server_at(serving.server, 0).unreadable
+    for i in range(len(keys)):
+        if copies[i, 0] >= 0 and unreadable != 0 and bytes_at(unreadable + copies[i, 0], 1)[0] != 0:
+            copies[i, 0] = -1
+    return copies
+
+
+@kernel
+def has_any(serving: Serving, keys: Any) -> bool:
+    """Return whether some tier has a block of one of these keys."""
+    depths = depths_of(serving, keys, _HOT)
+    for i in range(len(keys)):  # noqa: SIM110 - numba compiles no generator
+        if depths[i] != NOWHERE:
+            return True
+    return False
 
 
 @kernel

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
-from dpu_agent.cache._demotion_kernels import describe, hold, unpin_held
+from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _tier_kernels as tiers
@@ -227,9 +227,9 @@ def _mark(command: Any, positions: Words, status: int) -> None:
 
 
 @kernel
-def await_all(connection: Any, command: Any) -> None:
-    """Mark each key of a new RETRIEVE as WANTED, unless its range is not registered."""
-    _mark(command, check_regions(connection, command), tiers.WANTED)
+def mark_all(connection: Any, command: Any, status: int) -> None:
+    """Give each key of a new command this status, unless its range is not registered."""
+    _mark(command, check_regions(connection, command), status)
 
 
 @kernel
@@ -319,21 +319,50 @@ def sum_arrived(server: Any, store: Any, connection: Any, posted: Any) -> None:
 
 
 @kernel
-def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: int) -> None:
-    """Publish the blocks before ``end_key``, and abort those that are damaged or not encoded."""
-    store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
+def _mark_rivals(store: Any, command: Any, arrived: Words, copies: Any) -> None:
+    """Mark the blocks that differ from their ``copies`` as EXISTS: a key's first writer wins."""
+    results, held = results_of(command), slots_of(command)
+    for i in range(len(arrived)):
+        result, length = results[arrived[i]], np.int64(store.table[held[arrived[i]]]["length"])
+        differs = copies[i, 1] != length or copies[i, 2] != np.int64(result["checksum"])
+        if copies[i, 0] >= 0 and differs and result["status"] == _OK:
+            result["status"] = KeyStatus.EXISTS.value
+
+
+@kernel
+def _check_arrived(serving: Serving, connection: Any, command: Any, end_key: int) -> Words:
+    """Judge the blocks that have arrived before ``end_key``, and return their positions."""
+    results, held = results_of(command), slots_of(command)
     compares = (command.command_flags & _CHECKSUM) != 0 and not connection.has_pipeline
-    right, sums = np.empty(len(held), np.int64), np.empty(len(held), np.int64)
-    wrong = np.empty(len(held), np.int64)
+    arrived, count = np.empty(end_key, np.int64), 0
+    for i in range(min(end_key, len(held))):
+        if held[i] >= 0:
+            arrived[count] = i
+            count += 1
+            if compares and results[i]["checksum"] != descriptor_of(command, i).checksum:
+                results[i]["status"] = KeyStatus.CHECKSUM_MISMATCH.value
+    arrived = arrived[:count]
+    # While these keys hold reserved slots, no other copy of them can start to move down.
+    if count > 0 and tiers.has_lower_blocks(serving):
+        keys = _keys_at(command, arrived)
+        _mark_rivals(serving.store, command, arrived, peek(serving.warm, keys))
+        _mark_rivals(serving.store, command, arrived, tiers.copies_in_files(serving, keys))
+    return arrived
+
+
+@kernel
+def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: int) -> None:
+    """Publish the blocks before ``end_key``. Abort those that are damaged or not encoded, and
+    those whose key has other bytes in a lower tier."""
+    store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
+    arrived = _check_arrived(serving, connection, command, end_key)
+    right, sums = np.empty(len(arrived), np.int64), np.empty(len(arrived), np.int64)
+    wrong = np.empty(len(arrived), np.int64)
     right_count, wrong_count, nbytes = 0, 0, 0
-    for i in range(len(held)):
-        if held[i] < 0:
-            continue
+    for i in arrived:
         result = results[i]
-        if compares and result["checksum"] != descriptor_of(command, i).checksum:
-            result["status"] = KeyStatus.CHECKSUM_MISMATCH.value
         if result["status"] != _OK:
-            result["checksum"] = 0
+            result["checksum"] = result["length"] = 0
             wrong[wrong_count] = held[i]
             wrong_count += 1
         else:
@@ -383,11 +412,11 @@ def unpin(store: Any, connection: Any, command: Any) -> None:
 
 
 @kernel
-def mark_volatile(files: Any, command: Any) -> None:
-    """Mark the stored keys that the tier of files lacks as NOT_PERSISTENT."""
-    results, statuses = results_of(command), store_kernels.exist(files, keys_of(command))
+def mark_volatile(serving: Serving, command: Any) -> None:
+    """Mark the stored keys without a readable copy in the files as NOT_PERSISTENT."""
+    results, copies = results_of(command), tiers.copies_in_files(serving, keys_of(command))
     for i in range(len(results)):
-        if results[i]["status"] in capsules.SUCCEEDED and statuses[i] != _OK:
+        if results[i]["status"] in capsules.SUCCEEDED and copies[i, 0] < 0:
             results[i]["status"] = KeyStatus.NOT_PERSISTENT.value
 
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.counting import Depth
 from dpu_agent.data.pool import PayloadPool
@@ -19,6 +22,8 @@ class Blocks:
     """The index of dram, if hbm is the top tier."""
     cold: BlockStore | None = None
     """The index of nvme, if the agent has that tier."""
+    unreadable: NDArray[np.bool_] | None = None
+    """Marks the slots of ``cold`` whose last read has failed."""
 
     @property
     def lowest(self) -> Depth:

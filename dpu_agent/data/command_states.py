@@ -41,6 +41,7 @@ class CommandState(IntEnum):
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
     AWAITING_DELETION = auto()  # A DELETE waits until the lower tiers have removed its blocks.
+    AWAITING_PURGE = auto()  # A STORE waits, unexecuted, while frames of destroyed keys go.
     RESPONDING = auto()  # The response is queued or posted, and not yet delivered.
 
 
@@ -76,7 +77,7 @@ class CommandAction(IntEnum):
 
     CHECK = auto()  # Parse the capsule and isolate keys. Returns INVALID, NEEDS_QUOTA or as START.
     ASK_QUOTA = auto()  # Queue the command for its tenant's quotas.
-    START = auto()  # Count the command. Returns NEEDS_CLUSTER, WANTED or the kind of command.
+    START = auto()  # Count the command. Returns what it must wait for, or the kind of command.
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
     ASK_CLUSTER = auto()  # Hand the keys to the cluster member.
@@ -100,6 +101,7 @@ class CommandAction(IntEnum):
     DELETE = auto()  # Delete from the top tier. Returns COMPLETE or NEEDS_TIERS.
     MARK_DELETED = auto()  # Mark the keys that the lower tiers have removed as OK.
     MARK_ABORTED = auto()  # Mark all keys ABORTED: their blocks may return after a crash.
+    ABORT_ALL = auto()  # Mark all keys of a STORE as ABORTED.
     RESPOND = auto()  # Settle the quota, report, queue the response, and return the buffer.
     RELEASE = auto()  # Put the row on the free stack.
 
@@ -115,6 +117,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.INVALID: (_S.RESPONDING, [_A.RESPOND]),
         _I.NEEDS_QUOTA: (_S.AWAITING_QUOTA, [_A.ASK_QUOTA]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_CLUSTER, [_A.ASK_CLUSTER]),
+        _I.NEEDS_TIERS: (_S.AWAITING_PURGE, [_A.ASK_TIERS]),
         _I.WANTED: (_S.PINNING, [_A.AWAIT_ALL, _A.PIN_ARRIVED]),
         _I.STORE: (_S.RESERVING, [_A.RESERVE]),
         _I.RETRIEVE: (_S.PINNING, [_A.PIN]),
@@ -126,6 +129,10 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     _S.AWAITING_QUOTA: {
         _I.ADMITTED: (_S.CHECKING, [_A.START]),
         _I.OVER_QUOTA: (_S.RESPONDING, [_A.REFUSE, _A.RESPOND]),
+    },
+    _S.AWAITING_PURGE: {
+        _I.TIERS_DONE: (_S.CHECKING, [_A.DISPATCH]),
+        _I.TIERS_FAILED: (_S.RESPONDING, [_A.ABORT_ALL, _A.RESPOND]),
     },
     _S.AWAITING_CLUSTER: {
         _I.CLUSTER_DONE: (_S.CHECKING, [_A.DISPATCH]),

@@ -81,6 +81,7 @@ class CapsuleServer:
         self._on_failure = on_failure
         self._lower = lower
         self._defer: Callable[[DeferredCommand], None] | None = None
+        self._purge: Callable[[AwaitedBlocks], None] | None = None
         self._offloader: Offloader | None = None
         self._take_marks: Callable[[Any], None] | None = None
         self._cq = _create_cq(device, max_sessions, max_queue_depth)
@@ -133,6 +134,8 @@ class CapsuleServer:
         record.pool_addr, record.pool_lkey = pool.addr, pool.lkey
         record.pool_copier = pool.arena.copier
         record.awaiting_size = len(self._awaiting)
+        if self._blocks.unreadable is not None:
+            record.unreadable = self._blocks.unreadable.ctypes.data
         if self._lower is not None:
             record.has_tiers = self._lower.low_water_blocks != 0
             record.lowest = self._blocks.lowest
@@ -281,6 +284,11 @@ class CapsuleServer:
         self._defer = defer
         self._record["defers"] = 1
 
+    def purge_by(self, purge: Callable[[AwaitedBlocks], None]) -> None:
+        """Pass each STORE of a known key to ``purge`` first; ``resume`` must follow."""
+        self._purge = purge
+        self._record["purges"] = 1
+
     def join(self, board: WantBoard, wake_fd: int) -> None:
         """Make and carry wants from now on; ``wake_fd`` is the one that ``run`` gets."""
         self._arrays["board"] = board
@@ -374,6 +382,8 @@ class CapsuleServer:
         if wait in _AWAITING_MEMBERS and self._defer is not None:
             owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER
             self._defer(DeferredCommand(Opcode(opcode), keys, owner, which, arrived_at, may_want))
+        elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
+            self._purge(AwaitedBlocks(Opcode.STORE, keys, *which, arrived_at, False))
         elif self._lower is not None:
             wants_slots = wait in (CommandState.READING_AND_WAITING, CommandState.AWAITING_SLOTS)
             self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots))

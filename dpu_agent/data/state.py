@@ -89,6 +89,8 @@ SERVER = int_record(
     "noticed_keys_head",
     "noticed_keys_tail",
     "defers",  # 1 = commands that need other members of a cluster wait for Python
+    "purges",  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
+    "unreadable",  # address of Blocks.unreadable, or 0
     "board",  # address of the want BOARD; 0 = the agent works alone
     "bell",  # address of this lane's BELL on the board
     "wanting",  # number of commands that have a want

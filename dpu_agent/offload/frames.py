@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.data.frame_mark import MARK_BYTES
+from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
 from kvlane.codecs.steps import (
     ALGORITHMS,
     DTYPES,
@@ -111,6 +111,16 @@ def read_header(frame: Bytes) -> tuple[bytes, int, bytes]:
 def plain_length(frame: Bytes) -> int:
     """Return the length of the decoded block. The frame's first bytes are enough."""
     return read_header(frame)[1]
+
+
+def data_key_id(key: bytes, head: Bytes) -> bytes:
+    """Return the id of the data key in a block's first bytes; empty if it is no encrypted frame."""
+    if len(head) < BODY_AT:
+        return b""
+    mark, _, packed = HEADER.unpack_from(head.data)
+    version, (_, _, encrypt, _), *_ = _RECIPE.unpack(packed)
+    is_encrypted = mark == mark_of(key) and version == VERSION and encrypt
+    return head[HEADER.size :][:KEY_ID_BYTES].tobytes() if is_encrypted else b""
 
 
 def is_self_checking(frame: Bytes) -> bool:

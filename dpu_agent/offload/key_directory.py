@@ -10,6 +10,7 @@ import fcntl
 import hashlib
 import json
 import os
+import re
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ from kvlane.errors import ConfigError, StorageError
 
 _FORMAT = 1
 _DATA_KEY_BYTES = 32
+_KEY_FILE = re.compile(r"[0-9a-f]{64}\.json")
 _CHECK = ""
 """No tenant has this name. Its key reveals a wrong master key before any tenant has a key."""
 
@@ -51,6 +53,7 @@ class KeyDirectory:
         self._path = Path(config.key_directory).absolute()
         self._service = open_key_service(config)
         self._master_file = self._service if isinstance(self._service, MasterKeyFile) else None
+        self._destroyed: dict[tuple[str, int, int, int], list[bytes]] = {}
 
     def file_of(self, tenant: str) -> Path:
         """Return a tenant's file. A hash makes every name safe, short and distinct."""
@@ -87,6 +90,19 @@ class KeyDirectory:
                 return self._parse(self.file_of(tenant))
             except FileNotFoundError:
                 return TenantKeys(tenant)
+
+    def destroyed_ids(self) -> frozenset[bytes]:
+        """Return the ids of all destroyed keys. Only files that have changed are read again."""
+        known, seen = self._destroyed, {}
+        with self._explained(), os.scandir(self._path) as entries:
+            for entry in entries:
+                if _KEY_FILE.fullmatch(entry.name):
+                    facts = entry.stat()
+                    stamp = entry.name, facts.st_ino, facts.st_mtime_ns, facts.st_size
+                    is_new = stamp not in known
+                    seen[stamp] = self._parse(Path(entry)).destroyed if is_new else known[stamp]
+        self._destroyed = seen
+        return frozenset().union(*seen.values())
 
     def sync(self) -> None:
         """Make the visible keys durable; their writer may have died before it did so."""
@@ -158,7 +174,7 @@ class KeyDirectory:
 
     def _all(self) -> list[TenantKeys]:
         with self._explained():
-            files = [path for path in self._path.iterdir() if path.match("[0-9a-f]" * 64 + ".json")]
+            files = [path for path in self._path.iterdir() if _KEY_FILE.fullmatch(path.name)]
             return sorted(map(self._parse, files), key=lambda keys: keys.tenant)
 
     def _parse(self, path: Path) -> TenantKeys:

@@ -12,12 +12,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
+from dpu_agent.cache._demotion_kernels import choose_victims, peek, unpin_held
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
-from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, WrittenBlock, key_rows
+from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, key_rows
 from dpu_agent.tiers.medium import Medium, RecentMoves, Removals, Told, newest_of
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
@@ -68,8 +69,8 @@ class ColdTier(LowerTier):
         self._recovered = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the blocks of an earlier start; files do not say which of them are persistent."""
         self._locations = np.full(store.capacity_blocks, NOWHERE, np.int64)
-        self._doubtful: set[int] = set()
-        """Slots whose last read failed with an I/O error."""
+        self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
+        """Marks the slots whose last read failed with an I/O error. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
         self._promised = np.zeros(store.capacity_blocks, np.bool_)
@@ -173,9 +174,8 @@ class ColdTier(LowerTier):
                 self._promised[slot] = former is not None and former.is_promised
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
+                self._promised[slot], self.unreadable[slot] = former.is_promised, True
                 self._publish(slot, former.location, former.checksum, now)
-                self._promised[slot] = former.is_promised
-                self._doubtful.add(slot)
             else:
                 if former is not None:  # it has no slot, so ``remove`` missed it
                     self._forget([former.location])
@@ -192,10 +192,8 @@ class ColdTier(LowerTier):
     def end_read(self, done: Completion, slots: Sequence[int]) -> None:
         """Mark copies with an I/O error as doubtful until they are read or replaced."""
         for slot, status in zip(slots, done.statuses, strict=True):
-            if status is ItemStatus.IO_ERROR:
-                self._doubtful.add(slot)
-            elif status is ItemStatus.OK:
-                self._doubtful.discard(slot)
+            if status in (ItemStatus.IO_ERROR, ItemStatus.OK):
+                self.unreadable[slot] = status is ItemStatus.IO_ERROR
 
     def remove(self, keys: KeyArray, now: int) -> Mask:
         """Delete blocks from the index and the medium; return which of them existed."""
@@ -209,10 +207,7 @@ class ColdTier(LowerTier):
 
     def _slots_of(self, keys: KeyArray) -> SlotArray:
         """Return each key's slot or -1, without counting a use."""
-        held = Held(self.store)
-        slots = held.add(keys)
-        held.end()
-        return slots
+        return peek(self.store.arrays, key_words(keys))[:, 0]
 
     def has(self, keys: KeyArray) -> Mask:
         """Return which keys have a copy here whose last read did not fail."""
@@ -224,9 +219,9 @@ class ColdTier(LowerTier):
         self._promised[slots[slots >= 0]] = True
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
-        if not self._doubtful:
-            return np.zeros(len(keys), np.bool_)
-        return np.array([row in self._doubtful for row in self._slots_of(keys).tolist()], np.bool_)
+        slots = self._slots_of(keys)
+        doubtful: Mask = (slots >= 0) & self.unreadable[slots]
+        return doubtful
 
     def _set_aside(self, keys: KeyArray) -> dict[int, _Copy]:
         """Free the slots of unreadable copies, and return the copies by position in ``keys``. The
@@ -299,6 +294,5 @@ class ColdTier(LowerTier):
         """Reset slots, and return the locations that they referred to."""
         places = dict.fromkeys(self._locations[slots].tolist())
         self._locations[slots] = NOWHERE
-        self._promised[slots] = self._recovered[slots] = False
-        self._doubtful.difference_update(slots.tolist())
+        self._promised[slots] = self._recovered[slots] = self.unreadable[slots] = False
         return [place for place in places if place != NOWHERE]

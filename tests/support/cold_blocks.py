@@ -20,26 +20,31 @@ def cold_rig(
 ) -> tuple[ServerRig, CapsuleHost]:
     """A rig whose files have some keys, and whose memory has some that its host stored; with
     ``warm_keys`` there is memory between the two, which has those."""
-    warm = _store_with(warm_keys) if warm_keys else None
-    rig = ServerRig(cold=_store_with(cold_keys), warm=warm, low_water_blocks=1)
+    warm, cold = _new_store() if warm_keys else None, _new_store()
+    rig = ServerRig(cold=cold, warm=warm, low_water_blocks=1)
     (host,) = rig.hosts
     if hot_keys:
         positions = range(len(hot_keys))
         host.fill(list(positions))
         rig.ask(host, Opcode.STORE, key_array(*hot_keys), host.descriptors(*positions))
+    _add(cold, cold_keys)
+    if warm is not None:
+        _add(warm, warm_keys)
     return rig, host
 
 
-def _store_with(keys: Sequence[int]) -> BlockStore:
-    store = BlockStore(
+def _new_store() -> BlockStore:
+    return BlockStore(
         capacity_blocks=COLD_BLOCKS,
         block_bytes=BLOCK_BYTES,
         policy=make_policy("lru", COLD_BLOCKS),
         seed=2,
     )
+
+
+def _add(store: BlockStore, keys: Sequence[int]) -> None:
     slots, _ = store.reserve(key_array(*keys), np.full(len(keys), BLOCK_BYTES))
     store.publish(slots, np.zeros(len(keys), np.uint32), 0)
-    return store
 
 
 def content(key: int) -> np.ndarray:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
 from types import FrameType
 
 import pytest
@@ -119,20 +118,13 @@ def test_room_for_a_new_copy_is_not_made_by_the_one_that_could_not_be_read() -> 
     assert want_all(rig, 1) == [1]
 
 
-class Unlisted(set[int]):
-    """A set of slots that must not be iterated."""
-
-    def __iter__(self) -> Iterator[int]:
-        raise AssertionError("there may be as many as a device has blocks")
-
-
-def test_a_look_does_not_go_through_all_that_could_not_be_read() -> None:
+def test_a_copy_that_could_not_be_read_is_marked_and_does_not_count() -> None:
     rig = Rig()
     for key in (1, 2):
         rig.leave(key)
     rig.medium.fails = True
     assert want_all(rig, 1) == []
-    rig.tier._doubtful = Unlisted(rig.tier._doubtful)
+    assert rig.tier.unreadable.sum() == 1
     assert rig.tier.has(key_array(1, 2, 3)).tolist() == [False, True, False]
 
 

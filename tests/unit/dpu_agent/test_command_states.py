@@ -24,9 +24,10 @@ KINDS = {Input.STORE, Input.RETRIEVE, Input.LOOKUP, Input.DELETE}
 OUTCOMES = {Input.COMPLETE, Input.NEEDS_TIERS}
 REMOTE = {Input.WANTED, Input.NEEDS_CLUSTER}
 """The inputs for blocks of other members. An action that returns one has pinned nothing."""
+STARTS = {Input.OFFLOAD, Input.NEEDS_TIERS, *REMOTE, *KINDS}
 RETURNS = {
-    Action.CHECK: {Input.INVALID, Input.NEEDS_QUOTA, Input.OFFLOAD, *REMOTE, *KINDS},
-    Action.START: {Input.OFFLOAD, *REMOTE, *KINDS},
+    Action.CHECK: {Input.INVALID, Input.NEEDS_QUOTA, *STARTS},
+    Action.START: STARTS,
     Action.PIN_ARRIVED: {Input.COMPLETE, Input.PARTLY_PINNED, *REMOTE},
     Action.PIN_SEARCHED: OUTCOMES,
     Action.DISPATCH: KINDS,

@@ -1,0 +1,71 @@
+"""Deletes the frames whose data key is destroyed, before a new block would meet them.
+
+Such a frame still holds its block's key. A STORE would answer EXISTS for a block that no host can
+read. Only a frame's header names its data key, so frames are examined when their key comes again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import numpy as np
+
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.frames import BODY_AT, data_key_id
+from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.slots import SlotBytes
+from dpu_agent.tiers.access import OK, TierAccess
+from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.errors import StorageError
+
+_log = logging.getLogger(__name__)
+
+
+class FramePurge:
+    """All methods belong to the agent's loop."""
+
+    def __init__(self, config: OffloadConfig, blocks: Blocks, lower: LowerTiers | None) -> None:
+        self._directory = KeyDirectory(config)
+        self._tiers, self._slots = TierAccess(blocks, lower), SlotBytes(blocks, None)
+        self._turn = asyncio.Lock()
+        """A second purge of one key would delete the block that follows the first."""
+
+    def close(self) -> None:
+        """Leave the lower tiers alone, which are about to close."""
+        self._tiers.close()
+
+    async def purge(self, keys: KeyArray) -> bool:
+        """Delete the undecryptable frames among these blocks; False if one may be left."""
+        try:
+            if not (destroyed := await asyncio.to_thread(self._directory.destroyed_ids)):
+                return True
+            known, most = keys[self._tiers.exist(keys) == OK], self._piece_blocks
+            pieces = [known[first : first + most] for first in range(0, len(known), most)]
+            return all([await self._purge_piece(piece, destroyed) for piece in pieces])
+        except StorageError as error:
+            _log.warning("blocks that are stored again cannot be checked: %s", error)
+            return False
+
+    @property
+    def _piece_blocks(self) -> int:
+        """The number of blocks that can be promoted together without dropping others."""
+        return max(1, reserve_blocks(self._tiers.store.capacity_blocks) // 2)
+
+    async def _purge_piece(self, keys: KeyArray, destroyed: frozenset[bytes]) -> bool:
+        async with self._turn:
+            slots = await self._tiers.pin(keys)
+            try:
+                heads = {
+                    row: self._slots.read(int(slots[row]), BODY_AT)
+                    for row in np.flatnonzero(slots >= 0).tolist()
+                }
+                lost = [r for r in heads if data_key_id(keys[r].tobytes(), heads[r]) in destroyed]
+            finally:
+                self._tiers.unpin(slots)
+            if lost and KeyStatus.ABORTED in await self._tiers.delete(keys[lost]):
+                return False
+            return not self._tiers.is_readable(keys[slots < 0]).any()

@@ -1,0 +1,117 @@
+"""An agent's tiers as its event loop uses them: look up, pin and delete."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+import numpy as np
+
+from dpu_agent.cache._demotion_kernels import hold, peek
+from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.index import key_words
+from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
+
+OK, NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
+
+
+class TierAccess:
+    """All methods belong to the agent's loop."""
+
+    def __init__(self, blocks: Blocks, lower: LowerTiers | None) -> None:
+        self.store = blocks.store
+        self.stores = [s for s in (blocks.store, blocks.warm, blocks.cold) if s is not None]
+        self._blocks, self._lower = blocks, lower
+
+    def close(self) -> None:
+        """Leave the lower tiers alone, which are about to close."""
+        self._lower = None
+
+    def exist(self, keys: KeyArray) -> Statuses:
+        """OK for each key that some tier has, else NOT_FOUND."""
+        statuses = self.store.exist(keys)
+        for store in self.stores[1:]:
+            statuses[store.exist(keys) == OK] = OK
+        return statuses
+
+    def is_readable(self, keys: KeyArray) -> Mask:
+        """True for each key with a block in some tier, unless its last read has failed."""
+        found = self.is_in_files(keys)
+        for store in self.stores:
+            if store is not self._blocks.cold:
+                found |= store.exist(keys) == OK
+        return found
+
+    def is_in_files(self, keys: KeyArray) -> Mask:
+        """True for each key with a copy in the files, unless its last read has failed."""
+        files, unreadable = self._blocks.cold, self._blocks.unreadable
+        if files is None or unreadable is None:
+            return np.zeros(len(keys), np.bool_)
+        slots = peek(files.arrays, key_words(keys))[:, 0]
+        found: Mask = (slots >= 0) & ~unreadable[slots]
+        return found
+
+    @contextlib.contextmanager
+    def kept(self, keys: KeyArray) -> Iterator[KeyArray]:
+        """Pin blocks of the first tier without counting a use; gives the keys that no tier has."""
+        slots = hold(self.store.arrays, key_words(keys))
+        try:
+            missing = keys[slots < 0]
+            for store in self.stores[1:]:
+                missing = missing[store.exist(missing) != OK]
+            yield missing
+        finally:
+            self.unpin(slots)
+
+    async def pin(self, keys: KeyArray) -> SlotArray:
+        """Promote blocks to the first tier and pin them; -1 for a block that is not there."""
+        if self._lower is not None:
+            below = (self.store.exist(keys) != OK) & (self.exist(keys) == OK)
+            if below.any():
+                with self.kept(keys):
+                    await self._ask_lower(Opcode.RETRIEVE, keys[below])
+        return self.store.pin(keys, time.monotonic_ns())
+
+    def unpin(self, slots: SlotArray) -> None:
+        """Give pins back; any thread may call."""
+        pinned = slots[slots >= 0]
+        self.store.unpin(pinned, self.store.generations(pinned))
+
+    async def delete(self, keys: KeyArray) -> Statuses:
+        """Delete blocks from all tiers, with the statuses of a host's DELETE."""
+        statuses = self.exist(keys)
+        self.store.delete(keys)
+        if self._lower is not None and not await self._ask_lower(Opcode.DELETE, keys):
+            statuses[:] = KeyStatus.ABORTED
+        return statuses
+
+    async def _ask_lower(self, opcode: Opcode, keys: KeyArray) -> bool:
+        """Hand the lower tiers a command. Promoted blocks stay until the next ``await``."""
+        loop = asyncio.get_running_loop()
+        result: asyncio.Future[bool] = loop.create_future()
+
+        def deliver(succeeded: bool, release: Callable[[], None]) -> None:
+            if not result.done():
+                result.set_result(succeeded)
+            loop.call_soon(lambda: None if self._lower is None else release())
+
+        def resume(
+            awaited: AwaitedBlocks,  # noqa: ARG001 - the tiers pass both by name
+            then: Callable[[], None],
+            *,
+            succeeded: bool = True,
+            removed: Mask = NONE_REMOVED,  # noqa: ARG001
+        ) -> None:
+            loop.call_soon_threadsafe(deliver, succeeded, then)
+
+        assert self._lower is not None
+        awaited = AwaitedBlocks(opcode, keys.copy(), 0, 0, 0, 0, time.monotonic_ns(), False)
+        self._lower.take(awaited, resume)
+        return await result
