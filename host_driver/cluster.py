@@ -45,9 +45,15 @@ class ClusterClient:
         """Have the agent meet others, and return those that have answered."""
         return list(self._call("Join", messages.JoinRequest(seeds=seeds), _JOIN_TIMEOUT_MS).reached)
 
+    def drain(self) -> messages.HandOverResponse:
+        """Drain the agent, and wait for its handover."""
+        request = messages.HandOverRequest()
+        answer: messages.HandOverResponse = self._call("HandOver", request, _HANDOVER_TIMEOUT_MS)
+        return answer
+
     def hand_over(self) -> tuple[int, int]:
-        """Drain the agent and wait for its handover; the blocks taken, and those left."""
-        answer = self._call("HandOver", messages.HandOverRequest(), _HANDOVER_TIMEOUT_MS)
+        """Do as ``drain``; return the numbers of blocks that were taken, and that are left."""
+        answer = self.drain()
         return answer.handed_blocks, answer.left_blocks
 
     def _call(self, method: str, request: object, least_ms: int = 0) -> Any:

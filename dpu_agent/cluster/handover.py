@@ -6,31 +6,74 @@ Blocks travel in batches of neighbours, placed by the first key, so that a chain
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from dataclasses import dataclass
 
 import numpy as np
 
+from dpu_agent.cache._index_kernels import KeyWords
+from dpu_agent.cache._presence_kernels import Changes
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import Fetcher
 from dpu_agent.cluster.own_blocks import OK, OwnBlocks
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.events.sources import Sources
-from kvlane.capsule import KeyArray
+from dpu_agent.tiers.lower_tier import Mask
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of, rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Offer, Packet
 from kvlane.control.convert import namespace_from_message, namespace_message
+from kvlane.limits import KEY_BYTES
 
 _BATCH_BLOCKS, _BATCH_BYTES = 64, 32 << 20
 _BATCHES_IN_MEMORY = 4
 _CANDIDATES = 3
+_SYNC_S = 10.0
+"""The time that an heir's files get for a batch; full ones give up after half of it."""
+
+
+@dataclass(slots=True)
+class HandedOver:
+    """The numbers of blocks that other members have taken, and of those that they have not."""
+
+    taken: int = 0
+    left: int = 0
+    left_persistent: int = 0
+    """The part of ``left`` that is persistent here and nowhere else."""
+
+    def leave(self, *are_persistent: Mask) -> None:
+        """Count blocks as left."""
+        self.left += sum(map(len, are_persistent))
+        self.left_persistent += sum(int(each.sum()) for each in are_persistent)
+
+
+class _Heirs:
+    """The members that still take blocks."""
+
+    def __init__(self, members: Iterable[Rumor]) -> None:
+        self.members = list(members)
+        self.placement = KeyPlacement(self.members, _CANDIDATES)
+
+    def remove(self, member: Rumor) -> None:
+        self.members = [each for each in self.members if each is not member]
+        self.placement = KeyPlacement(self.members, _CANDIDATES)
 
 
 class Handover:
     """Offers blocks to other members, and fetches the blocks that they offer."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks, fetcher: Fetcher, sources: Sources) -> None:
+    def __init__(
+        self,
+        edge: Edge,
+        own: OwnBlocks,
+        fetcher: Fetcher,
+        sources: Sources,
+        purge: Callable[[KeyArray], Awaitable[bool]] | None = None,
+    ) -> None:
+        """``purge`` is ``FramePurge.purge``, if the agent has keys."""
+        self._purge = purge
         self._edge, self._own, self._fetcher, self._sources = edge, own, fetcher, sources
         self._newcomers: set[int] = set()
         self._turn = asyncio.Lock()
@@ -42,29 +85,48 @@ class Handover:
             self._edge.spawn(self._share())
         self._newcomers.add(newcomer.boot)
 
-    async def hand_over_all(self, *, may_evict: bool = True) -> tuple[int, int]:
-        """Offer every block; the numbers of blocks that were taken, and that were not."""
-        node, handed, left = self._edge.node, 0, 0
+    async def hand_over_all(
+        self, look: Callable[[], Awaitable[None]], *, may_evict: bool = True
+    ) -> HandedOver:
+        """Offer every block. ``look()`` brings the list of this agent's blocks up to date."""
+        own, counts = self._own, HandedOver()
         async with self._turn:
-            members = [each for each in node.roster.by_boot.values() if not each.member.draining]
-            placement = KeyPlacement(members, _CANDIDATES)
-            async for source, keys in self._batches():
-                rest = keys = keys[self._own.exist(keys) == OK]
-                for taker in _takers(placement, keys):
-                    refused = await self._offer(taker, source, rest, may_evict=may_evict)
-                    if refused is None or (not may_evict and 0 < len(refused) == len(rest)):
-                        members.remove(taker)
-                        placement = KeyPlacement(members, _CANDIDATES)
-                    elif not len(rest := refused):
-                        break
-                handed, left = handed + len(keys) - len(rest), left + len(rest)
-        return handed, left
+            await look()
+            listed = await own.everything()
+            present = self._edge.node.roster.by_boot.values()
+            anybody = _Heirs(each for each in present if not each.member.draining)
+            keepers = _Heirs(each for each in anybody.members if each.member.files_id)
+            async for source, listed_keys in self._batches(listed):
+                keys = listed_keys[own.exist(listed_keys) == OK]
+                kept = own.may_be_persistent(keys)
+                unkept = await self._give(keepers, source, keys[kept], may_evict, persistent=True)
+                rest = await self._give(anybody, source, keys[~kept], may_evict)
+                await self._give(anybody, source, unkept, may_evict)  # they still give hits
+                counts.taken += len(keys) - len(rest) - len(unkept)
+                counts.leave(own.may_be_persistent(rest), np.ones(len(unkept), np.bool_))
+            await look()
+            stored = (await own.everything()).stored
+            late = await asyncio.to_thread(_without, stored, listed.stored)
+            counts.leave(own.may_be_persistent(late))
+        return counts
+
+    async def _give(
+        self, heirs: _Heirs, source: int, keys: KeyArray, may_evict: bool, persistent: bool = False
+    ) -> KeyArray:
+        """Offer a batch to one member after another; return the keys that none has taken."""
+        for taker in _takers(heirs.placement, keys) if len(keys) else ():
+            refused = await self._offer(taker, source, keys, may_evict, persistent)
+            if refused is None or (not may_evict and len(refused) == len(keys)):
+                heirs.remove(taker)
+            elif not len(keys := refused):
+                break
+        return keys
 
     async def _share(self) -> None:
         async with self._turn:
             newcomers, self._newcomers = self._newcomers, set()
             placement = KeyPlacement(self._edge.node.around().placement.members, 1)
-            async for source, keys in self._batches():
+            async for source, keys in self._batches(await self._own.everything()):
                 if not newcomers or self._edge.node.roster.me.member.draining:
                     return
                 (taker,) = _takers(placement, keys)
@@ -73,8 +135,8 @@ class Handover:
                     if refused is None or len(refused) == len(keys):
                         newcomers.remove(taker.boot)
 
-    async def _batches(self) -> AsyncIterator[tuple[int, KeyArray]]:
-        store, everything = self._own.store, await self._own.everything()
+    async def _batches(self, everything: Changes) -> AsyncIterator[tuple[int, KeyArray]]:
+        store = self._own.store
         fitting = (_BATCH_BYTES // store.block_bytes, store.capacity_blocks // _BATCHES_IN_MEMORY)
         size = max(1, min(_BATCH_BLOCKS, *fitting))
         for source in np.unique(everything.sources).tolist():
@@ -84,17 +146,19 @@ class Handover:
                 await asyncio.sleep(0)
 
     async def _offer(
-        self, taker: Rumor, source: int, keys: KeyArray, *, may_evict: bool
+        self, taker: Rumor, source: int, keys: KeyArray, may_evict: bool, persistent: bool = False
     ) -> KeyArray | None:
         """The keys that a member has not taken; None when it does not answer."""
-        edge, offer = self._edge, Offer(keys=keys.tobytes(), may_evict=may_evict)
+        edge = self._edge
+        offer = Offer(keys=keys.tobytes(), may_evict=may_evict, persistent=persistent)
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
         pause_s = len(keys) * self._own.store.block_bytes / edge.node.settings.handover_bytes_per_s
         asked = edge.ask(taker.address, Packet(offer=offer, receiver=taker.boot))
+        limit_s = 2 * edge.call_timeout_s + persistent * _SYNC_S
         try:
             answer, _ = await asyncio.gather(
-                asyncio.wait_for(asked, 2 * edge.call_timeout_s), asyncio.sleep(pause_s)
+                asyncio.wait_for(asked, limit_s), asyncio.sleep(pause_s)
             )
         except PEER_ERRORS as error:
             edge.warn("%s takes no blocks (%r); see its log", taker.address, error)
@@ -111,6 +175,9 @@ class Handover:
         if packet.boot not in roster.by_boot:
             await self._edge.exchange(packet.sender)
         keys = rows_of(offer.keys)
+        if self._purge is not None and not await self._purge(keys):
+            channel.send(Packet(found=bytes([KeyStatus.ABORTED]) * len(keys)))
+            return
         wanted = keys[self._own.exist(keys) != OK]
         if not offer.may_evict:
             wanted = wanted[: self._own.spare_blocks]
@@ -120,7 +187,17 @@ class Handover:
         if len(wanted) and (holder := roster.by_boot.get(packet.boot)) is not None:
             fetching = self._fetcher.fetch(holder, owner, wanted.tobytes())
             await asyncio.wait_for(fetching, self._edge.call_timeout_s)
-        channel.send(Packet(found=self._own.exist(keys).tobytes()))
+        statuses = await self._own.persist(keys) if offer.persistent else self._own.exist(keys)
+        if roster.me.member.draining:  # its own handover may have missed these blocks
+            channel.close()
+        else:
+            channel.send(Packet(found=statuses.tobytes()))
+
+
+def _without(keys: KeyWords, others: KeyWords) -> KeyArray:
+    names, other_names = (each.view(f"V{KEY_BYTES}").ravel() for each in (keys, others))
+    rest: KeyArray = keys[~np.isin(names, other_names)].view(np.uint8)
+    return rest
 
 
 def _takers(placement: KeyPlacement, keys: KeyArray) -> Iterable[Rumor]:

@@ -17,7 +17,7 @@ from dpu_agent.agent import Agent
 from dpu_agent.cluster.commands import Commands
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import DEPTH, Fetcher
-from dpu_agent.cluster.handover import Handover
+from dpu_agent.cluster.handover import HandedOver, Handover
 from dpu_agent.cluster.holder import Holder
 from dpu_agent.cluster.live_settings import LiveSettings
 from dpu_agent.cluster.opening import Resources, fetched_into
@@ -98,7 +98,7 @@ class ClusterMember:
         most = cluster.max_peer_sessions
         self._routes = Routes(self.node, WantBoard(most))
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
-        self._handover = Handover(self.edge, self.own, self._fetcher, sources)
+        self._handover = Handover(self.edge, self.own, self._fetcher, sources, agent.purge)
         self._commands = Commands(self.edge, self.own, int(self._routes.board.record["most_keys"]))
         self._publishing = asyncio.Lock()
         self._looked_at = time.monotonic_ns()
@@ -114,6 +114,7 @@ class ClusterMember:
             events=self._reachable(events.endpoint),
             events_replay=self._reachable(events.replay_endpoint),
             started_ms=resources.started_ms,
+            files_id=self.own.files_id,
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
@@ -152,12 +153,11 @@ class ClusterMember:
         await asyncio.to_thread(self._lane.stop)
         self.own.close()
 
-    async def hand_over(self, *, may_evict: bool = True) -> tuple[int, int]:
-        """Give directory entries and blocks to others; the blocks taken, and those left."""
+    async def hand_over(self, *, may_evict: bool = True) -> HandedOver:
+        """Give directory entries and blocks to others."""
         self.node.drain(time.monotonic_ns())
         self.edge.flush()
-        await self._publish()
-        return await self._handover.hand_over_all(may_evict=may_evict)
+        return await self._handover.hand_over_all(self._publish, may_evict=may_evict)
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded shares and shared settings; after ``ConfigError`` nothing has changed."""

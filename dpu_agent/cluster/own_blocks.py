@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 
+import numpy as np
+
 from dpu_agent.cache._presence_kernels import Changes
 from dpu_agent.cache.index import SEED_BYTES
 from dpu_agent.cache.presence import PresentBlocks
@@ -12,7 +14,9 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.access import NOT_FOUND as NOT_FOUND
 from dpu_agent.tiers.access import OK as OK
 from dpu_agent.tiers.access import TierAccess
+from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.capsule import KeyArray
 
 
 class OwnBlocks(TierAccess):
@@ -22,13 +26,18 @@ class OwnBlocks(TierAccess):
         super().__init__(blocks, lower)
         self._present = PresentBlocks(self.stores, secrets.randbits(8 * SEED_BYTES))
         self._looking = asyncio.Lock()
+        self._files = lower.nvme if lower is not None else None
+        self.files_id = int.from_bytes(self._files.log_id[:8], "big") or 1 if self._files else 0
 
     @property
     def spare_blocks(self) -> int:
         """The number of copies that fit without an eviction. Files evict before they are full."""
         lowest = self.stores[-1]
-        has_files = self._lower is not None and self._lower.nvme is not None
-        return max(0, lowest.free_blocks - (lowest.capacity_blocks // 2 if has_files else 0))
+        return max(0, lowest.free_blocks - (lowest.capacity_blocks // 2 if self._files else 0))
+
+    def may_be_persistent(self, keys: KeyArray) -> Mask:
+        """True for each block that was stored as persistent, or was in the files at the start."""
+        return self._files.may_be_persistent(keys) if self._files else np.zeros(len(keys), np.bool_)
 
     @property
     def has_changed(self) -> bool:

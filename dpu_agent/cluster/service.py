@@ -74,5 +74,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> messages.HandOverResponse:
         """Drain and hand over; the handover goes on when the caller goes away."""
         await self._drain()
-        handed, left = await asyncio.shield(self._member.edge.spawn(self._member.hand_over()))
-        return messages.HandOverResponse(handed_blocks=handed, left_blocks=left)
+        counts = await asyncio.shield(self._member.edge.spawn(self._member.hand_over()))
+        return messages.HandOverResponse(
+            handed_blocks=counts.taken,
+            left_blocks=counts.left,
+            left_persistent_blocks=counts.left_persistent,
+            sessions=await self._drain(),
+        )

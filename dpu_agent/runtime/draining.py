@@ -51,6 +51,6 @@ async def drain(
         counts = await asyncio.wait_for(
             member.hand_over(may_evict=False), _handover_ms(config) / 1000
         )
-        _log.info("other members have taken %d blocks, and %d are lost", *counts)
+        _log.info("other members have taken %d blocks, and %d are lost", counts.taken, counts.left)
     except asyncio.TimeoutError:
         _log.warning("the handover has not ended in time; raise cluster.handover_ms")

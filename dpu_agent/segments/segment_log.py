@@ -130,6 +130,11 @@ class SegmentLog:
         with self._log.lock:
             return self._log.desk.poll()
 
+    @property
+    def log_id(self) -> bytes:
+        """The random id that all files of this log carry."""
+        return self._log.log_id
+
     def takes_appends(self) -> bool:
         """Whether a directory is left whose device has not failed."""
         with self._log.lock:

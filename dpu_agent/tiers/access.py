@@ -1,4 +1,4 @@
-"""An agent's tiers as its event loop uses them: look up, pin and delete."""
+"""An agent's tiers as its event loop uses them: look up, pin, persist and delete."""
 
 from __future__ import annotations
 
@@ -83,6 +83,14 @@ class TierAccess:
         """Give pins back; any thread may call."""
         pinned = slots[slots >= 0]
         self.store.unpin(pinned, self.store.generations(pinned))
+
+    async def persist(self, keys: KeyArray) -> Statuses:
+        """Sync blocks to the files; each is then OK, NOT_PERSISTENT or NOT_FOUND."""
+        if self._lower is not None:
+            await self._ask_lower(Opcode.STORE, keys)
+        statuses = self.exist(keys)
+        statuses[(statuses == OK) & ~self.is_in_files(keys)] = KeyStatus.NOT_PERSISTENT
+        return statuses
 
     async def delete(self, keys: KeyArray) -> Statuses:
         """Delete blocks from all tiers, with the statuses of a host's DELETE."""

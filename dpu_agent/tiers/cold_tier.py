@@ -218,6 +218,12 @@ class ColdTier(LowerTier):
         slots = self._slots_of(keys)
         self._promised[slots[slots >= 0]] = True
 
+    def may_be_promised(self, keys: KeyArray) -> Mask:
+        """Return which blocks are persistent, or stem from an earlier start. Thread-safe."""
+        slots = self._slots_of(keys)
+        found: Mask = (slots >= 0) & (self._promised[slots] | self._recovered[slots])
+        return found
+
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
         doubtful: Mask = (slots >= 0) & self.unreadable[slots]

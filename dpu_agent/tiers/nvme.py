@@ -198,7 +198,8 @@ class NvmeTier:
             undo.pop_all()
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
-        self.unreadable = self._tier.unreadable
+        self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
+        self.log_id = log.log_id
         self.write_out_ms = config.write_out_ms
         self.mode = PrefetchMode(config.prefetch)
         pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)

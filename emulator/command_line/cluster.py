@@ -123,9 +123,15 @@ def drain(target: str, tls_directory: str, as_json: bool) -> None:
     The agent refuses new sessions until it is started again. Move its hosts away first: blocks
     that they store during the handover stay behind.
     """
-    handed, left = ClusterClient(target, tls_directory=tls_directory).hand_over()
-    _show({"handed_blocks": handed, "left_blocks": left}, as_json)
-    raise click.exceptions.Exit(1 if left else 0)
+    done = ClusterClient(target, tls_directory=tls_directory).drain()
+    _show({field.name: getattr(done, field.name) for field in done.DESCRIPTOR.fields}, as_json)
+    if done.left_persistent_blocks:
+        click.echo(
+            f"{done.left_persistent_blocks:,} persistent blocks are in no other member's files; "
+            "keep this agent, or add a member with room in its files and drain again",
+            err=True,
+        )
+    raise click.exceptions.Exit(1 if done.left_blocks else 0)
 
 
 @cluster.command()

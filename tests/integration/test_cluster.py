@@ -162,7 +162,8 @@ def test_a_newcomer_gets_a_share_and_a_draining_agent_hands_over_all(tmp_path: P
         new = cluster.add("--set=cluster.seeds=[]", *Endpoints(tmp_path).options)
         assert command(new, "join", old.address, "--json") == {"reached": [old.address]}
         wait_until(lambda: new.figures()["held_blocks"] > 0)
-        assert command(old, "drain", "--json") == {"handed_blocks": len(keys), "left_blocks": 0}
+        drained = command(old, "drain", "--json")
+        assert (drained["handed_blocks"], drained["left_blocks"]) == (len(keys), 0)
         with closing(ClusterEvents(old.control)) as events:
             old.process.terminate()
             assert old.process.wait() == 0

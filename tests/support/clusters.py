@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -39,6 +40,18 @@ def cluster_of(count: int, *options: str) -> Iterator[LocalCluster]:
         finally:
             print(logs := "\n".join(agent.log.read_text() for agent in cluster.agents))
         assert "Traceback" not in logs
+
+
+def files_in(folder: Path) -> tuple[str, ...]:
+    """The options of an nvme tier with room for some thousand blocks."""
+    folder.mkdir(exist_ok=True)
+    return f"--nvme={folder}", "--nvme-capacity=64MiB", "--nvme-segment=4MiB"
+
+
+def restart(cluster: LocalCluster, agent: LocalAgent, *options: str) -> LocalAgent:
+    """Kill an agent if it runs, and start another one at its address."""
+    agent.kill()
+    return cluster.add(f"--set=cluster.listen={agent.address}", *options)
 
 
 def host_of(agent: LocalAgent, link: str = "udp", **more: Any) -> SyncDpu:

@@ -61,9 +61,13 @@ class HandOverRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class HandOverResponse(_message.Message):
-    __slots__ = ("handed_blocks", "left_blocks")
+    __slots__ = ("handed_blocks", "left_blocks", "left_persistent_blocks", "sessions")
     HANDED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     LEFT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    LEFT_PERSISTENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
     handed_blocks: int
     left_blocks: int
-    def __init__(self, handed_blocks: _Optional[int] = ..., left_blocks: _Optional[int] = ...) -> None: ...
+    left_persistent_blocks: int
+    sessions: int
+    def __init__(self, handed_blocks: _Optional[int] = ..., left_blocks: _Optional[int] = ..., left_persistent_blocks: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...

@@ -1,0 +1,64 @@
+"""A drain hands persistent blocks over as persistent, or says that it has not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from host_driver.cluster import ClusterClient
+from tests.support.clusters import (
+    BLOCK_BYTES,
+    cluster_of,
+    command,
+    files_in,
+    host_of,
+    keys_of,
+    restart,
+    retrieved,
+    store,
+)
+
+PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
+
+
+@pytest.mark.parametrize("history", ["none", "giver restarted", "heir has copies", "heir has hbm"])
+def test_persistent_blocks_survive_a_crash_of_their_heir(tmp_path: Path, history: str) -> None:
+    givers, heirs = files_in(tmp_path / "giver"), files_in(tmp_path / "heir")
+    if history == "heir has hbm":
+        heirs += (f"--set=hbm.capacity_bytes={256 * BLOCK_BYTES}",)
+    with cluster_of(1) as cluster:  # the first member has no files
+        heir, giver = cluster.add(*heirs), cluster.add(*givers)
+        with host_of(giver) as dpu:
+            store(dpu, PERSISTENT, persistent=True)
+        if history == "giver restarted":
+            giver = restart(cluster, giver, *givers)
+        with host_of(giver) as dpu:
+            store(dpu, PLAIN)
+        cluster.settle()
+        if history == "heir has copies":
+            with host_of(heir) as dpu:
+                assert all(retrieved(dpu, PERSISTENT))
+        assert ClusterClient(giver.control).hand_over() == (len(PERSISTENT) + len(PLAIN), 0)
+        for agent in cluster.running():
+            agent.kill()
+        with host_of(cluster.add(*heirs)) as dpu:
+            assert all(retrieved(dpu, PERSISTENT))
+
+
+def test_a_drain_fails_for_blocks_that_no_member_can_persist(tmp_path: Path) -> None:
+    with cluster_of(1) as cluster:
+        heir, giver = cluster.agents[0], cluster.add(*files_in(tmp_path))
+        cluster.settle()
+        with host_of(giver) as dpu:
+            store(dpu, PERSISTENT, persistent=True)
+            store(dpu, PLAIN)
+            assert command(giver, "drain", "--json", exit_code=1) == {
+                "handed_blocks": len(PLAIN),
+                "left_blocks": len(PERSISTENT),
+                "left_persistent_blocks": len(PERSISTENT),
+                "sessions": 1,
+            }
+        giver.kill()
+        with host_of(heir) as dpu:
+            assert all(retrieved(dpu, PERSISTENT))
