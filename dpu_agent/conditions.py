@@ -23,6 +23,7 @@ REMEDIES = {
     "descriptors_short": "raise the limit of open files",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "reload_refused": "the former settings stay in force until a reload succeeds",
+    "member_away": "start the member, or empty its directories and run `kvlane cluster forget`",
 }
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20

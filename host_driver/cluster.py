@@ -45,6 +45,10 @@ class ClusterClient:
         """Have the agent meet others, and return those that have answered."""
         return list(self._call("Join", messages.JoinRequest(seeds=seeds), _JOIN_TIMEOUT_MS).reached)
 
+    def forget(self, address: str) -> None:
+        """Declare that a member which is away never returns with its blocks."""
+        self._call("Forget", messages.ForgetRequest(address=address))
+
     def drain(self) -> messages.HandOverResponse:
         """Drain the agent, and wait for its handover."""
         request = messages.HandOverRequest()

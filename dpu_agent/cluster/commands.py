@@ -10,6 +10,7 @@ import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cluster.edge import Edge
+from dpu_agent.cluster.holder import Holder
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
@@ -26,7 +27,8 @@ _AWAIT_WRITER_NS = 50 * MS
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks, most_wanted_keys: int) -> None:
+    def __init__(self, edge: Edge, own: OwnBlocks, holder: Holder, most_wanted_keys: int) -> None:
+        self._holder = holder
         self._edge, self._own, self._most_wanted_keys = edge, own, most_wanted_keys
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_slots = 0
@@ -53,7 +55,7 @@ class Commands:
 
     async def _delete(self, keys: KeyArray) -> Statuses:
         """Delete here first, so that no member copies a block while the others are searched."""
-        here = await self._own.delete(keys)
+        here = await self._holder.delete(keys)
         statuses = (await self._edge.search(WAYS[Opcode.DELETE], keys)).statuses
         return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
 
 import numpy as np
@@ -21,6 +22,8 @@ from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
 
+_LOOK_AGAIN_S = 0.001
+
 
 class Holder:
     """A peer session lives as long as its TCP connection, and no pin outlasts a call's time."""
@@ -29,6 +32,7 @@ class Holder:
         self._edge, self._own, self._sender, self._worker = edge, own, sender, worker
         self._channels: dict[int, Channel] = {}
         """The sessions' connections, in the order of their last use."""
+        self._answers: set[asyncio.Task[None]] = set()
         edge.handlers |= {"attach": self._on_attach, "remove": self._on_remove}
         loop = asyncio.get_running_loop()
         sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
@@ -37,8 +41,23 @@ class Holder:
         if number in self._channels:
             self._channels[number].close()
 
+    async def delete(self, keys: KeyArray) -> Statuses:
+        """Delete blocks, and wait for the sends that began before: a search then sees all copies.
+
+        The wait ends within a call's time, after which overdue sends are broken off.
+        """
+        statuses = await self._own.delete(keys)
+        is_sending = partial(self._sender.has_wants_before, time.monotonic_ns())
+        if self._answers:
+            await asyncio.wait(self._answers)
+        while self._channels:
+            if not await asyncio.wrap_future(self._worker.call(is_sending)):
+                break
+            await asyncio.sleep(_LOOK_AGAIN_S)
+        return statuses
+
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:
-        statuses = await self._own.delete(rows_of(packet.remove))
+        statuses = await self.delete(rows_of(packet.remove))
         channel.send(Packet(found=statuses.tobytes()))
 
     async def _on_attach(self, _packet: Packet, channel: Channel) -> None:
@@ -56,6 +75,8 @@ class Holder:
                 self._channels[number] = self._channels.pop(number, channel)
                 await room.acquire()
                 sending = self._edge.spawn(self._answer(number, request, channel))
+                self._answers.add(sending)
+                sending.add_done_callback(self._answers.discard)
                 sending.add_done_callback(lambda _: room.release())
         finally:
             self._end(number, channel)

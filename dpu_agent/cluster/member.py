@@ -19,6 +19,7 @@ from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import DEPTH, Fetcher
 from dpu_agent.cluster.handover import HandedOver, Handover
 from dpu_agent.cluster.holder import Holder
+from dpu_agent.cluster.known_members import KnownMembers
 from dpu_agent.cluster.live_settings import LiveSettings
 from dpu_agent.cluster.opening import Resources, fetched_into
 from dpu_agent.cluster.own_blocks import OwnBlocks
@@ -50,6 +51,7 @@ _REST_FACTOR = 4
 """After a look at the stores the member rests so many times as long, up to a second."""
 _PUBLISHED_AT_ONCE = 4096
 _FIRST_JOIN_S = 1.0
+_MOST_NAMED = 8
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
 _log = logging.getLogger(__name__)
 
@@ -78,7 +80,10 @@ class ClusterMember:
         blocks, cluster = tiers.ports[0], config.cluster
         self.own = OwnBlocks(blocks, tiers.lower)
         self.node = self._new_node(resources)
-        self.node.on_change = self._note_member
+        self.node.on_change, self.node.may_return = self._note_member, self.own.may_return
+        self._known = KnownMembers(config)
+        self.node.roster.hear(self._known.rumors, time.monotonic_ns())
+        agent.conditions.sources.append(self._away)
         self.edge = Edge(self.node, resources.sockets, self._transfer, _secure_of(agent.guard))
         self._sending_nic, protects = resources.sending, config.security.requires_psp()
         self._settings = LiveSettings(cluster, self.edge, Tenants(config.tenants), self.own.stores)
@@ -99,7 +104,8 @@ class ClusterMember:
         self._routes = Routes(self.node, WantBoard(most))
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
         self._handover = Handover(self.edge, self.own, self._fetcher, sources, agent.purge)
-        self._commands = Commands(self.edge, self.own, int(self._routes.board.record["most_keys"]))
+        most_keys = int(self._routes.board.record["most_keys"])
+        self._commands = Commands(self.edge, self.own, self._holder, most_keys)
         self._publishing = asyncio.Lock()
         self._looked_at = time.monotonic_ns()
 
@@ -141,6 +147,7 @@ class ClusterMember:
             self._settings.follow_etcd,
         ):
             edge.spawn(work())
+        edge.spawn(self._known.follow(self.node.roster))
         edge.spawn(follow_rejections(self._agent.guard, self._packet_counters))
         _log.info("member %s of a cluster", self.node.mail.address)
         if joins := [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]:
@@ -217,7 +224,14 @@ class ClusterMember:
             return await self._fetcher.fetch(request.peer, request.owner or 0, request.packet.fetch)
         return await self.edge.ask(request.peer.address, request.packet)
 
+    def _away(self) -> dict[str, str]:
+        if not (away := self.node.roster.away()):
+            return {}
+        named = ", ".join(away[:_MOST_NAMED]) + ", ..." * (len(away) > _MOST_NAMED)
+        return {"member_away": f"{named} may return with blocks, so each DELETE answers ABORTED"}
+
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
+        self._known.changed.set()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.member.block_bytes > self.own.store.block_bytes:

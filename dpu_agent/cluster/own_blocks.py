@@ -28,6 +28,7 @@ class OwnBlocks(TierAccess):
         self._looking = asyncio.Lock()
         self._files = lower.nvme if lower is not None else None
         self.files_id = int.from_bytes(self._files.log_id[:8], "big") or 1 if self._files else 0
+        self.may_return = self._files.may_return if self._files else None
 
     @property
     def spare_blocks(self) -> int:

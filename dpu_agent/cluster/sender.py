@@ -138,6 +138,11 @@ class Sender:
                 done(None)
             self.on_closed(number)
 
+    def has_wants_before(self, time_ns: int) -> bool:
+        """Return whether another agent still reads blocks that it wanted before this time."""
+        wanted_at = self._peers["wanted_at"]
+        return bool(((wanted_at != 0) & (wanted_at <= time_ns)).any())
+
     def interrupt(self, wanted: bool) -> None:
         """Let ``run`` return, or go on."""
         self._record["interrupt"] = wanted

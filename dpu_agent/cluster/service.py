@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Awaitable, Callable
 
 import grpc
@@ -14,7 +15,7 @@ import yaml
 
 from dpu_agent.cluster.member import ClusterMember
 from dpu_agent.cluster.own_blocks import OK
-from dpu_agent.control.service import AgentService, Context
+from dpu_agent.control.service import AgentService, Context, errors_as_status
 from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
@@ -68,6 +69,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         answered = await asyncio.gather(*map(self._member.edge.exchange, request.seeds))
         reached = [seed for seed, has in zip(request.seeds, answered, strict=True) if has]
         return messages.JoinResponse(reached=reached)
+
+    async def Forget(
+        self, request: messages.ForgetRequest, context: Context
+    ) -> messages.ForgetResponse:
+        """Write a member off."""
+        async with errors_as_status(context):
+            self._node.write_off(request.address, time.monotonic_ns())
+        self._member.edge.flush()
+        return messages.ForgetResponse()
 
     async def HandOver(
         self, request: messages.HandOverRequest, context: Context

@@ -38,7 +38,7 @@ _STATES = {
 
 
 @asynccontextmanager
-async def _errors_as_status(context: Context) -> AsyncIterator[None]:
+async def errors_as_status(context: Context) -> AsyncIterator[None]:
     """Answer a ``KvlaneError`` with its status; any other exception is a fault of the agent,
     which gRPC logs and answers with UNKNOWN."""
     try:
@@ -60,7 +60,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.GetCapabilitiesRequest, context: Context
     ) -> control_pb2.GetCapabilitiesResponse:
         """Tell what the agent can do."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             require_compatible_client(request)
         offered = getattr(self._core, "accelerators", None)  # a core need not offload
         protections = self._guard.features() if self._guard else []
@@ -81,7 +81,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.OpenSessionRequest, context: Context
     ) -> control_pb2.OpenSessionResponse:
         """Attach and connect."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             require_compatible_client(request)
             require_complete(request)
             opened = await self._core.open_session(
@@ -124,7 +124,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         This is a coroutine that writes, not a generator. gRPC cancels it when the client leaves,
         which ends the session at once; a suspended generator would wait for garbage collection.
         """
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             session_id = convert.parse_session_name(request.name)
             async with aclosing(self._core.watch_session(session_id)) as news:
                 async for state, reason in news:
@@ -136,7 +136,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.RegisterMemoryRequest, context: Context
     ) -> control_pb2.RegisterMemoryResponse:
         """Add regions to a session."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             session_id = convert.parse_session_name(request.name)
             await self._core.register_memory(session_id, regions_from_messages(request.regions))
         return control_pb2.RegisterMemoryResponse()
@@ -145,7 +145,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.DeregisterMemoryRequest, context: Context
     ) -> control_pb2.DeregisterMemoryResponse:
         """Take regions away from a session."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             session_id = convert.parse_session_name(request.name)
             await self._core.deregister_memory(session_id, list(request.rkeys))
         return control_pb2.DeregisterMemoryResponse()
@@ -154,7 +154,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.CloseSessionRequest, context: Context
     ) -> control_pb2.CloseSessionResponse:
         """End a session."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             session_id = convert.parse_session_name(request.name)
             await self._core.close_session(session_id, "closed by the host")
         return control_pb2.CloseSessionResponse()
@@ -163,7 +163,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.GetStatsRequest, context: Context
     ) -> control_pb2.GetStatsResponse:
         """Counters and gauges."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             stats = await self._core.stats()
         if self._guard is not None:
             stats = self._guard.visible(stats, identity_of(context))
@@ -173,7 +173,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self, request: control_pb2.DrainRequest, context: Context
     ) -> control_pb2.DrainResponse:
         """Refuse new sessions from now on."""
-        async with _errors_as_status(context):
+        async with errors_as_status(context):
             return control_pb2.DrainResponse(sessions=await self.drain())
 
     async def drain(self) -> int:

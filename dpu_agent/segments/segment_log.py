@@ -135,6 +135,11 @@ class SegmentLog:
         """The random id that all files of this log carry."""
         return self._log.log_id
 
+    def has_records(self, keys: Sequence[bytes]) -> list[bool]:
+        """Return for each key whether it has a record, or a crash could bring one back."""
+        with self._log.lock:
+            return [key in self._log.index or key in self._log.ended for key in keys]
+
     def takes_appends(self) -> bool:
         """Whether a directory is left whose device has not failed."""
         with self._log.lock:

@@ -11,6 +11,8 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, Guesses
@@ -25,11 +27,12 @@ from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
 from dpu_agent.tiers.encoded_block import RAW, as_blocks
 from dpu_agent.tiers.figures import TierFigures
-from dpu_agent.tiers.lower_tier import present
+from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.capsule import KeyArray
 from kvlane.errors import StorageError
+from kvlane.key_names import key_names
 from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane.processors import usable_processors
 from kvlane.seams import Clock
@@ -221,6 +224,10 @@ class NvmeTier:
     def count(self, keys: KeyArray) -> int:
         """Return how many of these keys the tier has."""
         return int(present(self.store, keys).sum())
+
+    def may_return(self, keys: KeyArray) -> Mask:
+        """Return which blocks the files may have after a crash, evicted ones too. Thread-safe."""
+        return np.array(self._segments.has_records(key_names(keys)), np.bool_)
 
     def counters(self) -> dict[str, int]:
         """Return the counters, prefixed with ``nvme_``."""

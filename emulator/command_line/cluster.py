@@ -134,6 +134,18 @@ def drain(target: str, tls_directory: str, as_json: bool) -> None:
     raise click.exceptions.Exit(1 if done.left_blocks else 0)
 
 
+@_command
+@click.argument("address")
+def forget(address: str, target: str, tls_directory: str, as_json: bool) -> None:
+    """Declare that the member at ADDRESS never returns with its blocks.
+
+    While a member is away, no DELETE is confirmed. Stop it and empty its directories first: blocks
+    that were deleted meanwhile would return with it.
+    """
+    ClusterClient(target, tls_directory=tls_directory).forget(address)
+    _show({"forgotten": address}, as_json)
+
+
 @cluster.command()
 @click.argument("file", type=options.FILE)
 def keygen(file: Path) -> None:

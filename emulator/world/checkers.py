@@ -55,13 +55,14 @@ class Hosts:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._stored: set[bytes] = set()
+        self._stored: dict[bytes, int] = {}
+        """The time at which each key was last stored."""
         self.faults: list[str] = []
         self.calls = self.remote_hits = 0
 
     def store(self, machine: Machine, keys: Sequence[bytes]) -> None:
         """Store the right bytes of some keys."""
-        self._stored.update(keys)
+        self._stored |= dict.fromkeys(keys, self._world.network.now)
         machine.store({key: block_of(key) for key in keys})
         machine.flush()
 
@@ -71,11 +72,15 @@ class Hosts:
             machine.remove(keys)
         asked = [key for key in keys if key not in machine.blocks]
         statuses: dict[bytes, int] = {}
+        begun_at = self._world.network.now
 
         def done(search: Search) -> None:
             statuses.update(zip(asked, search.statuses.tolist(), strict=True))
             for position in np.flatnonzero(search.statuses == KeyStatus.OK):
                 self._check_hit(machine, opcode, asked[position])
+            if opcode is Opcode.DELETE:
+                confirmed = [key for key in asked if statuses[key] != KeyStatus.ABORTED]
+                self._check_gone(machine, confirmed, begun_at)
 
         if asked:
             self.calls += 1
@@ -91,6 +96,14 @@ class Hosts:
         lacks_bytes = opcode is Opcode.RETRIEVE and machine.arrived.get(key) != block_of(key)
         if key not in self._stored or lacks_bytes:
             self.faults.append(f"wrong bytes for {key.hex()} at {machine.address}")
+
+    def _check_gone(self, asker: Machine, keys: Sequence[bytes], begun_at: int) -> None:
+        """A confirmed DELETE leaves no copy on a machine that its agent has ever heard of."""
+        older = {key for key in keys if self._stored.get(key, 0) < begun_at}
+        for machine in self._world.up():
+            known = asker.node.roster.members.get(machine.address)
+            if known and known.boot == machine.node.mail.boot and older & machine.blocks.keys():
+                self.faults.append(f"a confirmed DELETE has left a copy at {machine.address}")
 
     def _check_end(self, machine: Machine, statuses: dict[bytes, int]) -> None:
         """Only the failure of a host's own agent excuses a call; the driver's deadline ends it."""

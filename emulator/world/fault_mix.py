@@ -162,8 +162,18 @@ class _Story:
         if not world.run_until(lambda: not unsettled(), _SETTLING_NS):
             self.verdict.faults += unsettled()
             return
+        if not world.run_until(self._write_off_the_lost, _SETTLING_NS):
+            self.verdict.faults.append("a member that was written off is still away")
         for conversation, opcode in zip(range(_CONVERSATIONS), cycle(WAYS)):
             self._judge_call(opcode, chain_of(conversation, 48))
+
+    def _write_off_the_lost(self) -> bool:
+        """Act as an operator would; return whether all members can confirm a DELETE."""
+        machines = self._world.up()
+        if doubter := next((each for each in machines if each.node.roster.away()), None):
+            doubter.node.write_off(doubter.node.roster.away()[0], doubter.now)
+            doubter.flush()
+        return all(each.node.reaches_all() for each in machines)
 
     def _judge_call(self, opcode: Opcode, keys: list[bytes]) -> None:
         """In peace each call has exactly one right answer."""

@@ -156,12 +156,20 @@ class Machine:
     def _serve(self, asker: Machine, request: MemberRequest) -> None:
         """Answer a fetch or a removal."""
         rows = rows_of(request.packet.fetch or request.packet.remove)
-        answer, keys = Packet(found=self.exist(rows).tobytes()), [row.tobytes() for row in rows]
-        if request.packet.remove:
-            self.remove(keys)
-        blocks = {key: self.blocks[key] for key in keys if key in self.blocks}
-        self._tell(asker, "_settle", request.packet.number, answer, blocks)
+        if request.packet.fetch:
+            self._tell(asker, "_read", self, request.packet.number, rows)
+            return
+        answer = Packet(found=self.exist(rows).tobytes())
+        self.remove(row.tobytes() for row in rows)
+        self._tell(asker, "_settle", request.packet.number, answer)
 
-    def _settle(self, number: int, answer: Packet, blocks: dict[bytes, bytes]) -> None:
-        self.store(blocks)
+    def _read(self, holder: Machine, number: int, rows: KeyArray) -> None:
+        """Copy blocks in one instant, so that no send is under way when a holder deletes."""
+        keys = [row.tobytes() for row in rows]
+        answer = Packet(found=holder.exist(rows).tobytes())
+        if holder.is_up:
+            self.store({key: holder.blocks[key] for key in keys if key in holder.blocks})
+            self._settle(number, answer)
+
+    def _settle(self, number: int, answer: Packet) -> None:
         self.node.requests.settle(number, answer, self.now)

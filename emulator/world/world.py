@@ -57,7 +57,7 @@ class World:
             control=address,
             block_bytes=1 << 20,
             started_ms=_EPOCH_MS + self.network.now // MS,
-            **{"capacity_blocks": 1 << 10, **facts},
+            **{"capacity_blocks": 1 << 10, "files_id": 0, **facts},
         )
         ring, seeds = KeyRing(self.secrets, rng, version), list(map(address_of, range(_SEEDS)))
         machine.node = Node(me, ring, self.timing, seeds, machine.exist, rng, machine.now)

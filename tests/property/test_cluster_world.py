@@ -47,6 +47,7 @@ def believe_everything(request: Any) -> list[int]:
         ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
         ("search._confirmed", believe_everything, "wrong bytes"),
         ("search.Search._look_up_here", nothing, "longest prefix"),
+        ("roster.Roster.away", lambda _: [], "a confirmed DELETE has left a copy"),
     ],
 )
 def test_a_planted_bug_is_found_and_its_command_replays_it(

@@ -16,6 +16,7 @@ from emulator.cluster.local import LocalAgent, LocalCluster
 from emulator.command_line.main import main
 from host_driver import DriverConfig, SyncDpu
 from host_driver.replay.payload import fill, verify
+from kvlane.errors import AgentUnreachableError
 
 BLOCK_BYTES, SLOTS = 16384, 256
 PATIENT = {"answer_timeout_ms": 9000, "call_timeout_ms": 20_000}
@@ -49,9 +50,14 @@ def files_in(folder: Path) -> tuple[str, ...]:
 
 
 def restart(cluster: LocalCluster, agent: LocalAgent, *options: str) -> LocalAgent:
-    """Kill an agent if it runs, and start another one at its address."""
+    """Kill an agent if it runs, and start another one, at its address unless that is taken."""
     agent.kill()
-    return cluster.add(f"--set=cluster.listen={agent.address}", *options)
+    try:
+        return cluster.add(f"--set=cluster.listen={agent.address}", *options)
+    except AgentUnreachableError as error:
+        if "cannot listen" not in str(error):
+            raise
+    return cluster.add(*options)
 
 
 def host_of(agent: LocalAgent, link: str = "udp", **more: Any) -> SyncDpu:

@@ -8,6 +8,8 @@ An edge calls ``receive``, ``tick`` and ``search`` with the time. After each cal
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import reduce
+from operator import xor
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +28,7 @@ from kvlane.cluster.search import Search, Surroundings
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Member, Packet
+from kvlane.errors import ConfigError
 from kvlane.seams import Rng
 
 Way = Callable[[Search], Rounds]
@@ -62,7 +65,10 @@ class Node:
         self.requests = Requests(self.mail)
         self.on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None
         self.has_route: Callable[[int, int], bool] = lambda _boot, _owner: False
+        self.may_return: Callable[[KeyArray], NDArray[np.bool_]] | None = None
+        """Says which blocks the agent's files would have after a crash."""
         self._exist = exist
+        self._awaits_seed = any(seed != me.address for seed in seeds)
         self._around: Surroundings | None = None
         self._introduce_at = self._settled_at = now
         self._wan_factor = max(1, timing.probe_timeout_ns // TIMINGS["lan"].probe_timeout_ns)
@@ -118,7 +124,7 @@ class Node:
 
     def merge(self, packet: Packet, now: int) -> None:
         """Take in the other half of an exchange."""
-        was_alone = not self.roster.peers
+        was_alone, self._awaits_seed = not self.roster.peers, False
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
             self.roster.unsent = {self.mail.address: [0, self.roster.me.raw]}
@@ -133,6 +139,19 @@ class Node:
         """Have other members take over this node's directory entries."""
         self.roster.announce(now, draining=True)
         self._take_changes(now)
+
+    def write_off(self, address: str, now: int) -> None:
+        """Declare that a member never returns with its blocks; ``ConfigError`` if it is here."""
+        if address not in self.roster.gone:
+            known = "is running" if address in self.roster.members else "is unknown"
+            away = ", ".join(self.roster.away()) or "none"
+            raise ConfigError(f"member {address!r} {known}; name one that is away ({away})")
+        self.roster.write_off(address, now)
+        self._take_changes(now)
+
+    def reaches_all(self) -> bool:
+        """False while a member may have blocks that a DELETE from here would miss."""
+        return not (self._awaits_seed and not self.roster.peers) and not self.roster.away()
 
     def publish(self, stored: KeyArray, removed: KeyArray, now: int) -> None:
         """Tell the directory that the agent has gained and lost blocks."""
@@ -183,7 +202,13 @@ class Node:
             placement = KeyPlacement(homes, len(homes) if is_small else self.settings.replicas)
             is_mirror = placement.replicas == len(homes) and self.roster.me in homes
             self._around = Surroundings(
-                self.roster, self.directory, placement, is_mirror, self._distance, self.has_route
+                self.roster,
+                self.directory,
+                placement,
+                is_mirror,
+                self._distance,
+                self.has_route,
+                reduce(xor, self.roster.by_boot),
             )
         return self._around
 
@@ -212,8 +237,13 @@ class Node:
         self.publisher.note_placement(now)
 
     def _on_holds(self, packet: Packet, _now: int) -> None:
-        found = self._exist(rows_of(packet.holds)).tobytes()
-        answer = Packet(receiver=packet.boot, number=packet.number, found=found)
+        found = self._exist(keys := rows_of(packet.holds))
+        if packet.HasField("asked_members"):
+            if self.may_return is not None:
+                found[self.may_return(keys)] = KeyStatus.OK
+            if packet.asked_members != self.around().members_digest or not self.reaches_all():
+                found[found != KeyStatus.OK] = KeyStatus.ABORTED
+        answer = Packet(receiver=packet.boot, number=packet.number, found=found.tobytes())
         self.mail.send(packet.sender, answer)
 
 

@@ -37,6 +37,15 @@ class Rumor:
     rank: tuple[int, int, int]
     """The rumor of higher rank wins."""
 
+    @property
+    def is_away(self) -> bool:
+        """True for a member that is gone, and may return with blocks.
+
+        A dead one may only be cut off. One that has left has lost its memory, and kept its files.
+        """
+        has_no_files = self.member.HasField("files_id") and not self.member.files_id
+        return self.state == DEAD or (self.state == LEFT and not has_no_files)
+
     def but(self, **fields: Any) -> Rumor:
         """The same with other values; fields of a later version stay."""
         member = Member.FromString(self.raw)
@@ -81,7 +90,7 @@ class Roster:
         self.peers: list[str] = []
         """Addresses of the others among them."""
         self.gone: dict[str, int] = {}
-        """The time at which each dead or departed member went, oldest first."""
+        """The time at which each dead or departed member went."""
         self.awareness = 0
         """Lifeguard's local health multiplier: signs that this node itself is slow."""
         self.changes: list[tuple[Rumor | None, Rumor]] = []
@@ -114,7 +123,7 @@ class Roster:
         """Believe a rumor if it outranks the known one."""
         known = self.members.get(rumor.address)
         if known is None:
-            if rumor.state < DEAD:
+            if rumor.state < DEAD or rumor.is_away:
                 self._replace(None, rumor, now)
         elif rumor.rank <= known.rank:
             if rumor.state == SUSPECT and rumor.rank == known.rank:
@@ -146,9 +155,10 @@ class Roster:
             self.gone.pop(address, None)
             if not was_here:
                 self.peers.append(address)
-        elif was_here:
-            self.peers.remove(address)
+        else:
             self.gone[address] = now
+            if was_here:
+                self.peers.remove(address)
         if new.state == SUSPECT:
             self._suspicions[address] = _Suspicion(now, set())
             self._confirm(new)
@@ -174,10 +184,27 @@ class Roster:
                 self.apply(self.members[address].but(state=DEAD, accuser=self.me.boot), now)
         self.verdict_at = min((s.verdict_at for s in self._suspicions.values()), default=NEVER)
 
+    def away(self) -> list[str]:
+        """The addresses of the members that are away, unless their files are back elsewhere."""
+        rumors = [rumor for address in self.gone if (rumor := self.members[address]).is_away]
+        back = {each.member.files_id for each in self.by_boot.values()} - {0} if rumors else set()
+        return sorted(each.address for each in rumors if each.member.files_id not in back)
+
+    def write_off(self, address: str, now: int) -> None:
+        """Tell the cluster that a member which is gone has no blocks any more."""
+        known = self.members[address]
+        self.apply(known.but(incarnation=known.member.incarnation + 1, state=LEFT, files_id=0), now)
+
     def forget(self, now: int) -> None:
-        """Remove the members that went a day ago."""
-        for address in [each for each, since in self.gone.items() if now - since > FORGET_NS]:
-            del self.gone[address], self.members[address]
+        """Remove the members that have had no blocks for a day."""
+        away = set(self.away())
+        for address, since in list(self.gone.items()):
+            if address in away:
+                continue
+            if self.members[address].is_away:
+                self.write_off(address, now)
+            elif now - since > FORGET_NS:
+                del self.gone[address], self.members[address]
 
     def take_rumors(self, transmissions: int, room: int = MAX_BODY_BYTES) -> list[bytes]:
         """The rumors for one packet, those sent least often first; count ``transmissions``."""

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import reduce
 from itertools import islice
+from operator import xor
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.directory import Directory, most_holders
@@ -23,6 +27,7 @@ _QUESTIONS_AT_ONCE = 256
 _SAMPLES = 4
 """A chain's holders are looked up by so many of its keys, since a holder has runs of it."""
 
+Statuses = NDArray[np.uint8]
 Groups = dict[int, list[int]]
 """Positions of keys by a member's boot number."""
 
@@ -40,6 +45,8 @@ class Surroundings:
     """A member's distance by its boot number; None for one that is gone or shunned."""
     has_route: Callable[[int, int], bool]
     """True for a holder's boot number and an owner whose blocks a want can fetch."""
+    members_digest: int = 0
+    """The XOR of the present members' boot numbers."""
 
 
 class Search:
@@ -95,29 +102,58 @@ class Search:
         for position in sure:
             for boot in self._hints[position]:
                 groups.get(boot, []).append(position)
-        final, questions = np.full_like(self.statuses, _NOT_FOUND), self._requests(groups, "holds")
-        while requests := list(islice(questions, _QUESTIONS_AT_ONCE)):
-            yield requests
-            for request in requests:
-                if request.answer is None:
-                    final[request.positions] = _ABORTED
-                elif confirmed := list(_confirmed(request)):
-                    self.holders[request.peer.boot] += confirmed
+        final = np.full_like(self.statuses, _NOT_FOUND)
+        yield from self._ask_who_holds(self._requests(groups, "holds"), self.holders, final)
         self.statuses[:] = final
 
     def delete(self) -> Rounds:
-        """Delete every copy. ABORTED marks a key of which one may be left."""
-        yield from self.locate()
-        final = self.statuses.copy()
-        requests = list(self._requests(self.holders, "remove"))
-        for request in requests:
-            self.statuses[request.positions] = _ABORTED
+        """Delete every copy. ABORTED marks a key of which one may be left.
+
+        The directory lags, and a holder may pass a copy on before it deletes its own. So every
+        member is asked, this one too, and asked again until none has had a copy.
+        """
+        left, around = list(range(len(self._keys))), self._around
+        self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
+        if not around.is_mirror:  # asking all may take too long, so the known copies go first
+            self._wants_all, known = True, defaultdict(list)
+            yield from self._look_up(left)
+            for position, boots in self._hints.items():
+                for boot in boots:
+                    known[boot].append(position)
+            yield from self._remove(known, final)
+        while left:
+            # This member answers last, and so notices one that goes during the round.
+            boots = sorted(around.roster.by_boot, key=around.roster.me.boot.__eq__)
+            holders: Groups = defaultdict(list)
+            everybody = dict.fromkeys(boots, left)
+            questions = self._requests(everybody, "holds", asked_members=reduce(xor, boots))
+            yield from self._ask_who_holds(questions, holders, final)
+            yield from self._remove(holders, final)
+            left = sorted({p for held in holders.values() for p in held if final[p] != _ABORTED})
+            self.statuses[:] = final
+            self.statuses[left] = _ABORTED
+
+    def _ask_who_holds(
+        self, questions: Iterator[MemberRequest], holders: Groups, final: Statuses
+    ) -> Rounds:
+        """Add to ``holders``, and mark the keys for which a member does not vouch as ABORTED."""
+        while requests := list(islice(questions, _QUESTIONS_AT_ONCE)):
+            yield requests
+            for request in requests:
+                for position, status in _answers(request):
+                    if status == _OK:
+                        holders[request.peer.boot].append(position)
+                    elif status != _NOT_FOUND:
+                        final[position] = _ABORTED
+
+    def _remove(self, holders: Groups, final: Statuses) -> Rounds:
+        """Have the holders delete, and note their answers in ``final``."""
+        requests = list(self._requests(holders, "remove"))
         yield requests
         for request in requests:
             for position, status in _answers(request):
                 if status != _NOT_FOUND and final[position] != _ABORTED:
                     final[position] = status
-        self.statuses[:] = final
 
     def _missing(self) -> list[int]:
         return [position for position, status in enumerate(self._statuses) if status != _OK]
@@ -219,7 +255,7 @@ class Search:
                 if len(hints[index]) >= most:
                     self._cut_short.add(positions[index])
 
-    def _requests(self, groups: Groups, kind: str) -> Iterator[MemberRequest]:
+    def _requests(self, groups: Groups, kind: str, **fields: Any) -> Iterator[MemberRequest]:
         """The requests of one kind of packet, cut to the size of a datagram or a capsule."""
         roster, is_transfer = self._around.roster, kind in ("fetch", "remove")
         size = MAX_KEYS_PER_CAPSULE if is_transfer else KEYS_PER_QUESTION
@@ -229,7 +265,7 @@ class Search:
             if (peer := roster.by_boot.get(boot)) is None:
                 continue
             for start in range(0, len(positions), size):
-                part, packet = positions[start : start + size], Packet()
+                part, packet = positions[start : start + size], Packet(**fields)
                 if kind == "where":
                     packet.where, packet.wants_all = pack(self._fingerprints[part]), self._wants_all
                 else:

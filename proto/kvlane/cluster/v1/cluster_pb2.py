@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvlane.cluster.v1 import gossip_pb2 as kvlane_dot_cluster_dot_v1_dot_gossip__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/cluster/v1/cluster.proto\x12\x11kvlane.cluster.v1\x1a\x1ekvlane/cluster/v1/gossip.proto\"\x13\n\x11GetClusterRequest\"\xd8\x01\n\x12GetClusterResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12*\n\x07members\x18\x02 \x03(\x0b\x32\x19.kvlane.cluster.v1.Member\x12\x43\n\x07\x66igures\x18\x03 \x03(\x0b\x32\x32.kvlane.cluster.v1.GetClusterResponse.FiguresEntry\x12\x10\n\x08settings\x18\x04 \x01(\t\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"\x1c\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"0\n\x0eLocateResponse\x12\r\n\x05homes\x18\x01 \x03(\t\x12\x0f\n\x07holders\x18\x02 \x03(\t\"\x1c\n\x0bJoinRequest\x12\r\n\x05seeds\x18\x01 \x03(\t\"\x1f\n\x0cJoinResponse\x12\x0f\n\x07reached\x18\x01 \x03(\t\"\x11\n\x0fHandOverRequest\"p\n\x10HandOverResponse\x12\x15\n\rhanded_blocks\x18\x01 \x01(\x04\x12\x13\n\x0bleft_blocks\x18\x02 \x01(\x04\x12\x1e\n\x16left_persistent_blocks\x18\x03 \x01(\x04\x12\x10\n\x08sessions\x18\x04 \x01(\r2\xd8\x02\n\x0e\x43lusterService\x12Y\n\nGetCluster\x12$.kvlane.cluster.v1.GetClusterRequest\x1a%.kvlane.cluster.v1.GetClusterResponse\x12M\n\x06Locate\x12 .kvlane.cluster.v1.LocateRequest\x1a!.kvlane.cluster.v1.LocateResponse\x12G\n\x04Join\x12\x1e.kvlane.cluster.v1.JoinRequest\x1a\x1f.kvlane.cluster.v1.JoinResponse\x12S\n\x08HandOver\x12\".kvlane.cluster.v1.HandOverRequest\x1a#.kvlane.cluster.v1.HandOverResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/cluster/v1/cluster.proto\x12\x11kvlane.cluster.v1\x1a\x1ekvlane/cluster/v1/gossip.proto\"\x13\n\x11GetClusterRequest\"\xd8\x01\n\x12GetClusterResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12*\n\x07members\x18\x02 \x03(\x0b\x32\x19.kvlane.cluster.v1.Member\x12\x43\n\x07\x66igures\x18\x03 \x03(\x0b\x32\x32.kvlane.cluster.v1.GetClusterResponse.FiguresEntry\x12\x10\n\x08settings\x18\x04 \x01(\t\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"\x1c\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"0\n\x0eLocateResponse\x12\r\n\x05homes\x18\x01 \x03(\t\x12\x0f\n\x07holders\x18\x02 \x03(\t\"\x1c\n\x0bJoinRequest\x12\r\n\x05seeds\x18\x01 \x03(\t\"\x1f\n\x0cJoinResponse\x12\x0f\n\x07reached\x18\x01 \x03(\t\"\x11\n\x0fHandOverRequest\"p\n\x10HandOverResponse\x12\x15\n\rhanded_blocks\x18\x01 \x01(\x04\x12\x13\n\x0bleft_blocks\x18\x02 \x01(\x04\x12\x1e\n\x16left_persistent_blocks\x18\x03 \x01(\x04\x12\x10\n\x08sessions\x18\x04 \x01(\r\" \n\rForgetRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x10\n\x0e\x46orgetResponse2\xa7\x03\n\x0e\x43lusterService\x12Y\n\nGetCluster\x12$.kvlane.cluster.v1.GetClusterRequest\x1a%.kvlane.cluster.v1.GetClusterResponse\x12M\n\x06Locate\x12 .kvlane.cluster.v1.LocateRequest\x1a!.kvlane.cluster.v1.LocateResponse\x12G\n\x04Join\x12\x1e.kvlane.cluster.v1.JoinRequest\x1a\x1f.kvlane.cluster.v1.JoinResponse\x12S\n\x08HandOver\x12\".kvlane.cluster.v1.HandOverRequest\x1a#.kvlane.cluster.v1.HandOverResponse\x12M\n\x06\x46orget\x12 .kvlane.cluster.v1.ForgetRequest\x1a!.kvlane.cluster.v1.ForgetResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -52,6 +52,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HANDOVERREQUEST']._serialized_end=486
   _globals['_HANDOVERRESPONSE']._serialized_start=488
   _globals['_HANDOVERRESPONSE']._serialized_end=600
-  _globals['_CLUSTERSERVICE']._serialized_start=603
-  _globals['_CLUSTERSERVICE']._serialized_end=947
+  _globals['_FORGETREQUEST']._serialized_start=602
+  _globals['_FORGETREQUEST']._serialized_end=634
+  _globals['_FORGETRESPONSE']._serialized_start=636
+  _globals['_FORGETRESPONSE']._serialized_end=652
+  _globals['_CLUSTERSERVICE']._serialized_start=655
+  _globals['_CLUSTERSERVICE']._serialized_end=1078
 # @@protoc_insertion_point(module_scope)

@@ -71,3 +71,13 @@ class HandOverResponse(_message.Message):
     left_persistent_blocks: int
     sessions: int
     def __init__(self, handed_blocks: _Optional[int] = ..., left_blocks: _Optional[int] = ..., left_persistent_blocks: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...
+
+class ForgetRequest(_message.Message):
+    __slots__ = ("address",)
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    def __init__(self, address: _Optional[str] = ...) -> None: ...
+
+class ForgetResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

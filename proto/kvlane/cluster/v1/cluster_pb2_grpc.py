@@ -55,6 +55,11 @@ class ClusterServiceStub(object):
                 request_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverRequest.SerializeToString,
                 response_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverResponse.FromString,
                 _registered_method=True)
+        self.Forget = channel.unary_unary(
+                '/kvlane.cluster.v1.ClusterService/Forget',
+                request_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.SerializeToString,
+                response_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServiceServicer(object):
@@ -89,6 +94,13 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forget(self, request, context):
+        """Declare that a member which is away never returns with its blocks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +123,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.HandOver,
                     request_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverRequest.FromString,
                     response_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverResponse.SerializeToString,
+            ),
+            'Forget': grpc.unary_unary_rpc_method_handler(
+                    servicer.Forget,
+                    request_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.FromString,
+                    response_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -222,6 +239,33 @@ class ClusterService(object):
             '/kvlane.cluster.v1.ClusterService/HandOver',
             kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverRequest.SerializeToString,
             kvlane_dot_cluster_dot_v1_dot_cluster__pb2.HandOverResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.cluster.v1.ClusterService/Forget',
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.SerializeToString,
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from emulator.world.checkers import Hosts, directory_faults, membership_faults
@@ -10,7 +11,7 @@ from emulator.world.machine import Machine
 from emulator.world.world import World
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.roster import DEAD, LEFT
+from kvlane.cluster.roster import DEAD, FORGET_NS, LEFT
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Packet
@@ -176,6 +177,54 @@ def test_a_delete_reaches_more_copies_than_a_home_names() -> None:
     hold(world, *holders)
     assert call(world, asker, Opcode.DELETE) == ALL_OK
     assert not any(holder.blocks for holder in holders)
+
+
+@pytest.mark.parametrize("settings", [SharedSettings(), PLACED])
+def test_a_delete_is_aborted_until_a_member_that_is_away_is_written_off(
+    settings: SharedSettings,
+) -> None:
+    world = World(0, settings=settings)
+    asker, other, lost = world.start_settled(3)
+    hold(world, other, lost)
+    lost.is_up = False
+    world.network.run(20 * SECOND)
+    newcomer = world.start(3)
+    world.network.run(5 * SECOND)
+    for machine in asker, newcomer:
+        machine.node.roster.forget(machine.now + 2 * FORGET_NS)
+        assert set(call(world, machine, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
+    assert not other.blocks
+    other.node.write_off(lost.address, other.now)
+    other.flush()
+    world.network.run(5 * SECOND)
+    assert set(call(world, newcomer, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
+
+
+def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
+    world = World(0)
+    first = world.start(0)
+    assert set(call(world, first, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
+    world.start(1)
+    world.network.run(SECOND)
+    assert set(call(world, first, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
+
+
+def test_a_delete_is_aborted_while_another_member_knows_of_a_newcomer() -> None:
+    world = World(0)
+    asker, other = world.start_settled(2)
+    other.node.merge(Packet(rumors=[World(1).start(2).node.roster.me.raw]), other.now)
+    other.node.roster.unsent.clear()
+    assert set(call(world, asker, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
+
+
+def test_a_delete_reaches_a_member_whose_files_could_bring_the_block_back() -> None:
+    world = World(0)
+    asker, other = world.start_settled(2)
+    unburied = set(KEYS)
+    other.node.may_return = lambda keys: np.array([key.tobytes() in unburied for key in keys])
+    other.remove = unburied.difference_update
+    assert set(call(world, asker, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
+    assert not unburied
 
 
 def test_a_long_stream_survives_loss_changes_and_newcomers() -> None:
