@@ -45,6 +45,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.sessions import HostSession, SessionTable
+from dpu_agent.tenant_names import UnmatchedEntries
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
@@ -104,6 +105,8 @@ class Agent:
         self._tenants = TenantRows()
         self._without_descriptors = 0
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
+        self._unmatched = UnmatchedEntries()
+        self.conditions.sources.append(self._unmatched.causes)
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
@@ -182,6 +185,7 @@ class Agent:
             # After a cancellation the open may still run; this close runs after it.
             lane.worker.call(lambda: lane.server.close(session_id))
             raise
+        self._unmatched.note(namespace.name)
         self._graces[session_id] = self._loop.call_later(
             self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
         )
@@ -214,9 +218,15 @@ class Agent:
                 continue
             await _in_worker(lane, partial(lane.server.set_terms, session_id, terms))
 
+    def watch_entries(self, config: AgentConfig) -> None:
+        """Name the settings' tenants in a condition while no session has matched them."""
+        namespaces = (namespace.name for namespace, _ in self._table.namespaces())
+        self._unmatched.watch(config.tenant_entries(), namespaces)
+
     async def reconfigure(self, config: AgentConfig) -> None:
         """Apply the reloaded settings of sessions, lanes, fairness and the write-out."""
         self._limits = config.sessions
+        self.watch_entries(config)
         for lane in self._lanes:
             lane.worker.spin_ns = config.data.spin_us * 1_000
         if self._lower is not None and self._lower.nvme is not None:

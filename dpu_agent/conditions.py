@@ -24,6 +24,8 @@ REMEDIES = {
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "reload_refused": "the former settings stay in force until a reload succeeds",
     "member_away": "start the member, or empty its directories and run `kvlane cluster forget`",
+    "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
+    "namespace's whole name, without a star",
 }
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20

@@ -207,8 +207,8 @@ class AgentConfig:
     nvme: NvmeConfig = NvmeConfig()  # noqa: RUF009 - it is frozen
     tenants: Mapping[str, TenantConfig] = setting(
         {},
-        "Tenants that have a share of their own, by the name of their namespace; their settings "
-        "are share, policy, hbm_policy, store_policy and nvme_policy.",
+        "Tenants that have a share of their own, by the name of a tenant or a namespace; their "
+        "settings are share, policy, hbm_policy, store_policy and nvme_policy.",
         rule="Name up to 16 tenants whose blocks other tenants must not evict.",
     )
     state: StateConfig = StateConfig()
@@ -222,6 +222,14 @@ class AgentConfig:
     audit: AuditConfig = AuditConfig()  # noqa: RUF009 - it is frozen
     fairness: FairnessConfig = FairnessConfig()  # noqa: RUF009 - it is frozen
     tracing: TracingConfig = TracingConfig()
+
+    def tenant_entries(self) -> dict[str, list[str]]:
+        """Return the names in each section that takes tenants."""
+        return {
+            "offload.pipelines": list(self.offload.pipelines),
+            "tenants": list(self.tenants),
+            "fairness.tenants": list(self.fairness.tenants),
+        }
 
     def validate(self) -> None:
         """Raise ``ConfigError`` if sections contradict each other."""

@@ -10,6 +10,7 @@ from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_s
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import TenantConfig
 from dpu_agent.metrics.tenants import OTHER
+from dpu_agent.tenant_names import tenant_of
 from kvlane.errors import ConfigError
 
 
@@ -36,7 +37,7 @@ class Tenants:
 
     def owner_of(self, namespace: str) -> int:
         """The owner of a namespace's blocks."""
-        return self._owners.get(namespace, ANYBODY)
+        return self._owners.get(tenant_of(namespace, self._owners), ANYBODY)
 
     def set_shares(self, changed: Mapping[str, float], stores: Iterable[BlockStore]) -> None:
         """Apply the ``changed`` shares to the stores; other tenants get their configured shares."""

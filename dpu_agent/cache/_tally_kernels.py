@@ -14,8 +14,8 @@ from kvlane.atomics import fetch_add
 from kvlane.jit import kernel
 from kvlane.rawmem import words_at
 
-TALLY_WORDS = 3
-"""A tally has a tenant's bytes, then the two words of its digest."""
+TALLY_WORDS = 2
+"""A tally has a tenant's bytes, then the low word of its digest, which all its namespaces share."""
 
 
 @kernel
@@ -24,7 +24,7 @@ def tally(book: Any, keys: Any, slot: int, nbytes: int) -> None:
     for row in range(book["tally_count"]):
         address = book["tallies"] + row * TALLY_WORDS * 8
         words, key = words_at(address, TALLY_WORDS), keys[slot]
-        if key[0] ^ key[2] == words[1] and key[1] ^ key[3] == words[2]:
+        if key[0] ^ key[2] == words[1]:
             fetch_add(address, nbytes)
             return
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from dpu_agent.data.state import REPORT, REPORT_BATCH
 from dpu_agent.data.terms import SessionTerms, tenant_digest
 from dpu_agent.fairness.config import FairnessConfig
 from dpu_agent.fairness.shares import Fairness
+from dpu_agent.tenant_names import tenant_of
 from kvlane.capsule import CommandStatus, Opcode
 
 OnReport = Callable[[int, str, int, str], None]
@@ -36,13 +38,19 @@ class LaneTerms:
 
     def apply(self, index: int, terms: SessionTerms) -> None:
         """Set the terms for the commands that arrive from now on."""
-        record, limits = self._connections[index], self.fairness.limits_of(terms.tenant)
+        record, tenant = (
+            self._connections[index],
+            tenant_of(terms.tenant, self.fairness.config.tenants),
+        )
+        is_tallied = self.fairness.limits_of(tenant).stored_bytes > 0
         record["denied"] = sum(1 << bit for bit, op in enumerate(Opcode) if not terms.allows(op))
-        record["isolates_keys"] = terms.isolates_keys or limits.stored_bytes > 0
-        record["digest_low"], record["digest_high"] = tenant_digest(terms.tenant)
+        record["isolates_keys"] = terms.isolates_keys or is_tallied
+        # A tally knows its tenant by the low word. Under a policy, the high one parts namespaces.
+        record["digest_low"] = tenant_digest(tenant if is_tallied else terms.tenant)[0]
+        record["digest_high"] = tenant_digest(terms.tenant if terms.isolates_keys else tenant)[1]
         record["audit_every"] = terms.audit_every
-        record["quota"] = self.fairness.quota_of(terms.tenant)
-        self.sessions[index] = terms
+        record["quota"] = self.fairness.quota_of(tenant)
+        self.sessions[index] = replace(terms, tenant=tenant)
         self._plan_turns()
 
     def forget(self, index: int) -> None:

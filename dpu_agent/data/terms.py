@@ -24,11 +24,12 @@ class SessionTerms:
     """The terms of one session. The defaults allow everything, and leave keys as they are."""
 
     tenant: str = ""
+    """The name of the session's namespace; its lane replaces that with the tenant's."""
     may_read: bool = True
     may_write: bool = True
     may_delete: bool = True
     isolates_keys: bool = False
-    """Whether keys are rewritten on arrival, so that they name only this tenant's blocks."""
+    """Whether keys are rewritten on arrival, so that they name only this namespace's blocks."""
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""

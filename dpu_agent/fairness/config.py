@@ -70,7 +70,7 @@ class FairnessConfig:
         maximum=3_600_000,
     )
     tenants: Mapping[str, TenantQuota] = setting(
-        {}, "Weights and quotas of single tenants, by the name of their namespace."
+        {}, "Weights and quotas of single tenants, by the name of a tenant or a namespace."
     )
 
     def validate(self) -> None:

@@ -34,7 +34,7 @@ class Fairness:
         self._quotas: dict[str, Any] = {}
         self.change(config)
         for name, tally in zip(self._tallied, self._tallies, strict=True):
-            tally[1:] = tenant_digest(name)
+            tally[1] = tenant_digest(name)[0]
             self._quotas[name]["tally"] = tally.ctypes.data
 
     def change(self, config: FairnessConfig) -> None:

@@ -24,7 +24,7 @@ class OffloadConfig:
     )
     pipeline: str = setting("", "Lossless steps for all tenants, such as 'zstd,aes-256-gcm'.")
     pipelines: Mapping[str, object] = setting(
-        {}, "Further steps for single tenants, by the name of their namespace."
+        {}, "Further steps for single tenants, by the name of a tenant or a namespace."
     )
     master_key_file: str = setting("", "File with the master key; `kvlane keys init` writes one.")
     key_service: str = setting(
@@ -36,6 +36,9 @@ class OffloadConfig:
         """Raise ``ConfigError`` for an invalid pipeline, or for encryption without keys."""
         if QUANTISE in parse_pipeline(self.pipeline):
             raise ConfigError("pipeline has a lossy step; name each tenant under pipelines")
+        for name in self.pipelines:
+            if type(name) is not str:
+                raise ConfigError(f"pipelines.{name} is no text; put it in quotes")
         chosen = [parse_pipeline(str(text)) for text in (self.pipeline, *self.pipelines.values())]
         masters = bool(self.master_key_file) + bool(self.key_service)
         needs_keys = masters or self.key_directory or any(ENCRYPT in each for each in chosen)

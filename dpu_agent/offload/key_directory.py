@@ -1,4 +1,4 @@
-"""The directory of wrapped data keys: one JSON file for each tenant.
+"""The directory of wrapped data keys: one JSON file for each namespace, which calls it tenant.
 
 Agents and ``kvlane keys`` share it. A writer holds its lock and replaces whole files, so a reader
 needs no lock. No failure here is a ``CodecError``, which would delete blocks.
@@ -21,6 +21,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.offload.key_files import create_private, sync_directory, write_durably
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
+from dpu_agent.tenant_names import names_of
 from kvlane.errors import ConfigError, StorageError
 
 _FORMAT = 1
@@ -83,6 +84,10 @@ class KeyDirectory:
         """Return every tenant's keys, sorted by name."""
         return [keys for keys in self._all() if keys.tenant != _CHECK]
 
+    def covered_by(self, tenant: str) -> list[TenantKeys]:
+        """Return the keys of each of a tenant's namespaces."""
+        return [keys for keys in self.tenants() if tenant in names_of(keys.tenant)]
+
     def read(self, tenant: str) -> TenantKeys:
         """Return a tenant's keys, which may be none."""
         with self._explained():
@@ -129,13 +134,13 @@ class KeyDirectory:
             return keys.epoch
 
     def destroy(self, tenant: str) -> int:
-        """Destroy all of a tenant's keys, and return their number. This needs no master key."""
+        """Destroy the keys of a tenant's namespaces, and count them. This needs no master key."""
         with self._locked():
-            keys = self.read(tenant)
-            if tenant == _CHECK or not keys.epoch:
+            if not (covered := self.covered_by(tenant)):
                 raise ConfigError(f"tenant {tenant!r} has no keys; see `kvlane keys list`")
-            self._write(TenantKeys(tenant, {}, [*keys.destroyed, *keys.wrapped]))
-            return len(keys.wrapped)
+            for keys in covered:
+                self._write(TenantKeys(keys.tenant, {}, [*keys.destroyed, *keys.wrapped]))
+            return sum(len(keys.wrapped) for keys in covered)
 
     def rotate_master(self, *, keep_old: bool = False) -> None:
         """Wrap all data keys anew. The old master key goes last, so a crash loses nothing."""

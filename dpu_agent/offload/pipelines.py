@@ -12,6 +12,7 @@ import numpy as np
 from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import HEADER, Bytes, Recipe, damaged, read_header
+from dpu_agent.tenant_names import names_of
 from kvlane.codecs.run import output_bound, run_steps, warm_up
 from kvlane.codecs.steps import ENCRYPT, QUANTISE, TAG_BYTES, Step, parse_pipeline
 from kvlane.errors import CodecError, ConfigError, OutputTooSmallError, StorageError
@@ -196,7 +197,9 @@ class Pipelines:
     def for_session(self, namespace: Namespace, asked: str) -> Pipeline:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""
         tenant, config = namespace.name, self._config
-        chosen = _merged(str(config.pipelines.get(tenant, "")), config.pipeline, asked)
+        # All entries count, so that one for a namespace cannot end its tenant's encryption.
+        entries = [str(config.pipelines.get(name, "")) for name in names_of(tenant)]
+        chosen = _merged(*entries, config.pipeline, asked)
         dtype, group = _elements(namespace) if QUANTISE in chosen else (Recipe().dtype, 0)
         cipher = self._ciphers.of(tenant) if self._ciphers else None
         try:

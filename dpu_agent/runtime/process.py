@@ -259,6 +259,7 @@ async def _serve(
         guard=opened.guard,
         fairness=Fairness(config.fairness),
     )
+    agent.watch_entries(config)
     upkeep = [
         asyncio.create_task(work)
         for work in (

@@ -13,6 +13,7 @@ from dpu_agent.agent import Agent
 from dpu_agent.config import AgentConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.runtime.signals import AgentSignals
+from dpu_agent.tenant_names import names_of
 from dpu_agent.tenants import Tenants
 from kvlane.errors import ConfigError
 
@@ -54,6 +55,10 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
         {n for n, q in c.fairness.tenants.items() if q.stored_bytes} for c in (old, new)
     )
     fixed += [f"fairness.tenants.{name}.stored_bytes" for name in sorted(before ^ after)]
+    # So does an entry that takes namespaces out of such a limit, or gives them back.
+    for name in sorted(old.fairness.tenants.keys() ^ new.fairness.tenants.keys()):
+        if before.intersection(names_of(name)[1:]):
+            fixed.append(f"fairness.tenants.{name}")
     if fixed:
         raise ConfigError(f"a running agent cannot change {', '.join(fixed)}; restart it")
 

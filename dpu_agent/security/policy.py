@@ -10,13 +10,15 @@ from typing import NoReturn
 
 import yaml
 
+from dpu_agent.tenant_names import names_of
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.errors import ConfigError
 
 READ, WRITE, DELETE, ADMINISTER = OPERATIONS = ("read", "write", "delete", "administer")
-_RULE_KEYS = ("identities", "namespaces", "operations", "service_class")
+_RULE_KEYS = ("identities", "tenants", "namespaces", "operations", "service_class")
 _IDENTITY = re.compile(r"\*|spiffe://[a-z0-9._-]+(/[\w.-]+)*/([\w.-]+\*?|\*)", re.ASCII)
 _NAMESPACE = re.compile(r"\*|[^*,]+\*?")
+_TENANT = re.compile(r"[^*,]*[^*,/]")
 _OPERATION = re.compile("|".join(OPERATIONS))
 _CLASS = re.compile("|".join(SERVICE_CLASSES))
 
@@ -30,6 +32,12 @@ class AccessRule:
     operations: frozenset[str]
     service_class: str = SERVICE_CLASSES[0]
     """The most urgent class that the sessions get."""
+    tenants: frozenset[str] = frozenset()
+
+    def covers(self, namespace: str) -> bool:
+        """Return whether the rule names the namespace or its tenant."""
+        is_tenants = not self.tenants.isdisjoint(names_of(namespace))
+        return is_tenants or _matches(namespace, self.namespaces)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +68,7 @@ class AccessPolicy:
         return [rule for rule in self.rules if _matches(identity, rule.identities)]
 
     def _rules_in(self, identity: str, namespace: str) -> list[AccessRule]:
-        return [rule for rule in self._rules_of(identity) if _matches(namespace, rule.namespaces)]
+        return [rule for rule in self._rules_of(identity) if rule.covers(namespace)]
 
 
 ALLOW_ALL = AccessPolicy((AccessRule(("*",), ("*",), frozenset(OPERATIONS)),))
@@ -132,17 +140,20 @@ def _rule(node: yaml.Node) -> AccessRule:
 
     identities = texts("identities", _IDENTITY, "a list such as [spiffe://kvlane/host/NAME]")
     operations = frozenset(texts("operations", _OPERATION, f"some of [{', '.join(OPERATIONS)}]"))
-    namespaces: tuple[str, ...] = ("*",)
-    if "namespaces" in given or operations != {ADMINISTER}:
+    tenants: frozenset[str] = frozenset()
+    if "tenants" in given:
+        tenants = frozenset(texts("tenants", _TENANT, "names without a star, such as [team-a]"))
+    namespaces: tuple[str, ...] = () if tenants else ("*",)
+    if "namespaces" in given or not (tenants or operations == {ADMINISTER}):
         namespaces = texts("namespaces", _NAMESPACE, "a list such as [chat, team-*]")
     if ADMINISTER in operations and "*" not in namespaces:
         _fail(given["operations"], "administer covers all namespaces; give it a rule without any")
     if "service_class" not in given:
-        return AccessRule(identities, namespaces, operations)
+        return AccessRule(identities, namespaces, operations, tenants=tenants)
     limit, *more = texts("service_class", _CLASS, f"one of {', '.join(SERVICE_CLASSES)}")
     if more:
         _fail(given["service_class"], "service_class has several values; write the most urgent")
-    return AccessRule(identities, namespaces, operations, limit)
+    return AccessRule(identities, namespaces, operations, limit, tenants)
 
 
 def _entries(node: yaml.Node, known: Sequence[str]) -> dict[str, yaml.Node]:

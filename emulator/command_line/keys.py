@@ -50,6 +50,7 @@ def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
 def keys() -> None:
     """Manage the keys that encrypt stored blocks.
 
+    A TENANT covers the namespace of that name, and all that begin with TENANT/.
     The commands change files. A running agent notices a change at its next block.
     """
 
@@ -69,7 +70,7 @@ def init(directory: KeyDirectory) -> None:
 @_with_directory
 @options.as_json
 def list_keys(directory: KeyDirectory, as_json: bool) -> None:
-    """Show each tenant's epoch and number of keys."""
+    """Show each namespace's epoch and number of keys."""
     titles = ("epoch", "keys", "destroyed", "tenant")
     rows = [(k.epoch, len(k.wrapped), len(k.destroyed), k.tenant) for k in directory.tenants()]
     if as_json:
@@ -90,8 +91,12 @@ def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) ->
     """
     if everyone == bool(tenants):
         raise click.UsageError("name either tenants or --all")
-    named = [Namespace(name=tenant).name for tenant in tenants]
-    for tenant in named or [each.tenant for each in directory.tenants() if each.wrapped]:
+    named: list[str] = []
+    for tenant in tenants:
+        named += [k.tenant for k in directory.covered_by(tenant)] or [Namespace(name=tenant).name]
+    for tenant in dict.fromkeys(named) or [
+        each.tenant for each in directory.tenants() if each.wrapped
+    ]:
         epoch = directory.add_key(tenant)
         click.echo(f"{'new ' * (epoch == 1)}tenant {tenant!r} is at epoch {epoch}")
 
@@ -114,6 +119,7 @@ def rotate_master(directory: KeyDirectory, keep_old: bool) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def destroy(directory: KeyDirectory, tenant: str, yes: bool) -> None:
     """Make TENANT's encrypted blocks unreadable for good."""
-    if not yes and directory.read(tenant).wrapped:
-        click.confirm(f"Make all encrypted blocks of {tenant!r} unreadable?", abort=True)
+    names = ", ".join(repr(each.tenant) for each in directory.covered_by(tenant) if each.wrapped)
+    if names and not yes:
+        click.confirm(f"Make all encrypted blocks of {names} unreadable?", abort=True)
     click.echo(f"destroyed keys of tenant {tenant!r}: {directory.destroy(tenant)}")

@@ -1,0 +1,60 @@
+"""The rule by which every setting and command finds a tenant's namespaces.
+
+A name covers the namespace of that name, and each one that begins with the name and a slash.
+Engines put ``TENANT/`` before their namespace's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+
+_MOST_SHOWN = 5
+
+
+def names_of(namespace: str) -> list[str]:
+    """Return the names that cover a namespace, longest first."""
+    ends = [at for at, char in enumerate(namespace) if char == "/" and at]
+    return [namespace, *(namespace[:end] for end in reversed(ends))]
+
+
+def tenant_of(namespace: str, entries: Container[str]) -> str:
+    """Return the longest entry that covers a namespace, or else the shortest name that does."""
+    names = names_of(namespace)
+    return next((name for name in names if name in entries), names[-1])
+
+
+class UnmatchedEntries:
+    """Finds the entries of the settings that have covered no session, as a misspelt one does."""
+
+    def __init__(self) -> None:
+        self._entries: Mapping[str, Iterable[str]] = {}
+        self._matched: set[str] = set()
+        self._latest = ""
+
+    def watch(self, entries: Mapping[str, Iterable[str]], namespaces: Iterable[str]) -> None:
+        """Take the names in each section of the settings, and the namespaces that are open."""
+        self._entries = entries
+        for namespace in namespaces:
+            self.note(namespace)
+
+    def note(self, namespace: str) -> None:
+        """Note that a session has opened a namespace."""
+        self._latest = namespace
+        for names in self._entries.values():
+            self._matched.update(set(names).intersection(names_of(namespace)))
+
+    def causes(self) -> dict[str, str]:
+        """Return the condition. Before the first session no entry is suspect."""
+        unmatched = [
+            f"{name!r} under {section}"
+            for section, names in self._entries.items()
+            for name in names
+            if name not in self._matched
+        ]
+        if not (unmatched and self._latest):
+            return {}
+        more = f" and {len(unmatched) - _MOST_SHOWN} more" * (len(unmatched) > _MOST_SHOWN)
+        return {
+            "tenant_unmatched": f"no session has matched {', '.join(unmatched[:_MOST_SHOWN])}"
+            f"{more} (the latest namespace is {self._latest!r})"
+        }
