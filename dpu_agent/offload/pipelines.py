@@ -13,6 +13,7 @@ from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import HEADER, Bytes, Recipe, damaged, read_header
 from dpu_agent.tenant_names import names_of
+from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up
 from kvlane.codecs.steps import ENCRYPT, QUANTISE, TAG_BYTES, Step, parse_pipeline
 from kvlane.errors import CodecError, ConfigError, OutputTooSmallError, StorageError
@@ -22,10 +23,6 @@ if TYPE_CHECKING:
     from dpu_agent.offload.key_ciphers import TenantCipher, TenantCiphers
 
 _STRENGTH = {"aes-256-gcm": 1, "sha256": 1}
-_DTYPE_OF = {
-    **dict.fromkeys(("bfloat16", "bf16"), "bfloat16"),
-    **dict.fromkeys(("float16", "fp16", "half"), "float16"),
-}
 _DEFAULT_GROUP = 128
 _NO_KEYS = "this agent has no keys; set its offload.key_directory and offload.master_key_file"
 
@@ -225,11 +222,9 @@ def _merged(*texts: str) -> dict[str, str]:
 
 def _elements(namespace: Namespace) -> tuple[str, int]:
     """Return the dtype and the group for quantising a namespace's blocks."""
-    # Engines name the cache's type first, as in "uint8 of torch.bfloat16".
-    word = namespace.kv_dtype.lower().strip().partition(" ")[0].removeprefix("torch.")
-    if word not in _DTYPE_OF:
+    if not (dtype := quantisable_type(namespace.kv_dtype)):
         raise ConfigError(
             f"namespace {namespace.name!r} has kv_dtype {namespace.kv_dtype!r}, which cannot be "
             f"quantised; set it to bfloat16 or float16, or remove the lossy step"
         )
-    return _DTYPE_OF[word], namespace.head_dim or _DEFAULT_GROUP
+    return dtype, namespace.head_dim or _DEFAULT_GROUP

@@ -45,6 +45,7 @@ from host_driver.operations.buffers import (
 from host_driver.operations.matching import MatchEachOperation, MatchOperation
 from host_driver.operations.oversized import OversizedTransfers
 from host_driver.operations.transfer import BlockAccess, RetrieveOperation, StoreOperation, Transfer
+from host_driver.operations.typed_buffers import quantised_type
 from host_driver.regions.registrations import Registrations
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
@@ -89,6 +90,7 @@ class Session:
         self.draining = False
         self.address = control.target
         self.pipeline = opened.pipeline
+        self.quantised_type = quantised_type(namespace, opened.pipeline)
         self.jobs = OffloadDispatch(self.memory, path.staging, why_ended)
         self.agent_metrics = ""
         """``host:port`` of the metrics of a private emulated agent, where it serves any."""
@@ -101,6 +103,7 @@ class Session:
         self.short_path = ShortPath(
             poller, self.memory, path.staging, config, namespace.block_bytes
         )
+        self.short_path.quantised_type = self.quantised_type
         self._spans: CallSpans | None = None
         self.on_news: Callable[[], None] = lambda: None
         """Runs in the watch's thread when the agent drains or ends the session."""
@@ -122,7 +125,7 @@ class Session:
         self, keys: Keys, blocks: Blocks, *, persistent: bool = False
     ) -> Operation[StoreResult]:
         """A STORE of ``blocks[i]`` under ``keys[i]``."""
-        listed = listed_blocks(blocks, self._namespace)
+        listed = listed_blocks(blocks, self._namespace, self.quantised_type)
         return self._transfer(StoreOperation, keys, listed, "blocks", persistent=persistent)
 
     def retrieve(

@@ -21,6 +21,7 @@ from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
 from host_driver.config import DriverConfig
 from host_driver.operations.buffers import Blocks, Keys, block_list
+from host_driver.operations.typed_buffers import require_stored_type
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.staging import Staging
 from host_driver.tracing import CallSpans
@@ -52,6 +53,7 @@ class ShortPath:
         self._timeout_ns = config.operation_timeout_ms * 1_000_000
         self._is_closed = False
         self.spans: CallSpans | None = None
+        self.quantised_type = ""
         self._verifies = config.verify_checksums
         self._free: deque[SingleJob] = deque(maxlen=MAX_QUEUE_DEPTH)
         constants = poller.direct_constants() | {
@@ -166,6 +168,8 @@ class ShortPath:
                 listed = block_list(
                     blocks, name="into" if writable else "blocks", writable=writable
                 )
+                if not writable:
+                    require_stored_type(listed.owners, self.quantised_type)
         if self.spans is not None and not self.spans.skips():
             return None, None
         try:

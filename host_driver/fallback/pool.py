@@ -46,13 +46,15 @@ class HostPool:
         self._sums: dict[bytes, int] = {}
         self._used_bytes = self._changes = 0
         self.takes_blocks = True
+        self.quantised_type = ""
+        """The type as which the agent will quantise the blocks after the handover, if it does."""
 
     def __len__(self) -> int:
         return len(self._blocks)
 
     def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
         """Copy blocks into the pool; none of them is persistent."""
-        names, listed = _names(keys), listed_blocks(blocks, self._namespace)
+        names, listed = _names(keys), listed_blocks(blocks, self._namespace, self.quantised_type)
         require_one_each(len(names), listed, "blocks")
         statuses = np.full(len(names), KeyStatus.NO_SPACE, np.uint8)
         room_bytes = self._capacity_bytes if self.takes_blocks else 0

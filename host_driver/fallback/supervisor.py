@@ -19,6 +19,7 @@ from host_driver.fallback.memory import LastingMemory
 from host_driver.fallback.switch import LOSSES, AgentRoute, FallbackSwitch
 from host_driver.offload.capabilities import pipeline_root
 from host_driver.operations.base import Operation
+from host_driver.operations.typed_buffers import quantised_type
 from kvlane.errors import CapacityError, ConfigError, TransferError
 from kvlane.limits import KEY_BYTES
 
@@ -44,6 +45,7 @@ class Supervisor:
         self._hold_s = min(_HOLD_PART * asked.config.operation_timeout_ms / 1000, _LONGEST_HOLD_S)
         self._breaker = CircuitBreaker(config.missed_beats, config.good_beats)
         self.switch = switch = FallbackSwitch(config, asked.namespace)
+        switch.pool.quantised_type = quantised_type(asked.namespace, asked.config.pipeline)
         self.memory = LastingMemory(asked.config.staging_bytes if on_pcie else None)
         self.root_key = b""
         self._route: AgentRoute | None = None

@@ -60,7 +60,7 @@ class FallbackSwitch:
             if not route.is_given_up:
                 route.is_given_up, self.health.reason = True, str(reason)
             if self.route is route:
-                self.route = None
+                self.route, self.pool.quantised_type = None, route.session.quantised_type
                 self.health.outages += 1
                 self.wake.set()
                 _logger.warning("kvlane: going on without the agent: %s", reason)

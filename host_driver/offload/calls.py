@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 from host_driver.offload.request import Steps
-from host_driver.operations.buffers import Blocks
-from kvlane.codecs.steps import CHECKSUM, COMPRESS, KEY_BYTES, KIND_OF, QUANTISE, Step
+from host_driver.operations.buffers import Blocks, block_list
+from host_driver.operations.typed_buffers import typed
+from kvlane.codecs.steps import CHECKSUM, COMPRESS, DTYPES, KEY_BYTES, KIND_OF, QUANTISE, Step
 from kvlane.errors import ConfigError
 
 R = TypeVar("R")
@@ -90,11 +91,17 @@ class OffloadCalls(Generic[R]):
         into: Blocks | None = None,
         *,
         algorithm: str = "int8",
-        dtype: str = "bfloat16",
+        dtype: str | None = None,
         group: int = 128,
         channels: int = 0,
     ) -> R:
-        """Quantise to fp8-e4m3, fp8-e5m2, int8 or int4; ``Step`` describes the options."""
+        """Quantise to fp8-e4m3, fp8-e5m2, int8 or int4; ``Step`` describes the options.
+
+        Without ``dtype``, an array's own type holds, and plain bytes are bfloat16.
+        """
+        if dtype is None:
+            sources = block_list(sources, name="sources", writable=False, least_bytes=0).owners
+            dtype = next((own for _, own in typed(sources) if own in DTYPES), DTYPES[0])
         step = Step(_of_kind(QUANTISE, algorithm), dtype=dtype, group=group, channels=channels)
         return self.offload(step, sources, into)
 

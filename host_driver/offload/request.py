@@ -8,10 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.operations.buffers import BlockList, Blocks, block_list
+from host_driver.operations.typed_buffers import require_type, typed
 from host_driver.results import OffloadResult, bytes_of
 from kvlane.capsule import KeyStatus
+from kvlane.codecs.element_types import recorded_type
 from kvlane.codecs.run import output_bound
-from kvlane.codecs.steps import Step, pack_steps
+from kvlane.codecs.steps import DTYPES, QUANTISE, Step, pack_steps
 from kvlane.errors import AuthenticationError, ConfigError, KvlaneError
 from kvlane.limits import MAX_BLOCK_BYTES
 
@@ -46,6 +48,7 @@ class OffloadRequest:
             raise ConfigError(
                 f"sources has {count} buffers and into {len(self.targets)}; pass equally many"
             )
+        self._require_types()
         self.statuses = np.empty(count, np.uint8)
         """UNSUPPORTED marks the buffers that wait for the host."""
         self.statuses.fill(ABORTED)
@@ -54,6 +57,23 @@ class OffloadRequest:
         self.error: KvlaneError | None = None
         self.is_cancelled = False
         """Any thread may set this; no further command or buffer begins then."""
+
+    def _require_types(self) -> None:
+        """Refuse arrays of another type than the one that is quantised or restored."""
+        first, last = self.steps[0], self.steps[-1]
+        if first.kind == QUANTISE and not first.undo:
+            require_type(self.sources.owners, "sources", first.dtype, "dtype")
+        if last.kind != QUANTISE or not last.undo:
+            return
+        for index, dtype in typed(list(self.targets.owners)):
+            recorded = ""  # behind other steps, the host cannot read it
+            if len(self.steps) == 1:
+                recorded = recorded_type(bytes_of(self.sources.owners[index])[:3].tobytes())
+            if dtype not in (allowed := (recorded,) if recorded else DTYPES):
+                raise ConfigError(
+                    f"into[{index}] holds {dtype}, but the output is {' or '.join(allowed)}; pass "
+                    f"an array of that type, or of bytes"
+                )
 
     def count_of(self, status: int) -> int:
         """Count the buffers with a status; bytes do that faster than numpy."""

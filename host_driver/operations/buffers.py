@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.config import require_whole
+from host_driver.operations.typed_buffers import require_stored_type
 from host_driver.regions._placement_kernels import address_of, list_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
@@ -106,9 +107,10 @@ def block_list(blocks: Blocks, *, name: str, writable: bool, least_bytes: int = 
     return BlockList(np.array([_address(view) for view in views], np.int64), lengths, views)
 
 
-def listed_blocks(blocks: Blocks, namespace: Namespace) -> BlockList:
-    """Check and list the blocks of a STORE."""
+def listed_blocks(blocks: Blocks, namespace: Namespace, quantised: str = "") -> BlockList:
+    """Check and list the blocks of a STORE, which a pipeline may quantise as that type."""
     listed = block_list(blocks, name="blocks", writable=False)
+    require_stored_type(listed.owners, quantised)
     if namespace.block_bytes:
         _require_lengths(listed, "blocks", listed.lengths == namespace.block_bytes, namespace)
     return listed
@@ -153,6 +155,8 @@ def view_of(item: Any, name: str, writable: bool) -> NDArray[Any]:
         try:
             octets = memoryview(item)
             view = np.frombuffer(octets, np.uint8) if octets.nbytes else np.empty(0, np.uint8)
+            if octets.format[-1:] in ("e", "f", "d"):  # quantising must know of floats
+                view = view.view(octets.format.replace("@", "=").replace("!", ">"))
         except (TypeError, ValueError, BufferError) as error:
             if writable or not hasattr(item, "__array__"):
                 raise ConfigError(

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from kvlane.codecs import plain_passes
 from kvlane.codecs.buffers import Bytes, room
+from kvlane.codecs.element_types import QUANTISED_MARK
 from kvlane.codecs.number_formats import (
     CODES,
     DECODE,
@@ -34,7 +35,6 @@ from kvlane.errors import CodecError
 _HEADER = struct.Struct("<BBBBIQ")
 """Mark, algorithm, dtype, scaling, the elements of a row, and all elements."""
 HEADER_BYTES = _HEADER.size
-_MARK = ord("Q")
 _UNSCALED, _BY_GROUP, _BY_CHANNEL = range(3)
 _LEAST_PEAK = 2.0**-90
 """Smaller peaks count as this one, so that no result depends on a subnormal float32."""
@@ -78,8 +78,8 @@ def apply(step: Step, source: Bytes, out: Bytes) -> int:
         raise CodecError(f"{len(source)} bytes are not whole 16-bit elements; pass an even length")
     scaling, width = _scaling(step)
     shape = _shape(step.algorithm, scaling, width, count)
-    numbers = (ALGORITHMS.index(step.algorithm), DTYPES.index(step.dtype))
-    _HEADER.pack_into(room(out, shape.nbytes).data, 0, _MARK, *numbers, scaling, width, count)
+    numbers = (QUANTISED_MARK, ALGORITHMS.index(step.algorithm), DTYPES.index(step.dtype))
+    _HEADER.pack_into(room(out, shape.nbytes).data, 0, *numbers, scaling, width, count)
     codes, by_column = out[HEADER_BYTES : shape.codes_end], scaling == _BY_CHANNEL
     work = TensorPass(ENCODE, step.dtype, by_column, step.algorithm)
     if scaling == _BY_GROUP and (compiled := _compiled()) is not None:
@@ -100,7 +100,7 @@ def undo(step: Step, source: Bytes, out: Bytes) -> int:
     header = source[:HEADER_BYTES].tobytes().ljust(HEADER_BYTES, b"\0")
     mark, number, dtype, scaling, width, count = _HEADER.unpack(header)
     if (
-        (mark, number) != (_MARK, ALGORITHMS.index(step.algorithm))
+        (mark, number) != (QUANTISED_MARK, ALGORITHMS.index(step.algorithm))
         or dtype >= len(DTYPES)
         or scaling not in ((_BY_GROUP, _BY_CHANNEL) if width else (_UNSCALED,))
         or (shape := _shape(step.algorithm, scaling, width, count)).nbytes != len(source)

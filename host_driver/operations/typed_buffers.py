@@ -1,0 +1,45 @@
+"""Compare the element type of a caller's arrays with the type that quantising reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from kvlane.codecs.element_types import quantisable_type
+from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
+from kvlane.errors import ConfigError
+from kvlane.namespace import Namespace
+
+
+def typed(arrays: Any) -> Iterator[tuple[int, str]]:
+    """Yield index and type of each of a ``BlockList``'s owners that is more than plain bytes."""
+    for index, array in enumerate(arrays[:1] if isinstance(arrays, np.ndarray) else arrays):
+        dtype = array.dtype
+        # numpy has no bfloat16, so its bits travel as small integers.
+        if not (dtype.type in (np.void, np.bytes_) or (dtype.kind in "iu" and dtype.itemsize <= 2)):
+            yield index, str(dtype)
+
+
+def require_type(arrays: Any, name: str, wanted: str, setting: str) -> None:
+    """Raise ``ConfigError`` for an array that ``setting`` would have quantising misread."""
+    for index, dtype in typed(arrays):
+        if dtype != wanted:
+            other = f", or set that to {dtype}" if dtype in DTYPES else ""
+            raise ConfigError(
+                f"{name}[{index}] holds {dtype}, but {setting} is {wanted}, which quantising "
+                f"would read; convert it to {wanted}{other}"
+            )
+
+
+def quantised_type(namespace: Namespace, pipeline: str) -> str:
+    """Return the type as which a pipeline reads a namespace's blocks; "" if it is lossless."""
+    is_lossy = pipeline and QUANTISE in parse_pipeline(pipeline)
+    return quantisable_type(namespace.kv_dtype) if is_lossy else ""
+
+
+def require_stored_type(arrays: Any, quantised: str) -> None:
+    """Check the blocks of a STORE against a ``quantised_type``."""
+    if quantised:
+        require_type(arrays, "blocks", quantised, "the namespace's kv_dtype")
