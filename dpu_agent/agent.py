@@ -106,7 +106,7 @@ class Agent:
         self._without_descriptors = 0
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
         self._unmatched = UnmatchedEntries()
-        self.conditions.sources.append(self._unmatched.causes)
+        self.conditions.sources += [self._unmatched.causes, self._offload.causes]
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None

@@ -24,6 +24,7 @@ REMEDIES = {
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "reload_refused": "the former settings stay in force until a reload succeeds",
     "member_away": "start the member, or empty its directories and run `kvlane cluster forget`",
+    "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
 }

@@ -29,6 +29,7 @@ from dpu_agent.offload.frames import (
 )
 from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.key_service import derive_key
+from dpu_agent.offload.needed_keys import NeededKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
 from kvlane.errors import AuthenticationError, ConfigError, StorageError
 
@@ -49,7 +50,8 @@ class _WorkingKey:
 class TenantCipher:
     """One tenant's keys in an agent. Each block, or batch of decryptions, checks them by a stat."""
 
-    def __init__(self, directory: KeyDirectory, tenant: str) -> None:
+    def __init__(self, directory: KeyDirectory, tenant: str, needed: NeededKeys) -> None:
+        self._needed = needed
         self._directory, self._file = directory, os.fsencode(directory.file_of(tenant))
         self._lock = threading.Lock()
         self._keys = TenantKeys(tenant)
@@ -111,7 +113,10 @@ class TenantCipher:
             return working, working.nonces.to_bytes(NONCE_BYTES, "big")
 
     def _new_working_key(self, algorithm: str) -> _WorkingKey:
+        self._needed.require(self._directory, self._keys.tenant)
         while not self._keys.wrapped:
+            if not self._directory.is_prepared():
+                raise StorageError(f"{self._directory.path} has no keys; mount or restore it")
             self._directory.add_key(self._keys.tenant, only_first=True)
             self._reload()
         self._directory.sync()
@@ -136,6 +141,7 @@ class TenantCipher:
             )
         if key_id not in self._secrets:
             self._secrets[key_id] = self._directory.unwrap(self._keys, key_id)
+            self._needed.note(self._keys.tenant, key_id)
         return self._secrets[key_id]
 
     def _stat(self) -> tuple[int, ...]:
@@ -157,10 +163,10 @@ class TenantCipher:
 class TenantCiphers:
     """The ciphers of the tenants with open sessions. Unusable keys raise ``ConfigError`` here."""
 
-    def __init__(self, config: OffloadConfig) -> None:
-        self._directory = KeyDirectory(config)
+    def __init__(self, config: OffloadConfig, needed: NeededKeys) -> None:
+        self._directory, self._needed = KeyDirectory(config), needed
         try:
-            self._directory.prepare()
+            needed.begin(self._directory)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         self._lock = threading.Lock()
@@ -169,4 +175,6 @@ class TenantCiphers:
     def of(self, tenant: str) -> TenantCipher:
         """Return the cipher that a tenant's sessions share. This touches no file."""
         with self._lock:
-            return self._open.setdefault(tenant, TenantCipher(self._directory, tenant))
+            return self._open.setdefault(
+                tenant, TenantCipher(self._directory, tenant, self._needed)
+            )

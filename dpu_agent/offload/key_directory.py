@@ -12,7 +12,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,6 +29,7 @@ _DATA_KEY_BYTES = 32
 _KEY_FILE = re.compile(r"[0-9a-f]{64}\.json")
 _CHECK = ""
 """No tenant has this name. Its key reveals a wrong master key before any tenant has a key."""
+KeyIds = Mapping[str, Iterable[bytes]]
 
 
 @dataclass(slots=True)
@@ -51,7 +52,7 @@ class KeyDirectory:
     """Creates, reads, rotates and destroys data keys."""
 
     def __init__(self, config: OffloadConfig) -> None:
-        self._path = Path(config.key_directory).absolute()
+        self.path = Path(config.key_directory).absolute()
         self._service = open_key_service(config)
         self._master_file = self._service if isinstance(self._service, MasterKeyFile) else None
         self._destroyed: dict[tuple[str, int, int, int], list[bytes]] = {}
@@ -59,7 +60,7 @@ class KeyDirectory:
     def file_of(self, tenant: str) -> Path:
         """Return a tenant's file. A hash makes every name safe, short and distinct."""
         digest = hashlib.sha256(tenant.encode(errors="surrogatepass")).hexdigest()
-        return self._path / f"{digest}.json"
+        return self.path / f"{digest}.json"
 
     def prepare(self, *, may_create_master: bool = False) -> None:
         """Create the directory if it is missing, and check that all its keys can be unwrapped."""
@@ -67,8 +68,8 @@ class KeyDirectory:
         if master and not may_create_master:
             master.read()
         with self._explained():
-            missing = [path for path in (self._path, *self._path.parents) if not path.exists()]
-            self._path.mkdir(0o700, parents=True, exist_ok=True)
+            missing = [path for path in (self.path, *self.path.parents) if not path.exists()]
+            self.path.mkdir(0o700, parents=True, exist_ok=True)
             for path in missing:
                 sync_directory(path.parent)
         if master and may_create_master:
@@ -77,16 +78,24 @@ class KeyDirectory:
                     master.add_key()
         for keys in self._all():
             self._unwrap_all(keys)
-        if not self.read(_CHECK).wrapped:
+        if not self.is_prepared():
             self.add_key(_CHECK, only_first=True)
+
+    def is_prepared(self) -> bool:
+        """Return False for a directory that is new, lost or not mounted."""
+        return bool(self.read(_CHECK).wrapped)
 
     def tenants(self) -> list[TenantKeys]:
         """Return every tenant's keys, sorted by name."""
         return [keys for keys in self._all() if keys.tenant != _CHECK]
 
-    def covered_by(self, tenant: str) -> list[TenantKeys]:
-        """Return the keys of each of a tenant's namespaces."""
-        return [keys for keys in self.tenants() if tenant in names_of(keys.tenant)]
+    def covered_by(self, tenant: str, needed: KeyIds | None = None) -> list[TenantKeys]:
+        """Return the keys of each of a tenant's namespaces. A lost ``needed`` key is empty."""
+        found = {keys.tenant: keys for keys in self.tenants()}
+        for name, ids in (needed or {}).items():
+            keys = found.setdefault(name, TenantKeys(name))
+            keys.wrapped |= dict.fromkeys(set(ids) - {*keys.wrapped, *keys.destroyed}, b"")
+        return [keys for name, keys in found.items() if tenant in names_of(name)]
 
     def read(self, tenant: str) -> TenantKeys:
         """Return a tenant's keys, which may be none."""
@@ -99,7 +108,7 @@ class KeyDirectory:
     def destroyed_ids(self) -> frozenset[bytes]:
         """Return the ids of all destroyed keys. Only files that have changed are read again."""
         known, seen = self._destroyed, {}
-        with self._explained(), os.scandir(self._path) as entries:
+        with self._explained(), os.scandir(self.path) as entries:
             for entry in entries:
                 if _KEY_FILE.fullmatch(entry.name):
                     facts = entry.stat()
@@ -112,8 +121,8 @@ class KeyDirectory:
     def sync(self) -> None:
         """Make the visible keys durable; their writer may have died before it did so."""
         with self._explained():
-            if not os.statvfs(self._path).f_flag & os.ST_RDONLY:
-                sync_directory(self._path)
+            if not os.statvfs(self.path).f_flag & os.ST_RDONLY:
+                sync_directory(self.path)
 
     def unwrap(self, keys: TenantKeys, key_id: bytes) -> bytes:
         """Return a data key."""
@@ -133,10 +142,10 @@ class KeyDirectory:
                 self._write(keys)
             return keys.epoch
 
-    def destroy(self, tenant: str) -> int:
+    def destroy(self, tenant: str, needed: KeyIds | None = None) -> int:
         """Destroy the keys of a tenant's namespaces, and count them. This needs no master key."""
         with self._locked():
-            if not (covered := self.covered_by(tenant)):
+            if not (covered := self.covered_by(tenant, needed)):
                 raise ConfigError(f"tenant {tenant!r} has no keys; see `kvlane keys list`")
             for keys in covered:
                 self._write(TenantKeys(keys.tenant, {}, [*keys.destroyed, *keys.wrapped]))
@@ -147,7 +156,7 @@ class KeyDirectory:
         with self._locked():
             opened = [(keys, self._unwrap_all(keys)) for keys in self._all()]
             if not opened:
-                raise ConfigError(f"{self._path} has no keys; name the agent's key directory")
+                raise ConfigError(f"{self.path} has no keys; name the agent's key directory")
             if self._master_file:
                 self._master_file.add_key()
             for keys, plain in opened:
@@ -179,7 +188,7 @@ class KeyDirectory:
 
     def _all(self) -> list[TenantKeys]:
         with self._explained():
-            files = [path for path in self._path.iterdir() if _KEY_FILE.fullmatch(path.name)]
+            files = [path for path in self.path.iterdir() if _KEY_FILE.fullmatch(path.name)]
             return sorted(map(self._parse, files), key=lambda keys: keys.tenant)
 
     def _parse(self, path: Path) -> TenantKeys:
@@ -206,9 +215,9 @@ class KeyDirectory:
     def _locked(self) -> Iterator[None]:
         with self._explained():
             try:
-                descriptor = create_private(self._path / "lock", self._path.stat())
+                descriptor = create_private(self.path / "lock", self.path.stat())
             except FileExistsError:
-                descriptor = os.open(self._path / "lock", os.O_RDWR)
+                descriptor = os.open(self.path / "lock", os.O_RDWR)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
                 yield
@@ -221,6 +230,6 @@ class KeyDirectory:
             yield
         except OSError as error:
             raise StorageError(
-                f"{error.filename or self._path}: the key directory cannot be used "
+                f"{error.filename or self.path}: the key directory cannot be used "
                 f"({error.strerror}); check its path, owner and free space"
             ) from error

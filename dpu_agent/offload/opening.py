@@ -24,9 +24,10 @@ _PAGE_BYTES = 4096
 class Offload:
     """The profile and the pipelines. Bad files raise ``ConfigError`` here, at the agent's start."""
 
-    def __init__(self, config: OffloadConfig) -> None:
+    def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
-        self._pipelines = Pipelines(config)
+        self._pipelines = Pipelines(config, nvme_directories)
+        self.causes = self._pipelines.needed_keys.causes
         self._threads, self._lane_numbers = config.threads, itertools.count()
 
     def new_server(

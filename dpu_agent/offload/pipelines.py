@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from dataclasses import replace
 from functools import lru_cache
@@ -12,6 +13,7 @@ import numpy as np
 from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import HEADER, Bytes, Recipe, damaged, read_header
+from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.tenant_names import names_of
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 _STRENGTH = {"aes-256-gcm": 1, "sha256": 1}
 _DEFAULT_GROUP = 128
 _NO_KEYS = "this agent has no keys; set its offload.key_directory and offload.master_key_file"
+_log = logging.getLogger(__name__)
 
 
 class _Intermediates(threading.local):
@@ -182,14 +185,22 @@ def _without_checksum(steps: _ReadySteps, frame: Bytes) -> Bytes:
 class Pipelines:
     """An agent's pipelines. A wrong master key or a bad key file raises ``ConfigError`` here."""
 
-    def __init__(self, config: OffloadConfig) -> None:
-        self._config = config
+    def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
+        self._config, self.needed_keys = config, NeededKeys(nvme_directories)
         self._ciphers: TenantCiphers | None = None
         if config.key_directory:
             # An agent without keys does not pay for importing the library.
             from dpu_agent.offload import key_ciphers
 
-            self._ciphers = key_ciphers.TenantCiphers(config)
+            self._ciphers = key_ciphers.TenantCiphers(config, self.needed_keys)
+            if self.needed_keys.has_earlier_blocks:
+                _log.warning(
+                    "%s may hold blocks in plain text, from before their tenant was encrypted; "
+                    "empty the directories to be rid of them",
+                    nvme_directories,
+                )
+        else:
+            self.needed_keys.require_none()
 
     def for_session(self, namespace: Namespace, asked: str) -> Pipeline:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""

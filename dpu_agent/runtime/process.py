@@ -139,7 +139,7 @@ def _run(
             "with security.policy_file, KV events carry rewritten keys, so a router that computes "
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
-    offload = Offload(config.offload)
+    offload = Offload(config.offload, config.nvme.directories)
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)

@@ -13,6 +13,7 @@ import click
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.needed_keys import NeededKeys
 from emulator.command_line import options
 from kvlane.config import load_file
 from kvlane.errors import ConfigError
@@ -21,7 +22,10 @@ from kvlane.report.plain_text import plain_text
 
 
 def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that locate the keys, and pass the command a ``KeyDirectory``."""
+    """Add the options that locate the keys, and pass the command a ``KeyDirectory``.
+
+    The context's object is the agent's settings.
+    """
 
     @options.config
     @click.option("--key-directory", metavar="DIR", help="Overrides offload.key_directory.")
@@ -30,7 +34,8 @@ def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
     def located(
         path: Path | None, key_directory: str | None, master_key_file: str | None, **rest: Any
     ) -> None:
-        saved = load_file(AgentConfig, path).offload if path else OffloadConfig()
+        settings = load_file(AgentConfig, path) if path else AgentConfig()
+        saved, click.get_current_context().obj = settings.offload, settings
         config = OffloadConfig(
             key_directory=key_directory or saved.key_directory,
             master_key_file=master_key_file or saved.master_key_file,
@@ -118,8 +123,12 @@ def rotate_master(directory: KeyDirectory, keep_old: bool) -> None:
 @click.argument("tenant")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def destroy(directory: KeyDirectory, tenant: str, yes: bool) -> None:
-    """Make TENANT's encrypted blocks unreadable for good."""
-    names = ", ".join(repr(each.tenant) for each in directory.covered_by(tenant) if each.wrapped)
+    """Make TENANT's encrypted blocks unreadable for good.
+
+    With --config this includes the agent's blocks whose keys are lost, so that it starts again.
+    """
+    needed = NeededKeys(click.get_current_context().obj.nvme.directories).ids
+    names = ", ".join(repr(k.tenant) for k in directory.covered_by(tenant, needed) if k.wrapped)
     if names and not yes:
         click.confirm(f"Make all encrypted blocks of {names} unreadable?", abort=True)
-    click.echo(f"destroyed keys of tenant {tenant!r}: {directory.destroy(tenant)}")
+    click.echo(f"destroyed keys of tenant {tenant!r}: {directory.destroy(tenant, needed)}")

@@ -166,6 +166,10 @@ def test_files_survive_kills_while_encryption_goes_on_and_off(tmp_path: Path) ->
         pass
     assert refused.process.returncode == 2
     place.master.write_text(right)
+    away = place.directory.rename(tmp_path / "unmounted")
+    with pytest.raises(AssertionError, match="mount or restore"), refused:
+        pass
+    away.rename(place.directory)
     place.run("rotate-master")
     with three_tiers(folder, *place.agent_options) as agent, host(agent, "a") as dpu:
         assert dpu.pipeline == ""

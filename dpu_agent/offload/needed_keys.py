@@ -1,0 +1,130 @@
+"""The data keys that an agent's blocks may need, so that it notices their loss.
+
+Each directory of the nvme tier has a list of their ids. The frames cannot tell: reading them all
+takes long, and a host can store a block that looks like one.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dpu_agent.offload.key_files import write_durably
+from kvlane.errors import ConfigError, StorageError
+
+if TYPE_CHECKING:
+    from dpu_agent.offload.key_directory import KeyDirectory
+
+_FILE = "needed-keys.json"
+_FORMAT = 1
+_log = logging.getLogger(__name__)
+
+
+class NeededKeys:
+    """The ids by namespace. Any thread may call."""
+
+    def __init__(self, directories: str = "") -> None:
+        """``directories`` is the setting of the nvme tier; a damaged list raises ConfigError."""
+        self._directories = directories
+        self._files = [Path(part, _FILE) for part in directories.split(":") if part]
+        used = [file for file in self._files if any(file.parent.glob("segment-*"))]
+        lists = [ids for ids in map(_read, used) if ids is not None]
+        self._has_blocks = bool(used)
+        self.has_earlier_blocks = bool(used and not lists)
+        """True if the files are from an agent that kept no list."""
+        self.ids: Mapping[str, frozenset[bytes]] = {
+            name: frozenset().union(*(ids.get(name, ()) for ids in lists))
+            for name in set().union(*lists)
+        }
+        self._lock = threading.Lock()
+        self._refused: dict[str, KeyDirectory] = {}
+
+    def require_none(self) -> None:
+        """Raise ``ConfigError`` unless an agent without keys can read all blocks."""
+        if self.ids:
+            raise ConfigError(
+                f"{self._directories} may hold encrypted blocks, but this agent has no keys; set "
+                f"offload.key_directory and offload.master_key_file again, or empty the directories"
+            )
+
+    def begin(self, directory: KeyDirectory) -> None:
+        """Prepare the key directory, or raise ``StorageError`` if it lacks needed keys."""
+        if self._has_blocks and not directory.is_prepared():
+            raise StorageError(
+                f"{self._directories} may hold encrypted blocks, but {directory.path} has no keys; "
+                f"mount or restore it. If it never had any, run `kvlane keys init`; if they are "
+                f"lost, empty the nvme directories"
+            )
+        for namespace in sorted(self.ids):
+            if cause := self._lack(directory, namespace):
+                raise StorageError(_with_remedy(cause))
+        directory.prepare()
+        # The blocks may be from other members, or older than the list.
+        present = directory.tenants() if self._has_blocks else []
+        self._add({keys.tenant: keys.wrapped for keys in present})
+
+    def note(self, namespace: str, key_id: bytes) -> None:
+        """Record a key before its first use."""
+        if key_id not in self.ids.get(namespace, ()):
+            self._add({namespace: [key_id]})
+
+    def require(self, directory: KeyDirectory, namespace: str) -> None:
+        """Raise ``StorageError`` if a namespace has lost keys, which a new key would conceal."""
+        if cause := self._lack(directory, namespace):
+            self._refused[namespace] = directory
+            raise StorageError(_with_remedy(cause))
+
+    def causes(self) -> dict[str, str]:
+        """Return the condition while a refusal of ``require`` holds."""
+        for namespace, directory in self._refused.copy().items():
+            with suppress(StorageError):
+                if cause := self._lack(directory, namespace):
+                    return {"keys_missing": cause}
+                del self._refused[namespace]
+        return {}
+
+    def _lack(self, directory: KeyDirectory, namespace: str) -> str:
+        keys = directory.read(namespace)
+        if self.ids.get(namespace, frozenset()) <= {*keys.wrapped, *keys.destroyed}:
+            return ""
+        return f"{directory.file_of(namespace)} lacks keys of the stored blocks of {namespace!r}"
+
+    def _add(self, more: Mapping[str, Iterable[bytes]]) -> None:
+        with self._lock:
+            ids = {name: self.ids.get(name, frozenset()).union(own) for name, own in more.items()}
+            ids = {**self.ids, **{name: own for name, own in ids.items() if own}}
+            listed = {name: sorted(each.hex() for each in own) for name, own in ids.items()}
+            for file in self._files:
+                try:
+                    write_durably(file, json.dumps({"format": _FORMAT, "keys": listed}) + "\n")
+                except FileNotFoundError:
+                    pass  # the tier creates or refuses the directory
+                except OSError as error:  # such a disk takes no blocks either
+                    _log.warning("%s cannot be written (%s); check the disk", file, error.strerror)
+            self.ids = ids
+
+
+def _with_remedy(cause: str) -> str:
+    return (
+        f"{cause}; restore the key directory, or give the blocks up with "
+        f"`kvlane keys destroy TENANT --config FILE` or by emptying the nvme directories"
+    )
+
+
+def _read(file: Path) -> dict[str, list[bytes]] | None:
+    try:
+        saved = json.loads(file.read_bytes())
+        if saved["format"] == _FORMAT:
+            return {name: list(map(bytes.fromhex, ids)) for name, ids in saved["keys"].items()}
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be read ({error.strerror}); check its owner") from None
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        pass
+    raise ConfigError(f"{file} is damaged or of a newer release; remove it, or upgrade")

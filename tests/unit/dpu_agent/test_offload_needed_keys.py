@@ -1,0 +1,136 @@
+"""An agent notices that the keys of its blocks are gone, and makes no new ones in their place."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.pipelines import Pipeline, Pipelines
+from kvlane.errors import CodecError, ConfigError, StorageError
+from kvlane.namespace import Namespace
+from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
+
+
+class Files(KeyPlace):
+    """Keys, and two directories in which the namespaces a/x and b have a block each."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.nvme = [folder / "one", folder / "two"]
+        self.directories = ":".join(map(str, self.nvme))
+        for each in self.nvme:
+            each.mkdir()
+        self.running = self.agent()
+        for each in self.nvme:
+            (each / "segment-000000").touch()
+        self.frames = {name: encoded(session(self.running, name)) for name in ("a/x", "b")}
+        self.file = KeyDirectory(OffloadConfig(**self.settings)).file_of("a/x")
+
+    def agent(self) -> Pipelines:
+        return Pipelines(OffloadConfig(pipeline=AES, **self.settings), self.directories)
+
+
+def session(agent: Pipelines, name: str) -> Pipeline:
+    return agent.for_session(Namespace(name=name), "")
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Files:
+    return Files(tmp_path)
+
+
+@pytest.mark.parametrize("loss", ["directory", "content", "foreign", "file", "backup"])
+def test_an_agent_without_its_keys_does_not_start(files: Files, loss: str) -> None:
+    backup = files.file.read_bytes()
+    files.run("rotate", "a")
+    frame = encoded(session(files.running, "a/x"))
+    saved = shutil.copytree(files.directory, files.directory.with_name("saved"))
+    if loss == "backup":
+        files.file.write_bytes(backup)
+    elif loss == "file":
+        files.file.unlink()
+    else:
+        shutil.rmtree(files.directory)
+    if loss == "content":
+        files.directory.mkdir()
+    if loss == "foreign":
+        files.run("init")
+        files.run("rotate", "a/x", "b")
+    before = sorted(files.directory.parent.rglob("*"))
+    with pytest.raises(ConfigError, match=r"restore.* empty.* the nvme directories"):
+        files.agent()
+    assert sorted(files.directory.parent.rglob("*")) == before
+    shutil.copytree(saved, files.directory, dirs_exist_ok=True)
+    assert decoded(session(files.agent(), "a/x"), frame) == BLOCK.tobytes()
+
+
+def test_an_agent_without_settings_for_keys_does_not_start(files: Files) -> None:
+    with pytest.raises(ConfigError, match=r"set offload\.key_directory"):
+        Pipelines(OffloadConfig(), files.directories)
+
+
+def test_emptied_directories_need_no_keys(files: Files) -> None:
+    shutil.rmtree(files.directory)
+    for each in files.nvme:
+        (each / "segment-000000").unlink()
+    assert session(files.agent(), "b").text == AES
+
+
+def test_destroy_gives_up_only_the_blocks_of_the_lost_keys(files: Files) -> None:
+    files.file.unlink()
+    config = files.master.with_name("agent.yaml")
+    config.write_text(f"nvme: {{directories: '{files.directories}'}}")
+    assert "'a/x'" in files.run("destroy", "a", f"--config={config}", exit_code=1)
+    files.run("destroy", "a", "--yes", f"--config={config}")
+    agent = files.agent()
+    with pytest.raises(CodecError, match="destroyed"):
+        decoded(session(agent, "a/x"), files.frames["a/x"])
+    assert decoded(session(agent, "b"), files.frames["b"]) == BLOCK.tobytes()
+
+
+def test_a_running_agent_makes_no_key_in_place_of_a_lost_one(files: Files) -> None:
+    agent, opened = files.running, session(files.running, "a/x")
+    saved = files.file.rename(files.master.with_name("saved"))
+    with pytest.raises(StorageError, match="lacks keys"):
+        encoded(opened)
+    with pytest.raises(ConfigError, match="lacks keys"):
+        session(agent, "a/x")
+    assert not files.file.exists()
+    assert "'a/x'" in agent.needed_keys.causes()["keys_missing"]
+    saved.rename(files.file)
+    assert agent.needed_keys.causes() == {}
+    assert decoded(opened, encoded(opened)) == BLOCK.tobytes()
+
+
+def test_a_running_agent_makes_no_key_in_an_unmounted_directory(files: Files) -> None:
+    shutil.rmtree(files.directory)
+    files.directory.mkdir()
+    with pytest.raises(ConfigError, match="mount or restore"):
+        session(files.running, "new")
+
+
+def test_files_without_a_list_get_one(files: Files, caplog: pytest.LogCaptureFixture) -> None:
+    assert not caplog.text
+    for each in files.nvme:
+        (each / "needed-keys.json").unlink()
+    saved = files.directory.rename(files.master.with_name("saved"))
+    with pytest.raises(ConfigError, match="has no keys"):
+        files.agent()
+    saved.rename(files.directory)
+    for _ in range(2):
+        assert decoded(session(files.agent(), "b"), files.frames["b"]) == BLOCK.tobytes()
+    assert caplog.text.count("plain text") == 1
+    files.file.unlink()
+    with pytest.raises(ConfigError, match="lacks keys"):
+        files.agent()
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "keys": {"a": [1]}}'])
+def test_a_damaged_list_is_named(files: Files, text: str) -> None:
+    (files.nvme[1] / "needed-keys.json").write_text(text)
+    with pytest.raises(ConfigError, match=r"needed-keys\.json is damaged"):
+        files.agent()
