@@ -13,18 +13,19 @@ import os
 import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.offload.key_files import create_private, sync_directory, write_durably
-from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
+from dpu_agent.offload.key_service import MasterKeyFile, open_key_service, wrap_with
 from dpu_agent.tenant_names import names_of
 from kvlane.errors import ConfigError, StorageError
 
-_FORMAT = 1
+_FORMATS = (1, 2)
+"""A file has version 2 while its keys have ``newer`` wrappings, during a cluster's rotation."""
 _DATA_KEY_BYTES = 32
 _KEY_FILE = re.compile(r"[0-9a-f]{64}\.json")
 _CHECK = ""
@@ -37,8 +38,8 @@ class TenantKeys:
     """The content of one tenant's file."""
 
     tenant: str
-    wrapped: dict[bytes, bytes] = field(default_factory=dict)
-    """The wrapped data keys by id, oldest first."""
+    wrapped: dict[bytes, list[bytes]] = field(default_factory=dict)
+    """The data keys by id, each wrapped by every master key in use; both oldest first."""
     destroyed: list[bytes] = field(default_factory=list)
     """The ids of destroyed keys. They tell a block that is lost from one whose key is missing."""
 
@@ -90,11 +91,11 @@ class KeyDirectory:
         return [keys for keys in self._all() if keys.tenant != _CHECK]
 
     def covered_by(self, tenant: str, needed: KeyIds | None = None) -> list[TenantKeys]:
-        """Return the keys of each of a tenant's namespaces. A lost ``needed`` key is empty."""
+        """Return the keys of each of a tenant's namespaces. Lost ``needed`` keys count too."""
         found = {keys.tenant: keys for keys in self.tenants()}
         for name, ids in (needed or {}).items():
             keys = found.setdefault(name, TenantKeys(name))
-            keys.wrapped |= dict.fromkeys(set(ids) - {*keys.wrapped, *keys.destroyed}, b"")
+            keys.wrapped |= {lost: [] for lost in set(ids) - {*keys.wrapped, *keys.destroyed}}
         return [keys for name, keys in found.items() if tenant in names_of(name)]
 
     def read(self, tenant: str) -> TenantKeys:
@@ -126,7 +127,14 @@ class KeyDirectory:
 
     def unwrap(self, keys: TenantKeys, key_id: bytes) -> bytes:
         """Return a data key."""
-        secret = self._ask(self._service.unwrap, keys.wrapped[key_id], keys.tenant, key_id)
+        *older, newest = keys.wrapped[key_id]
+        for wrapped in older:
+            with suppress(ConfigError):  # this machine lacks that master key
+                return self._unwrap(wrapped, keys.tenant, key_id)
+        return self._unwrap(newest, keys.tenant, key_id)
+
+    def _unwrap(self, wrapped: bytes, tenant: str, key_id: bytes) -> bytes:
+        secret = self._ask(self._service.unwrap, wrapped, tenant, key_id)
         if len(secret) != _DATA_KEY_BYTES:
             raise StorageError(f"the key service unwrapped {len(secret)} bytes; return the key")
         return secret
@@ -134,11 +142,11 @@ class KeyDirectory:
     def add_key(self, tenant: str, *, only_first: bool = False) -> int:
         """Begin a new epoch and return it. ``only_first`` leaves a tenant with a key as it is."""
         with self._locked():
-            self._unwrap_all(self.read(_CHECK))
+            in_use = self._masters_in_use()
             keys = self.read(tenant)
             if not (only_first and keys.wrapped):
                 key_id = secrets.token_bytes(KEY_ID_BYTES)
-                self._wrap(keys, key_id, secrets.token_bytes(_DATA_KEY_BYTES))
+                self._wrap(keys, key_id, secrets.token_bytes(_DATA_KEY_BYTES), in_use)
                 self._write(keys)
             return keys.epoch
 
@@ -151,17 +159,21 @@ class KeyDirectory:
                 self._write(TenantKeys(keys.tenant, {}, [*keys.destroyed, *keys.wrapped]))
             return sum(len(keys.wrapped) for keys in covered)
 
-    def rotate_master(self, *, keep_old: bool = False) -> None:
-        """Wrap all data keys anew. The old master key goes last, so a crash loses nothing."""
+    def rotate_master(self, *, keep_old: bool = False, add: bool = True) -> None:
+        """Wrap all data keys anew. The old master key goes last, so a crash loses nothing.
+
+        With ``keep_old`` each master key opens them, so members with the old file go on.
+        """
         with self._locked():
             opened = [(keys, self._unwrap_all(keys)) for keys in self._all()]
             if not opened:
                 raise ConfigError(f"{self.path} has no keys; name the agent's key directory")
-            if self._master_file:
+            if self._master_file and add:
                 self._master_file.add_key()
+            masters = self._master_file.masters() if self._master_file and keep_old else []
             for keys, plain in opened:
                 for key_id, secret in plain.items():
-                    self._wrap(keys, key_id, secret)
+                    self._wrap(keys, key_id, secret, masters)
                 self._write(keys)
             if self._master_file and not keep_old:
                 self._master_file.remove_old_keys()
@@ -169,8 +181,19 @@ class KeyDirectory:
     def _unwrap_all(self, keys: TenantKeys) -> dict[bytes, bytes]:
         return {key_id: self.unwrap(keys, key_id) for key_id in keys.wrapped}
 
-    def _wrap(self, keys: TenantKeys, key_id: bytes, secret: bytes) -> None:
-        keys.wrapped[key_id] = self._ask(self._service.wrap, secret, keys.tenant, key_id)
+    def _masters_in_use(self) -> list[bytes]:
+        """Return those of this machine's master keys that open the directory."""
+        check = self.read(_CHECK)
+        for key_id, secret in self._unwrap_all(check).items():
+            if self._master_file:
+                own, context = self._master_file.masters(), _context(_CHECK, key_id)
+                return [m for m in own if wrap_with(m, secret, context) in check.wrapped[key_id]]
+        return []
+
+    def _wrap(self, keys: TenantKeys, key_id: bytes, secret: bytes, masters: list[bytes]) -> None:
+        """Wrap with each of ``masters``, or else with the service's newest key."""
+        each = [wrap_with(master, secret, _context(keys.tenant, key_id)) for master in masters]
+        keys.wrapped[key_id] = each or [self._ask(self._service.wrap, secret, keys.tenant, key_id)]
         if self.unwrap(keys, key_id) != secret:
             raise StorageError("the key service unwraps another key than it wrapped; repair it")
 
@@ -178,7 +201,7 @@ class KeyDirectory:
         self, call: Callable[[bytes, bytes], bytes], data: bytes, tenant: str, key_id: bytes
     ) -> bytes:
         try:
-            return bytes(memoryview(call(data, f"kvlane key {key_id.hex()} {tenant}".encode())))
+            return bytes(memoryview(call(data, _context(tenant, key_id))))
         except ConfigError as error:
             raise ConfigError(f"tenant {tenant!r}: {error}" if tenant else str(error)) from None
         except Exception as error:  # the operator's code may raise anything
@@ -194,8 +217,11 @@ class KeyDirectory:
     def _parse(self, path: Path) -> TenantKeys:
         try:
             saved = json.loads(path.read_bytes())
-            wrapped = {bytes.fromhex(k["id"]): bytes.fromhex(k["wrapped"]) for k in saved["keys"]}
-            if saved["format"] == _FORMAT and self.file_of(saved["tenant"]) == path:
+            wrapped = {
+                bytes.fromhex(k["id"]): [*map(bytes.fromhex, (k["wrapped"], *k.get("newer", ())))]
+                for k in saved["keys"]
+            }
+            if saved["format"] in _FORMATS and self.file_of(saved["tenant"]) == path:
                 destroyed = list(map(bytes.fromhex, saved["destroyed"]))
                 return TenantKeys(saved["tenant"], wrapped, destroyed)
         except (ValueError, LookupError, TypeError, AttributeError):
@@ -204,9 +230,13 @@ class KeyDirectory:
 
     def _write(self, keys: TenantKeys) -> None:
         saved = {
-            "format": _FORMAT,
+            "format": _FORMATS[any(len(each) > 1 for each in keys.wrapped.values())],
             "tenant": keys.tenant,
-            "keys": [{"id": at.hex(), "wrapped": key.hex()} for at, key in keys.wrapped.items()],
+            "keys": [
+                {"id": at.hex(), "wrapped": oldest.hex()}
+                | ({"newer": [each.hex() for each in newer]} if newer else {})
+                for at, (oldest, *newer) in keys.wrapped.items()
+            ],
             "destroyed": [key_id.hex() for key_id in keys.destroyed],
         }
         write_durably(self.file_of(keys.tenant), json.dumps(saved, indent=1) + "\n")
@@ -233,3 +263,7 @@ class KeyDirectory:
                 f"{error.filename or self.path}: the key directory cannot be used "
                 f"({error.strerror}); check its path, owner and free space"
             ) from error
+
+
+def _context(tenant: str, key_id: bytes) -> bytes:
+    return f"kvlane key {key_id.hex()} {tenant}".encode()

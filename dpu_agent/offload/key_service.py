@@ -37,6 +37,11 @@ def derive_key(secret: bytes, purpose: bytes, nbytes: int = SECRET_BYTES) -> byt
     return HKDF(SHA256(), nbytes, salt=None, info=purpose).derive(secret)
 
 
+def wrap_with(master: bytes, data_key: bytes, context: bytes) -> bytes:
+    """Wrap by RFC 3394, which needs no nonce, so equal arguments give equal results."""
+    return keywrap.aes_key_wrap(derive_key(master, context), data_key)
+
+
 class MasterKeyFile:
     """A ``KeyService`` over a file. Each call reads the file, so a rotation needs no restart."""
 
@@ -44,9 +49,12 @@ class MasterKeyFile:
         self.path = path.absolute()
 
     def wrap(self, data_key: bytes, context: bytes) -> bytes:
-        """Wrap by RFC 3394, which needs no nonce."""
-        keys = self.read()
-        return keywrap.aes_key_wrap(derive_key(keys[max(keys)], context), data_key)
+        """Wrap with the newest key."""
+        return wrap_with(self.masters()[-1], data_key, context)
+
+    def masters(self) -> list[bytes]:
+        """Return the keys, oldest first."""
+        return [master for _, master in sorted(self.read().items())]
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
         """Try each of the file's keys."""
@@ -55,7 +63,8 @@ class MasterKeyFile:
                 return keywrap.aes_key_unwrap(derive_key(master, context), wrapped)
         raise ConfigError(
             f"{self.path} has the wrong master key, or a wrapped key is damaged; restore the "
-            f"master key file and the key directory that belong together"
+            f"master key file and the key directory that belong together, or after a "
+            f"rotate-master copy the new file here"
         )
 
     def read(self) -> dict[int, bytes]:

@@ -108,14 +108,20 @@ def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) ->
 
 @keys.command("rotate-master")
 @_with_directory
-@click.option("--keep-old", is_flag=True, help="Keep old master keys, for other key directories.")
-def rotate_master(directory: KeyDirectory, keep_old: bool) -> None:
+@click.option("--keep-old", is_flag=True, help="Let the old master keys open the data keys too.")
+@click.option("--finish", is_flag=True, help="Add no master key; use the file's newest.")
+def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None:
     """Wrap all data keys with a new master key.
 
     No block is rewritten. With a key service, first rotate the master key there.
+
+    In a cluster, run this with --keep-old, copy the master key file to every member, run this
+    with --finish, and copy the file again.
     """
-    directory.rotate_master(keep_old=keep_old)
+    directory.rotate_master(keep_old=keep_old, add=not finish)
     click.echo("all data keys are wrapped with the newest master key")
+    if keep_old:
+        click.echo("the old ones work too; once every agent has the new file, pass --finish")
 
 
 @keys.command()

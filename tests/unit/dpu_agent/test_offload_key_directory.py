@@ -5,13 +5,18 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock, patch
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import KeyService, MasterKeyFile
 from emulator.command_line.main import main
 from kvlane.cluster.key_ring import key_line
@@ -36,6 +41,43 @@ def test_rotations_keep_blocks_readable(place: KeyPlace) -> None:
     place.run("rotate-master")
     assert old_master not in place.master.read_text()
     assert {decoded(p, frame) for p in (running, place.start()) for frame in frames} == {PLAIN}
+
+
+def test_members_with_their_own_master_file_work_in_each_step(place: KeyPlace) -> None:
+    old, there = (shutil.copy(place.master, f"{place.master}.{n}") for n in ("old", "there"))
+    frames = {"a": encoded(place.start())}
+
+    def all_read_all(step: str) -> None:
+        members = {"here": str(place.master), "there": there}
+        for name, file in members.items():
+            frames[name + step] = encoded(place.start(tenant=name + step, master_key_file=file))
+        for file, (tenant, frame) in product(members.values(), frames.items()):
+            assert decoded(place.start("", tenant, master_key_file=file), frame) == PLAIN
+
+    for flag in ("--keep-old", "--finish"):
+        place.run("rotate-master", flag)
+        all_read_all(f"after {flag}")
+        shutil.copy(place.master, there)
+        all_read_all(f"copied after {flag}")
+    assert len(place.master.read_text().splitlines()) == 1
+    former = KeyDirectory(OffloadConfig(**place.settings | {"master_key_file": old}))
+    for keys in former.tenants():
+        with pytest.raises(ConfigError, match="copy the new file here"):
+            former.unwrap(keys, *keys.wrapped)
+
+
+def test_key_files_of_version_1_open_and_outlast_a_rotation(place: KeyPlace) -> None:
+    old = json.loads(Path(__file__).with_name("key_files_version_1.json").read_text())
+    place.master.write_text(old["master"])
+    for name, text in old["files"].items():
+        (place.directory / name).write_text(text)
+    for flag, version in ("--keep-old", 2), ("--finish", 1), ("", 1):
+        for tenant, frame in old["frames"].items():
+            plain = decoded(place.start("", tenant), np.frombuffer(bytes.fromhex(frame), np.uint8))
+            assert plain == b"a block of an earlier release"
+        place.run("rotate-master", *filter(None, [flag]))
+        files = place.directory.glob("*.json")
+        assert {json.loads(file.read_text())["format"] for file in files} == {version}
 
 
 def test_destroy_ends_all_epochs_of_one_tenant(place: KeyPlace) -> None:
@@ -111,7 +153,7 @@ def test_init_does_not_replace_a_lost_master_key(place: KeyPlace) -> None:
     assert not place.master.exists()
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"format": 2, "keys": []}', None])
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 3, "keys": []}', None])
 def test_a_bad_key_file_condemns_no_block(place: KeyPlace, text: str | None) -> None:
     before = set(place.directory.iterdir())
     frame = encoded(running := place.start())
