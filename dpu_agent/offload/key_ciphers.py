@@ -164,9 +164,9 @@ class TenantCiphers:
     """The ciphers of the tenants with open sessions. Unusable keys raise ``ConfigError`` here."""
 
     def __init__(self, config: OffloadConfig, needed: NeededKeys) -> None:
-        self._directory, self._needed = KeyDirectory(config), needed
+        self.directory, self._needed = KeyDirectory(config), needed
         try:
-            needed.begin(self._directory)
+            needed.begin(self.directory)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         self._lock = threading.Lock()
@@ -175,6 +175,4 @@ class TenantCiphers:
     def of(self, tenant: str) -> TenantCipher:
         """Return the cipher that a tenant's sessions share. This touches no file."""
         with self._lock:
-            return self._open.setdefault(
-                tenant, TenantCipher(self._directory, tenant, self._needed)
-            )
+            return self._open.setdefault(tenant, TenantCipher(self.directory, tenant, self._needed))

@@ -27,6 +27,7 @@ class Offload:
     def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = Pipelines(config, nvme_directories)
+        self.key_directory = self._pipelines.key_directory
         self.causes = self._pipelines.needed_keys.causes
         self._threads, self._lane_numbers = config.threads, itertools.count()
 

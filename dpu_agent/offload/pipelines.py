@@ -201,6 +201,7 @@ class Pipelines:
                 )
         else:
             self.needed_keys.require_none()
+        self.key_directory = self._ciphers.directory if self._ciphers else None
 
     def for_session(self, namespace: Namespace, asked: str) -> Pipeline:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""

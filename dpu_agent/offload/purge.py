@@ -12,7 +12,6 @@ import logging
 import numpy as np
 
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import BODY_AT, data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.slots import SlotBytes
@@ -28,8 +27,8 @@ _log = logging.getLogger(__name__)
 class FramePurge:
     """All methods belong to the agent's loop."""
 
-    def __init__(self, config: OffloadConfig, blocks: Blocks, lower: LowerTiers | None) -> None:
-        self._directory = KeyDirectory(config)
+    def __init__(self, directory: KeyDirectory, blocks: Blocks, lower: LowerTiers | None) -> None:
+        self._directory = directory
         self._tiers, self._slots = TierAccess(blocks, lower), SlotBytes(blocks, None)
         self._turn = asyncio.Lock()
         """A second purge of one key would delete the block that follows the first."""

@@ -309,10 +309,10 @@ async def _listen(
         spans = CommandSpans(SpanExport(config.tracing.endpoint, "kvlane-agent"), config)
         undo.push_async_callback(asyncio.to_thread, spans.close)
         await agent.trace_to(spans.take)
-    if config.offload.key_directory:
+    if (key_directory := opened.offload.key_directory) is not None:
         from dpu_agent.offload.purge import FramePurge
 
-        frames = FramePurge(config.offload, opened.tiers.ports[0], opened.tiers.lower)
+        frames = FramePurge(key_directory, opened.tiers.ports[0], opened.tiers.lower)
         undo.callback(frames.close)
         await agent.purge_by(frames.purge)
     if opened.new_member is not None:
