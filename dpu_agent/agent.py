@@ -372,6 +372,10 @@ class Agent:
         self._table.drain()
         return len(self._table)
 
+    async def cancel_drain(self) -> None:
+        """Take new sessions again."""
+        self._table.cancel_drain()
+
     async def await_quiet(self, limit_ms: int) -> None:
         """Wait until the hosts have left, or have no command in flight and send no new one."""
         until_s, before = self._loop.time() + limit_ms / 1000, None

@@ -152,3 +152,6 @@ class AgentCore(Protocol):
 
     async def drain(self) -> int:
         """Refuse new sessions from now on; return how many are open."""
+
+    async def cancel_drain(self) -> None:
+        """Take new sessions again."""

@@ -120,6 +120,13 @@ class SessionTable:
             for session in self._sessions.values():
                 session.tell(SessionNews.DRAINING, "the agent is draining")
 
+    def cancel_drain(self) -> None:
+        """Take new sessions again, and tell the watchers of the open ones."""
+        if self.draining:
+            self.draining = False
+            for session in self._sessions.values():
+                session.tell(SessionNews.OPEN, "the drain is cancelled")
+
     def _note_use(self, name: str) -> None:
         """Make a namespace the most recently used."""
         self._namespaces[name] = self._namespaces.pop(name)

@@ -165,6 +165,10 @@ class ControlClient:
         answer: control_pb2.DrainResponse = self._call(self._stub.Drain, control_pb2.DrainRequest())
         return answer.sessions
 
+    def cancel_drain(self) -> None:
+        """Have the agent take new sessions again, and end its handover to other members."""
+        self._call(self._stub.CancelDrain, control_pb2.CancelDrainRequest())
+
     def watch(self, name: str, on_news: OnNews) -> SessionWatch:
         """Hold a session open from a new thread; ending the watch ends the session.
 

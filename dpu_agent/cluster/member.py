@@ -44,7 +44,7 @@ from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import DEAD, STATE_NAMES, Rumor
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Member, Packet
-from kvlane.errors import ConfigError
+from kvlane.errors import CapacityError, ConfigError
 
 _LOOK_EVERY_S = 0.02
 _REST_FACTOR = 4
@@ -165,6 +165,22 @@ class ClusterMember:
         self.node.drain(time.monotonic_ns())
         self.edge.flush()
         return await self._handover.hand_over_all(self._publish, may_evict=may_evict)
+
+    def require_heir(self) -> None:
+        """Raise ``CapacityError`` if this agent has blocks, and no member could take them."""
+        roster = self.node.roster
+        has_heir = any(not roster.members[each].member.draining for each in roster.peers)
+        if not has_heir and any(store.stats().blocks for store in self.own.stores):
+            raise CapacityError(
+                "no other member can take this agent's blocks, so it goes on serving; start or "
+                "join one, or stop this agent without a drain"
+            )
+
+    def cancel_drain(self) -> None:
+        """Take directory entries and blocks again."""
+        if self.node.roster.me.member.draining:
+            self.node.drain(time.monotonic_ns(), draining=False)
+            self.edge.flush()
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded shares and shared settings; after ``ConfigError`` nothing has changed."""

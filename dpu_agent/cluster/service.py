@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 import grpc
 import yaml
 
+from dpu_agent.cluster.handover import HandedOver
 from dpu_agent.cluster.member import ClusterMember
 from dpu_agent.cluster.own_blocks import OK
 from dpu_agent.control.service import AgentService, Context, errors_as_status
@@ -21,12 +22,14 @@ from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
 from kvlane.config import render
+from kvlane.errors import TransferError
 from kvlane.limits import KEY_BYTES
 
 
 def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentService) -> str:
     """Serve a member's API beside the agent's, and return the service's name."""
     service = ClusterService(member, agent.drain)
+    agent.on_cancelled_drain = service.cancel_handovers
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     return str(messages.DESCRIPTOR.services_by_name["ClusterService"].full_name)
 
@@ -36,6 +39,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
 
     def __init__(self, member: ClusterMember, drain: Callable[[], Awaitable[int]]) -> None:
         self._member, self._node, self._drain = member, member.node, drain
+        self._handovers: set[asyncio.Task[HandedOver]] = set()
+
+    def cancel_handovers(self) -> None:
+        """End a drain. The blocks that others have taken stay there too."""
+        for handover in self._handovers:
+            handover.cancel()
+        self._member.cancel_drain()
 
     async def GetCluster(
         self, request: messages.GetClusterRequest, context: Context
@@ -83,8 +93,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: messages.HandOverRequest, context: Context
     ) -> messages.HandOverResponse:
         """Drain and hand over; the handover goes on when the caller goes away."""
-        await self._drain()
-        counts = await asyncio.shield(self._member.edge.spawn(self._member.hand_over()))
+        async with errors_as_status(context):
+            self._member.require_heir()
+            await self._drain()
+            self._handovers.add(handover := self._member.edge.spawn(self._member.hand_over()))
+            handover.add_done_callback(self._handovers.discard)
+            await asyncio.wait([handover])
+            if handover.cancelled():
+                raise TransferError("the drain was cancelled, or the agent stops; drain it again")
+        counts = handover.result()
         return messages.HandOverResponse(
             handed_blocks=counts.taken,
             left_blocks=counts.left,

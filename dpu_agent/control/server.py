@@ -55,7 +55,8 @@ class ControlServer:
         return server
 
     async def drain(self) -> int:
-        """Refuse new sessions and say so in health; return how many sessions are open."""
+        """Refuse new sessions for good, and say so in health; return how many are open."""
+        self._service.is_stopping = True
         return await self._service.drain()
 
     async def stop(self, grace_s: float) -> None:

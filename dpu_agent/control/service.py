@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -26,7 +26,7 @@ from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.control import convert
 from kvlane.control.status import status_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
-from kvlane.errors import KvlaneError, VersionMismatchError
+from kvlane.errors import DrainingError, KvlaneError, VersionMismatchError
 
 Context = aio.ServicerContext[Any, Any]
 
@@ -55,6 +55,8 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self._guard = guard
         self._core = core
         self._health = health
+        self.is_stopping = False
+        self.on_cancelled_drain: Callable[[], None] = lambda: None
 
     async def GetCapabilities(
         self, request: control_pb2.GetCapabilitiesRequest, context: Context
@@ -175,6 +177,18 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         """Refuse new sessions from now on."""
         async with errors_as_status(context):
             return control_pb2.DrainResponse(sessions=await self.drain())
+
+    async def CancelDrain(
+        self, request: control_pb2.CancelDrainRequest, context: Context
+    ) -> control_pb2.CancelDrainResponse:
+        """Take new sessions again."""
+        async with errors_as_status(context):
+            if self.is_stopping:
+                raise DrainingError("the agent is stopping; start it again when it has ended")
+        self.on_cancelled_drain()
+        await self._core.cancel_drain()
+        await self._health.set_serving(True)
+        return control_pb2.CancelDrainResponse()
 
     async def drain(self) -> int:
         """Drain the core and say so in health; return how many sessions are open."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from rich.table import Table
 from emulator.command_line import options
 from emulator.command_line.status import DEFAULT_TARGET
 from host_driver.cluster import ClusterClient
+from host_driver.control import ControlClient
 from kvlane.cluster.roster import STATE_NAMES
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.config import parse_endpoint
@@ -117,12 +119,18 @@ def join(seeds: tuple[str, ...], target: str, tls_directory: str, as_json: bool)
 
 
 @_command
-def drain(target: str, tls_directory: str, as_json: bool) -> None:
+@click.option("--cancel", is_flag=True, help="End a drain: the agent takes sessions again.")
+def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
     """Hand an agent's blocks to the others, before you stop it; exit 1 when some are left.
 
-    The agent refuses new sessions until it is started again. Move its hosts away first: blocks
+    The agent refuses new sessions until --cancel or a restart. Move its hosts away first: blocks
     that they store during the handover stay behind.
     """
+    if cancel:
+        with closing(ControlClient(target, tls_directory=tls_directory)) as control:
+            control.cancel_drain()
+        _show({"state": "serving"}, as_json)
+        return
     done = ClusterClient(target, tls_directory=tls_directory).drain()
     _show({field.name: getattr(done, field.name) for field in done.DESCRIPTOR.fields}, as_json)
     if done.left_persistent_blocks:

@@ -54,7 +54,7 @@ class Client:
 
     @property
     def draining(self) -> bool:
-        """True once the agent drains: finish your calls, and connect elsewhere."""
+        """True while the agent drains: finish your calls, and connect elsewhere."""
         return self._session.draining
 
     def __reduce__(self) -> NoReturn:

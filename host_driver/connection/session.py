@@ -242,6 +242,8 @@ class Session:
         if state is SessionState.DRAINING:
             self.draining = True
             _logger.info("the agent is draining: %s", reason)
+        elif state is SessionState.OPEN:
+            self.draining = False
         elif state.terminal and not self._closed:
             self.poller.fail(TransferError(f"the session has ended ({reason}); connect anew"))
         if state is not SessionState.OPEN and not self._closed:

@@ -1,12 +1,14 @@
-"""A drain hands persistent blocks over as persistent, or says that it has not."""
+"""A drain hands persistent blocks over as persistent or says that it has not, and can be undone."""
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from host_driver.cluster import ClusterClient
+from kvlane.errors import CapacityError, TransferError
 from tests.support.clusters import (
     BLOCK_BYTES,
     cluster_of,
@@ -16,8 +18,10 @@ from tests.support.clusters import (
     keys_of,
     restart,
     retrieved,
+    shared,
     store,
 )
+from tests.support.driver_calls import wait_until
 
 PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
 
@@ -62,3 +66,28 @@ def test_a_drain_fails_for_blocks_that_no_member_can_persist(tmp_path: Path) -> 
         giver.kill()
         with host_of(heir) as dpu:
             assert all(retrieved(dpu, PERSISTENT))
+
+
+def test_a_drain_without_an_heir_is_refused_and_a_running_one_can_be_cancelled() -> None:
+    slowly = shared(handover_bytes_per_s=1024)
+    with cluster_of(1, slowly) as cluster, ThreadPoolExecutor(1) as threads:
+        (giver,) = cluster.agents
+        with host_of(giver) as dpu:
+            store(dpu, PLAIN)
+            with pytest.raises(CapacityError, match="no other member"):
+                ClusterClient(giver.control).drain()
+            assert not dpu.stats().draining
+            heir = cluster.add()
+            cluster.settle()
+
+            def heir_sees_a_drain() -> bool:
+                return any(each.draining for each in ClusterClient(heir.control).view().members)
+
+            draining = threads.submit(ClusterClient(giver.control).drain)
+            wait_until(lambda: dpu.draining and heir_sees_a_drain())
+            command(giver, "drain", "--cancel")
+            with pytest.raises(TransferError, match="cancelled"):
+                draining.result()
+            wait_until(lambda: not dpu.draining and not heir_sees_a_drain())
+        with host_of(giver) as dpu:
+            assert all(retrieved(dpu, PLAIN))

@@ -57,6 +57,19 @@ async def test_draining_refuses_sessions_and_flips_health(
     assert (await asyncio.to_thread(client.stats)).draining
 
 
+async def test_a_cancelled_drain_takes_sessions_again_unless_the_agent_stops(
+    server: ControlServer, client: ControlClient
+) -> None:
+    await asyncio.to_thread(client.drain)
+    await asyncio.to_thread(client.cancel_drain)
+    async with aio.insecure_channel(server.address) as channel:
+        assert await health_of(channel, "") == health_pb2.HealthCheckResponse.SERVING
+    await open_session(client)
+    await server.drain()
+    with pytest.raises(DrainingError, match="stopping"):
+        await asyncio.to_thread(client.cancel_drain)
+
+
 async def test_drain_by_the_agent_itself_is_the_same(server: ControlServer) -> None:
     assert await server.drain() == 0
     async with aio.insecure_channel(server.address) as channel:

@@ -133,6 +133,9 @@ class FakeCore:
             session.news.put_nowait((SessionNews.DRAINING, "the agent is draining"))
         return len(self.sessions)
 
+    async def cancel_drain(self) -> None:
+        self.draining = False
+
     def _session(self, session_id: int) -> FakeSession:
         if session_id not in self.sessions:
             raise SessionNotFoundError(f"no session {session_id}; open a new one")

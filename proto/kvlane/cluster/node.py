@@ -135,9 +135,9 @@ class Node:
         self.settings = settings
         self._note_placement(now)
 
-    def drain(self, now: int) -> None:
-        """Have other members take over this node's directory entries."""
-        self.roster.announce(now, draining=True)
+    def drain(self, now: int, *, draining: bool = True) -> None:
+        """Have other members take over this node's directory entries, or take them back."""
+        self.roster.announce(now, draining=draining)
         self._take_changes(now)
 
     def write_off(self, address: str, now: int) -> None:

@@ -88,7 +88,7 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Refuse new sessions, and hand all blocks over to other members.
+        """Refuse new sessions, and hand all blocks over. It is refused if no member can take any.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

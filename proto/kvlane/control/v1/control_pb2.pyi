@@ -356,3 +356,11 @@ class DrainResponse(_message.Message):
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     sessions: int
     def __init__(self, sessions: _Optional[int] = ...) -> None: ...
+
+class CancelDrainRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CancelDrainResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

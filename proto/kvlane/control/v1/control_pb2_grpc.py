@@ -75,6 +75,11 @@ class AgentServiceStub(object):
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DrainRequest.SerializeToString,
                 response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DrainResponse.FromString,
                 _registered_method=True)
+        self.CancelDrain = channel.unary_unary(
+                '/kvlane.control.v1.AgentService/CancelDrain',
+                request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainRequest.SerializeToString,
+                response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainResponse.FromString,
+                _registered_method=True)
 
 
 class AgentServiceServicer(object):
@@ -138,6 +143,13 @@ class AgentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CancelDrain(self, request, context):
+        """CancelDrain takes new sessions again and ends a cluster's handover, unless the agent stops.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AgentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -180,6 +192,11 @@ def add_AgentServiceServicer_to_server(servicer, server):
                     servicer.Drain,
                     request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DrainRequest.FromString,
                     response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DrainResponse.SerializeToString,
+            ),
+            'CancelDrain': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelDrain,
+                    request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainRequest.FromString,
+                    response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -399,6 +416,33 @@ class AgentService(object):
             '/kvlane.control.v1.AgentService/Drain',
             kvlane_dot_control_dot_v1_dot_control__pb2.DrainRequest.SerializeToString,
             kvlane_dot_control_dot_v1_dot_control__pb2.DrainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelDrain(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.control.v1.AgentService/CancelDrain',
+            kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainRequest.SerializeToString,
+            kvlane_dot_control_dot_v1_dot_control__pb2.CancelDrainResponse.FromString,
             options,
             channel_credentials,
             insecure,
