@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from pathlib import Path
 
 _TICK_NS = 1000
@@ -29,14 +30,20 @@ def create_private(path: Path, like: os.stat_result) -> int:
     return descriptor
 
 
-def write_durably(path: Path, text: str) -> None:
-    """Create or replace a file. The caller holds the key directory's lock."""
+def write_durably(path: Path, text: str, *, keeps_access: bool = False) -> None:
+    """Create or replace a file. The caller holds the key directory's lock.
+
+    With ``keeps_access``, a file that its group may read stays so.
+    """
     before = (path if path.exists() else path.parent).stat()
     # The name is fixed, so the next write removes the keys that a crash has left in a draft.
     draft = path.with_name(f".{path.name}.new")
     draft.unlink(missing_ok=True)
     try:
         with open(create_private(draft, before), "w", encoding="utf-8") as file:
+            if keeps_access and stat.S_ISREG(before.st_mode) and before.st_mode & stat.S_IRGRP:
+                os.fchown(file.fileno(), -1, before.st_gid)
+                os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
             file.write(text)
             file.flush()
             # Agents notice a change by stat, but Linux reuses inodes and its file times are coarse.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import stat
 from collections.abc import Mapping
@@ -73,10 +74,13 @@ class MasterKeyFile:
             mode = self.path.stat().st_mode
             if not stat.S_ISREG(mode):
                 raise UnreadableFileError("it is no regular file")
-            if mode & (stat.S_IRWXG | stat.S_IRWXO):
+            # Kubernetes' fsGroup and systemd's credentials let a group read a file that is fixed.
+            is_fixed = not mode & 0o222 or os.statvfs(self.path).f_flag & os.ST_RDONLY
+            if mode & (stat.S_IRWXO if is_fixed else stat.S_IRWXG | stat.S_IRWXO):
                 raise ConfigError(
                     f"{self.path}: other users have access to the master key "
-                    f"(mode {stat.S_IMODE(mode):04o}); run chmod 600 on it"
+                    f"(mode {stat.S_IMODE(mode):04o}); run chmod 600 on it, or give its "
+                    f"Secret defaultMode: 0440"
                 )
             text = read_text(self.path)
         except (OSError, UnreadableFileError) as error:
@@ -103,11 +107,12 @@ class MasterKeyFile:
     def _write(self, keys: Mapping[int, bytes]) -> None:
         try:
             lines = "".join(f"{key_line(*each)}\n" for each in keys.items())
-            write_durably(self.path.resolve(), lines)
+            write_durably(self.path.resolve(), lines, keeps_access=True)
         except OSError as error:
             raise ConfigError(
                 f"{self.path}: the master key cannot be written ({error.strerror}); keep it in a "
-                f"directory that exists and is writable"
+                f"directory that exists and is writable, or pass a copy of a secret as "
+                f"--master-key-file"
             ) from None
 
 
