@@ -55,10 +55,11 @@ class FairnessConfig:
         maximum=256 << 10,
     )
     yielding_gap_us: int = setting(
-        400,
+        0,
         "Pause between a lower class's chunks, until this long after the last real-time transfer.",
         unit="us",
-        rule="With 0 the classes share by weight alone, and real-time latency is higher.",
+        rule="With 0 the weights decide. 400 lowers real-time latency, but unbroken real-time "
+        "traffic then leaves a batch tenant about 2 % of its rate.",
         minimum=0,
         maximum=2000,
     )

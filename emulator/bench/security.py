@@ -27,7 +27,8 @@ from kvlane.namespace import Namespace
 from kvlane.tls import make_certificates
 
 NAME = "security"
-GOAL_P99 = Goal(2.5, Better.LOWER)
+GOALS_KEPT = {"4KiB": Goal(0.5)}
+"""The part of its rate that a flood keeps beside real-time calls, by their size."""
 GOAL_EQUAL = Goal(0.9)
 GOAL_PSP = Goal(0.8)
 GOAL_CONNECT = Goal(2, Better.LOWER)
@@ -125,9 +126,11 @@ class _RealTimeTenant:
         values = alternate(rounds, sides, progress, Report())
         for label in self._blocks:
             name, flooded = f"{NAME}-p99-{label}-{self._link}", values[f"{label} in a flood"]
-            yield summarise(name, "us", flooded, "without the flood", values[label], GOAL_P99)
+            yield summarise(name, "us", flooded, "without the flood", values[label])
             name, kept = f"{NAME}-flood-beside-{label}-{self._link}", flood_gbps[label][-rounds:]
-            yield summarise(name, GBPS, kept, "the flood alone", values["flood"])
+            yield summarise(
+                name, GBPS, kept, "the flood alone", values["flood"], GOALS_KEPT.get(label)
+            )
 
     def _p99_us(self, label: str) -> float:
         key, row = self._blocks[label]

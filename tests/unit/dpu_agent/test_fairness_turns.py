@@ -96,6 +96,16 @@ def test_a_lower_class_posts_one_chunk_in_each_gap_while_real_time_calls_follow_
     assert len(batch.responses()) == 6
 
 
+def test_by_default_a_lower_class_never_waits_for_an_idle_lane() -> None:
+    rig = SharedLane(Fairness(FairnessConfig()))
+    urgent, batch = rig.host("a", service_class="realtime"), rig.host("b")
+    rig.call(urgent, Opcode.STORE, 0)
+    for _ in range(8):
+        send(batch, Opcode.RETRIEVE, 0)
+    assert rig.call(urgent, Opcode.RETRIEVE, 0).result == 1
+    assert len(batch.responses()) == 8
+
+
 def test_little_is_posted_only_while_a_higher_class_is_active() -> None:
     rig = SharedLane(Fairness(FairnessConfig(yielding_gap_us=0)))
     urgent, batch = rig.host("a", service_class="realtime"), rig.host("b")
