@@ -19,6 +19,7 @@ _STORED = {
     KeyStatus.BAD_LENGTH: "empty, or longer than a slot; give the agent a larger block_bytes",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way, and not kept; store again",
     KeyStatus.ABORTED: "unknown whether they are stored; connect anew and store again",
+    KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",
     KeyStatus.NOT_PERSISTENT: "stored, and lost if the agent crashes",
 }
 _RETRIEVED = {
@@ -31,7 +32,8 @@ _OFFLOADED = {
     KeyStatus.BAD_LENGTH: "the output does not fit; pass a larger buffer as into",
     KeyStatus.BAD_REGION: "the memory was freed during the call",
     KeyStatus.BAD_TAG: "wrong key or aad, or changed data; the output is wiped",
-    KeyStatus.BAD_DATA: "the source is damaged, or has the wrong shape for a step",
+    KeyStatus.BAD_DATA: "the source is of another algorithm or damaged, or has an odd length for "
+    "quantising; pass the algorithm that made it, or whole data",
     KeyStatus.ABORTED: "not finished; submit them again",
 }
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from kvlane.codecs.steps import ENCRYPT, QUANTISE, parse_pipeline
 from kvlane.config import setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_OFFLOAD_THREADS
+from kvlane.shown_values import shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,18 @@ class OffloadConfig:
     )
     key_directory: str = setting("", "Directory for the tenants' wrapped data keys.")
 
+    def entry(self, name: str) -> str:
+        """Return the steps under a name of ``pipelines``, which has a text or a list of them."""
+        given = self.pipelines.get(name, "")
+        steps: Sequence[Any] = given if isinstance(given, list | tuple) else [given]
+        try:
+            if not all(isinstance(step, str) for step in steps):
+                raise ConfigError(f"{shown(given)} are no steps; write some such as [int8, zstd]")
+            parse_pipeline(text := ",".join(steps))
+        except ConfigError as error:
+            raise ConfigError(f"pipelines.{name}: {error}") from None
+        return text
+
     def validate(self) -> None:
         """Raise ``ConfigError`` for an invalid pipeline, or for encryption without keys."""
         if QUANTISE in parse_pipeline(self.pipeline):
@@ -39,7 +53,7 @@ class OffloadConfig:
         for name in self.pipelines:
             if type(name) is not str:
                 raise ConfigError(f"pipelines.{name} is no text; put it in quotes")
-        chosen = [parse_pipeline(str(text)) for text in (self.pipeline, *self.pipelines.values())]
+        chosen = [parse_pipeline(t) for t in (self.pipeline, *map(self.entry, self.pipelines))]
         masters = bool(self.master_key_file) + bool(self.key_service)
         needs_keys = masters or self.key_directory or any(ENCRYPT in each for each in chosen)
         if needs_keys and not (masters == 1 and self.key_directory):

@@ -207,8 +207,7 @@ class Pipelines:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""
         tenant, config = namespace.name, self._config
         # All entries count, so that one for a namespace cannot end its tenant's encryption.
-        entries = [str(config.pipelines.get(name, "")) for name in names_of(tenant)]
-        chosen = _merged(*entries, config.pipeline, asked)
+        chosen = _merged(*map(config.entry, names_of(tenant)), config.pipeline, asked)
         dtype, group = _elements(namespace) if QUANTISE in chosen else (Recipe().dtype, 0)
         cipher = self._ciphers.of(tenant) if self._ciphers else None
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import defaultdict
@@ -13,6 +14,7 @@ from kvlane.codecs.steps import ALGORITHMS, KEY_BYTES, TAG_BYTES
 from kvlane.config import load_file, setting
 from kvlane.control.v1.control_pb2 import OffloadOperation
 from kvlane.errors import ConfigError
+from kvlane.shown_values import shown
 
 _FOLDER = Path(__file__).with_name("profiles")
 Way = tuple[str, bool]
@@ -47,6 +49,11 @@ class Accelerators:
     def __init__(self, profile: str, *, model_rates: bool) -> None:
         """``profile`` is a shipped profile's name, or a file."""
         shipped = {path.stem: path for path in _FOLDER.glob("*.yaml")}
+        if profile not in shipped and profile != "-" and not os.path.exists(profile):
+            raise ConfigError(
+                f"offload.profile: {shown(profile)} is neither a profile nor a file; name one of "
+                f"{', '.join(sorted(shipped))}, or a file that exists"
+            )
         loaded = load_file(DeviceProfile, shipped.get(profile, profile), "offload.profile")
         self.name, self.max_buffer_bytes = loaded.name, loaded.max_buffer_mib << 20
         self.bytes_per_s: dict[Way, float] = {

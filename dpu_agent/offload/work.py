@@ -200,8 +200,10 @@ class StoreWork(Work):
         try:
             item.length = self.pipeline.encode(self._keys[item.position].tobytes(), source, out)
             item.checksum = crc32_of(out[: item.length].data)
-        except CodecError:
+        except OutputTooSmallError:
             item.status = KeyStatus.BAD_LENGTH
+        except CodecError:
+            item.status = KeyStatus.BAD_DATA
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Fill the slot. PUBLISH frees the slots of the items that are not OK."""

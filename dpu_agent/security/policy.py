@@ -19,6 +19,7 @@ _RULE_KEYS = ("identities", "tenants", "namespaces", "operations", "service_clas
 _IDENTITY = re.compile(r"\*|spiffe://[a-z0-9._-]+(/[\w.-]+)*/([\w.-]+\*?|\*)", re.ASCII)
 _NAMESPACE = re.compile(r"\*|[^*,]+\*?")
 _TENANT = re.compile(r"[^*,]*[^*,/]")
+_CURLY_QUOTES = set("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _OPERATION = re.compile("|".join(OPERATIONS))
 _CLASS = re.compile("|".join(SERVICE_CLASSES))
 
@@ -134,6 +135,8 @@ def _rule(node: yaml.Node) -> AccessRule:
             if not isinstance(item, yaml.ScalarNode):
                 _fail(item, f"{key} has a nested entry; write {remedy}")
             text = item.value
+            if item.style is None and _CURLY_QUOTES & {text[:1], text[-1:]}:
+                _fail(item, f'{text[:200]!r} has curly quotes; write straight ones, as in "*"')
             if not (form.fullmatch(text) and text.isprintable() and text == text.strip()):
                 _fail(item, f"{text[:200]!r} is not valid in {key}; write {remedy}")
         return tuple(item.value for item in items)
