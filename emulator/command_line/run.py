@@ -48,7 +48,7 @@ def run(
     words: tuple[str, ...],
     **options: str | int | None,
 ) -> None:
-    """Run any RDMA program on emulated devices.
+    """Run an RDMA program on emulated devices.
 
     PROGRAM and its children find the devices through libibverbs and librdmacm. They need no root,
     kernel module or hardware. The exit code is the program's.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import itertools
+import logging
 import secrets
 import time
 from contextlib import nullcontext, suppress
@@ -20,6 +21,7 @@ from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpCmHeader
 from kvlane.errors import VerbsError
 
+_log = logging.getLogger(__name__)
 _LISTENER_GRACE_S, _LISTENER_POLL_S = 1.0, 0.005
 _source_ports = itertools.count(secrets.randbelow(len(EPHEMERAL_PORTS)))
 """A client's port only names it to its peer, so the port needs no claim."""
@@ -61,6 +63,12 @@ class ProgramEndpoint(Endpoint):
         if ip is None or ip.is_unspecified:
             ip = source_towards(remote.ip, self.devices)
         if ip is None or ip.version != remote.ip.version or not device_of(ip, self.devices):
+            _log.warning(
+                "resolve_addr is refused: no device reaches %s from %s; use the address %s",
+                remote.ip,
+                ip or "any address",
+                addresses_of(self.devices[0])[0] if self.devices else "of a device",
+            )
             return
         port = port or EPHEMERAL_PORTS[next(_source_ports) % len(EPHEMERAL_PORTS)]
         self.bind(SocketAddress(ip, port), "")

@@ -338,6 +338,8 @@ class ProgramContext:
     def on_modify_qp(self, index: int, mask: int, *words: int) -> None:
         """Change a queue pair's attributes."""
         _require(index, self._qps, "queue pair")
+        if unknown := mask & ~sum(QpMask):
+            raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
         with self._port.engine() as engine:
             if self._index not in self._port.on_fault and new.qp_state == QpState.RTR:

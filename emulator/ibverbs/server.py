@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import logging
 import os
 import secrets
@@ -19,6 +20,7 @@ from emulator.ibverbs.requests import Reply, RequestHandler, answer, peer_of, re
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
 from kvlane.jit.ahead import compile_sets
+from kvlane.report.plain_text import plain_text
 from kvlane.warm_ups import IBVERBS, device_sets
 
 _log = logging.getLogger(__name__)
@@ -45,6 +47,10 @@ class _Visitor:
 
     def on_get_device_list(self) -> Reply:
         return Reply([port.device.guid for port in self._ports])
+
+    def on_explain(self, *words: int) -> None:
+        text = array.array("q", words).tobytes().partition(b"\0")[0]
+        _log.warning("%s", plain_text(text.decode(errors="replace")))
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)

@@ -2,6 +2,8 @@
 
 #include <fcntl.h>
 #include <poll.h>
+#include <stdarg.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -128,7 +130,7 @@ int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *n
     int error = EIO, cancel_state;
 
     if (channel->fd < 0)
-        return errno = EBADF;
+        return REFUSE(name, EBADF, KV_INHERITED);
     strncpy(padded, name, sizeof padded - 1);
     pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
     pthread_mutex_lock(&channel->lock);
@@ -151,7 +153,7 @@ int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char
         int timeout_ms = fcntl(event_fd, F_GETFL) & O_NONBLOCK ? 0 : -1;
 
         if (channel->fd < 0)
-            return EBADF;
+            return REFUSE(name, EBADF, KV_INHERITED);
         if (TEMP_FAILURE_RETRY(poll(watched, COUNT(watched), timeout_ms)) == 0)
             return EAGAIN;
         if (watched[0].revents & POLLNVAL)
@@ -159,4 +161,26 @@ int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char
         error = KV_ASK(channel, reply, name);
     }
     return error;
+}
+
+/* The reason takes a socket of its own, since many calls name no context. */
+int kv_refuse(bool *is_told, const char *call, int error, const char *reason, ...)
+{
+    int64_t words[KV_MAX_WORDS] = {0};
+    struct kv_channel channel;
+    int cancel_state;
+    va_list values;
+
+    if (__atomic_exchange_n(is_told, true, __ATOMIC_RELAXED))
+        return errno = error;
+    int used = snprintf((char *)words, sizeof words, "%s is refused: ", call);
+    va_start(values, reason);
+    vsnprintf((char *)words + used, sizeof words - used, reason, values);
+    va_end(values);
+    pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
+    if (!kv_connect(&channel))
+        kv_request(&channel, NULL, "explain", words, COUNT(words));
+    kv_disconnect(&channel);
+    pthread_setcancelstate(cancel_state, NULL);
+    return errno = error;
 }

@@ -12,6 +12,7 @@
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
 #define KV_MAX_FDS 8
+#define KV_INHERITED "the object belongs to the parent process; create a new one after fork"
 
 struct kv_channel {
     int fd; /* -1 once closed, and in a forked child */
@@ -43,6 +44,18 @@ bool kv_server_is_gone(struct kv_channel *channel);
 /* Fetch an event by the request `name`. Wait for `event_fd` unless that is non-blocking. */
 int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char *name,
                   int event_fd);
+
+/* Have the server print why `call` fails, unless `*is_told`. Set errno to `error`, and return it. */
+__attribute__((cold, format(printf, 4, 5))) int kv_refuse(bool *is_told, const char *call,
+                                                          int error, const char *reason, ...);
+
+/* Each place tells its reason once in a process, because programs retry in loops. */
+#define REFUSE(call, ...)                                                                          \
+    ({                                                                                             \
+        static bool is_told;                                                                       \
+        kv_refuse(&is_told, call, __VA_ARGS__);                                                    \
+    })
+#define LACKS(call, feature) REFUSE(call, EOPNOTSUPP, "the emulated device has no " feature)
 
 static inline void *kv_null(int error)
 {

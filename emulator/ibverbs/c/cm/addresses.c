@@ -17,7 +17,8 @@ static int put_address(struct kv_address *to, const struct sockaddr *from)
     else if (from->sa_family == AF_INET6)
         memcpy(to->ip, &v6->sin6_addr, sizeof v6->sin6_addr);
     else
-        return EAFNOSUPPORT;
+        return REFUSE("an address", EAFNOSUPPORT, "its family is %d; use AF_INET or AF_INET6",
+                      from->sa_family);
     to->ip_version = from->sa_family == AF_INET ? 4 : 6;
     to->port = ntohs(v4->sin_port); /* both families keep the port at one offset */
     return 0;
@@ -134,7 +135,7 @@ int rdma_getaddrinfo(const char *node, const char *service, const struct rdma_ad
     static const struct rdma_addrinfo no_hints;
 
     if (!node && !service && !hints)
-        return kv_minus_one(EINVAL);
+        return INVALID("node, service and hints are NULL; pass one");
     hints = hints ?: &no_hints;
     bool is_datagram = hints->ai_qp_type == IBV_QPT_UD || hints->ai_port_space == RDMA_PS_UDP;
     struct rdma_addrinfo *info = calloc(1, sizeof *info);

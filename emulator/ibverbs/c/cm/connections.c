@@ -13,7 +13,7 @@ static int retries(int wanted) { return wanted < MAX_RETRIES ? wanted : MAX_RETR
 static int offer(struct rdma_cm_id *id, const char *name, const struct rdma_conn_param *given)
 {
     if (!given && !id->qp && id->ps != RDMA_PS_UDP)
-        return EINVAL;
+        return REFUSE(name, EINVAL, "the ID has no queue pair; create one, or pass its number");
     given = given ?: &largest;
     struct {
         int64_t id;
@@ -54,18 +54,20 @@ int rdma_reject(struct rdma_cm_id *id, const void *data, uint8_t length)
 
 int rdma_establish(struct rdma_cm_id *id)
 {
-    return kv_minus_one(id->qp ? EINVAL : ASK(id, NULL, "establish"));
+    if (id->qp)
+        return INVALID("an ID with a queue pair establishes by itself; leave the call out");
+    return kv_minus_one(ASK(id, NULL, "establish"));
 }
 
 /* Nothing is to be done: the REP is repeated until the peer's RTU arrives. */
 int rdma_notify(struct rdma_cm_id *id, enum ibv_event_type event)
 {
-    return kv_minus_one(event == IBV_EVENT_COMM_EST ? 0 : EINVAL);
+    return event == IBV_EVENT_COMM_EST ? 0 : INVALID("the event is not IBV_EVENT_COMM_EST");
 }
 
 int rdma_disconnect(struct rdma_cm_id *id)
 {
     if (id->ps == RDMA_PS_UDP)
-        return kv_minus_one(EINVAL);
+        return INVALID("an ID of RDMA_PS_UDP has no connection; destroy it instead");
     return kv_minus_one(kv_fail_qp(id) ?: COMPLETED(id, ASK(id, NULL, "disconnect")));
 }

@@ -154,10 +154,10 @@ static int take_event(struct rdma_event_channel *channel, struct rdma_cm_event *
 int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event **result)
 {
     if (!channel || !result)
-        return kv_minus_one(EINVAL);
+        return INVALID("the channel or the place for the event is NULL");
     struct pollfd watched[] = {{.fd = channel->fd, .events = POLLIN}, {.fd = kv_session.fd}};
     int timeout_ms = fcntl(channel->fd, F_GETFL) & O_NONBLOCK ? 0 : -1;
-    int error = kv_session.fd < 0 ? EBADF : EAGAIN;
+    int error = kv_session.fd < 0 ? REFUSE(__func__, EBADF, KV_INHERITED) : EAGAIN;
 
     while (error == EAGAIN && TEMP_FAILURE_RETRY(poll(watched, COUNT(watched), timeout_ms)))
         error = watched[0].revents & POLLNVAL ? EBADF : take_event(channel, result);
@@ -167,7 +167,7 @@ int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event *
 int rdma_ack_cm_event(struct rdma_cm_event *event)
 {
     if (!event)
-        return kv_minus_one(EINVAL);
+        return INVALID("the event is NULL");
     kv_acknowledge(owner_of((struct kv_event *)event));
     free(event);
     return 0;

@@ -59,7 +59,7 @@ int rdma_create_id(struct rdma_event_channel *channel, struct rdma_cm_id **resul
 int rdma_migrate_id(struct rdma_cm_id *id, struct rdma_event_channel *channel)
 {
     if (kv_id_of(id)->is_synchronous && (!channel || channel == id->channel))
-        return kv_minus_one(EINVAL);
+        return INVALID("the ID is synchronous already; name another channel");
     return kv_minus_one(attach(id, channel, "migrate_id"));
 }
 
@@ -133,12 +133,12 @@ int rdma_get_request(struct rdma_cm_id *listener, struct rdma_cm_id **result)
     struct rdma_cm_event *event;
 
     if (!kv_id_of(listener)->is_synchronous)
-        return kv_minus_one(EINVAL);
+        return INVALID("the listener has an event channel; use rdma_get_cm_event");
     if (rdma_get_cm_event(listener->channel, &event))
         return -1;
     if (event->event != RDMA_CM_EVENT_CONNECT_REQUEST) {
         rdma_ack_cm_event(event);
-        return kv_minus_one(EINVAL);
+        return INVALID("the next event is no request; pass an ID that listens");
     }
     struct rdma_cm_id *id = event->id;
     id->event = event;
@@ -151,9 +151,9 @@ int rdma_set_option(struct rdma_cm_id *id, int level, int name, void *value, siz
     bool is_flag = name == RDMA_OPTION_ID_REUSEADDR || name == RDMA_OPTION_ID_AFONLY;
 
     if (level != RDMA_OPTION_ID || name < 0 || name > RDMA_OPTION_ID_ACK_TIMEOUT)
-        return kv_minus_one(EOPNOTSUPP);
+        return kv_minus_one(LACKS(__func__, "options but TOS, REUSEADDR, AFONLY and ACK_TIMEOUT"));
     if (!value || length != (is_flag ? sizeof(int) : sizeof(uint8_t)))
-        return kv_minus_one(EINVAL);
+        return INVALID("the value has %zu bytes; pass %s", length, is_flag ? "an int" : "one byte");
     int number = is_flag ? *(int *)value : *(uint8_t *)value;
     return kv_minus_one(ASK(id, NULL, "set_option", name, number));
 }

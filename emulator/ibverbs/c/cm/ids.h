@@ -75,6 +75,9 @@ int kv_complete(struct rdma_cm_id *id);
 int kv_start_qp(struct rdma_cm_id *id, const struct rdma_conn_param *limits);
 int kv_fail_qp(struct rdma_cm_id *id);
 
+/* Fail with EINVAL as the calls of librdmacm do, and tell why. */
+#define INVALID(...) kv_minus_one(REFUSE(__func__, EINVAL, __VA_ARGS__))
+
 static inline int kv_errno_of(int result) { return result ? errno : 0; }
 
 #pragma GCC visibility pop

@@ -99,7 +99,7 @@ int rdma_create_qp_ex(struct rdma_cm_id *id, struct ibv_qp_init_attr_ex *init)
         init->pd = id->pd;
     init->comp_mask |= IBV_QP_INIT_ATTR_PD;
     if (id->qp || !id->verbs || init->pd->context != id->verbs)
-        return kv_minus_one(EINVAL);
+        return INVALID("the ID needs an address, a domain of its device, and no queue pair yet");
     struct ibv_cq *send_cq = init->send_cq, *recv_cq = init->recv_cq;
     int error = create_qp(id, init);
     if (error) {
@@ -136,7 +136,7 @@ int rdma_create_srq(struct rdma_cm_id *id, struct ibv_pd *pd, struct ibv_srq_ini
 {
     pd = pd ?: id->pd;
     if (id->srq || !id->verbs || pd->context != id->verbs)
-        return kv_minus_one(EINVAL);
+        return INVALID("the ID needs an address, a domain of its device, and no shared queue yet");
     if (!(id->srq = ibv_create_srq(pd, init)))
         return -1;
     id->pd = pd;
@@ -146,7 +146,7 @@ int rdma_create_srq(struct rdma_cm_id *id, struct ibv_pd *pd, struct ibv_srq_ini
 int rdma_create_srq_ex(struct rdma_cm_id *id, struct ibv_srq_init_attr_ex *init)
 {
     if (init->comp_mask & IBV_SRQ_INIT_ATTR_TYPE && init->srq_type != IBV_SRQT_BASIC)
-        return kv_minus_one(EOPNOTSUPP);
+        return kv_minus_one(LACKS(__func__, "XRC or tag matching; use IBV_SRQT_BASIC"));
     struct ibv_pd *pd = init->comp_mask & IBV_SRQ_INIT_ATTR_PD ? init->pd : NULL;
     return rdma_create_srq(id, pd, (struct ibv_srq_init_attr *)init);
 }

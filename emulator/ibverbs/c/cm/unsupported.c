@@ -2,15 +2,20 @@
 #include "channel.h"
 
 /* A long serves callers that expect an int, an ssize_t or an off_t. */
-#define FAILS(name) long name(void) { return kv_minus_one(EOPNOTSUPP); }
+#define FAILS(name, feature) long name(void) { return kv_minus_one(LACKS(#name, feature)); }
+#define ECE(name) FAILS(name, "enhanced connection establishment")
+#define MULTICAST(name) FAILS(name, "multicast groups; send to each peer")
+#define LOOKUP(name) FAILS(name, "lookup of services; use rdma_getaddrinfo")
+#define RSOCKET(name) FAILS(name, "rsockets; use sockets, or verbs")
 
-FAILS(rdma_get_remote_ece) FAILS(rdma_join_multicast) FAILS(rdma_join_multicast_ex)
-FAILS(rdma_leave_multicast) FAILS(rdma_query_addrinfo) FAILS(rdma_reject_ece)
-FAILS(rdma_resolve_addrinfo) FAILS(rdma_set_local_ece) FAILS(rdma_write_cm_event)
+ECE(rdma_get_remote_ece) ECE(rdma_reject_ece) ECE(rdma_set_local_ece)
+MULTICAST(rdma_join_multicast) MULTICAST(rdma_join_multicast_ex) MULTICAST(rdma_leave_multicast)
+LOOKUP(rdma_query_addrinfo) LOOKUP(rdma_resolve_addrinfo)
+FAILS(rdma_write_cm_event, "events of a program's own")
 
-/* rsockets */
-FAILS(raccept) FAILS(rbind) FAILS(rclose) FAILS(rconnect) FAILS(repoll_create) FAILS(repoll_ctl)
-FAILS(repoll_wait) FAILS(rfcntl) FAILS(rgetpeername) FAILS(rgetsockname) FAILS(rgetsockopt)
-FAILS(riomap) FAILS(riounmap) FAILS(riowrite) FAILS(rlisten) FAILS(rpoll) FAILS(rread) FAILS(rreadv)
-FAILS(rrecv) FAILS(rrecvfrom) FAILS(rrecvmsg) FAILS(rselect) FAILS(rsend) FAILS(rsendmsg)
-FAILS(rsendto) FAILS(rsetsockopt) FAILS(rshutdown) FAILS(rsocket) FAILS(rwrite) FAILS(rwritev)
+RSOCKET(raccept) RSOCKET(rbind) RSOCKET(rclose) RSOCKET(rconnect) RSOCKET(repoll_create)
+RSOCKET(repoll_ctl) RSOCKET(repoll_wait) RSOCKET(rfcntl) RSOCKET(rgetpeername) RSOCKET(rgetsockname)
+RSOCKET(rgetsockopt) RSOCKET(riomap) RSOCKET(riounmap) RSOCKET(riowrite) RSOCKET(rlisten)
+RSOCKET(rpoll) RSOCKET(rread) RSOCKET(rreadv) RSOCKET(rrecv) RSOCKET(rrecvfrom) RSOCKET(rrecvmsg)
+RSOCKET(rselect) RSOCKET(rsend) RSOCKET(rsendmsg) RSOCKET(rsendto) RSOCKET(rsetsockopt)
+RSOCKET(rshutdown) RSOCKET(rsocket) RSOCKET(rwrite) RSOCKET(rwritev)

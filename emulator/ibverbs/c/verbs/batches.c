@@ -10,7 +10,8 @@ static void note(struct ibv_qp_ex *qp, int error)
 
 static struct kv_submission *last(struct ibv_qp_ex *qp)
 {
-    note(qp, own(qp)->batch_count ? 0 : EINVAL);
+    if (!own(qp)->batch_count)
+        note(qp, REFUSE("wr_set", EINVAL, "the batch is empty; begin a request first"));
     return &own(qp)->batch[(own(qp)->batch_count ?: 1) - 1];
 }
 

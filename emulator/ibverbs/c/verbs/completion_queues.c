@@ -50,7 +50,8 @@ struct ibv_cq *ibv_create_cq(struct ibv_context *context, int depth, void *cq_co
                              struct ibv_comp_channel *channel, int vector)
 {
     if (vector < 0 || vector >= context->num_comp_vectors)
-        return kv_null(EINVAL);
+        return kv_null(REFUSE("create_cq", EINVAL, "comp_vector is %d; use 0 to %d", vector,
+                              context->num_comp_vectors - 1));
     struct kv_cq *cq = calloc(1, sizeof *cq);
     struct kv_reply reply;
     int error = cq ? ASK(context, &reply, "create_cq", depth, handle_of(channel)) : ENOMEM;
@@ -74,10 +75,12 @@ static struct ibv_cq_ex *create_cq_ex(struct ibv_context *context, struct ibv_cq
 {
     uint32_t flags = init->comp_mask & IBV_CQ_INIT_ATTR_MASK_FLAGS ? init->flags : 0;
 
-    if (init->wc_flags & ~(IBV_WC_STANDARD_FLAGS | IBV_WC_EX_WITH_COMPLETION_TIMESTAMP) ||
-        init->comp_mask & ~IBV_CQ_INIT_ATTR_MASK_FLAGS ||
-        flags & ~IBV_CREATE_CQ_ATTR_SINGLE_THREADED)
-        return kv_null(EOPNOTSUPP);
+    if (init->wc_flags & ~(IBV_WC_STANDARD_FLAGS | IBV_WC_EX_WITH_COMPLETION_TIMESTAMP))
+        return kv_null(LACKS("create_cq_ex", "wc_flags but the standard ones and the timestamp"));
+    if (init->comp_mask & ~IBV_CQ_INIT_ATTR_MASK_FLAGS)
+        return kv_null(LACKS("create_cq_ex", "parent domains; leave them out of comp_mask"));
+    if (flags & ~IBV_CREATE_CQ_ATTR_SINGLE_THREADED)
+        return kv_null(LACKS("create_cq_ex", "flags but IBV_CREATE_CQ_ATTR_SINGLE_THREADED"));
     return (struct ibv_cq_ex *)ibv_create_cq(context, init->cqe, init->cq_context, init->channel,
                                              init->comp_vector);
 }
@@ -131,7 +134,7 @@ int ibv_get_cq_event(struct ibv_comp_channel *channel, struct ibv_cq **out, void
     int64_t number;
 
     if (context->channel.fd < 0)
-        return kv_minus_one(EBADF);
+        return kv_minus_one(REFUSE("get_cq_event", EBADF, KV_INHERITED));
     for (bool found = false; !found;) { /* the event of a destroyed queue is skipped */
         ssize_t received = read(channel->fd, &number, sizeof number);
         if (received != sizeof number)

@@ -84,6 +84,7 @@ static void fill_public(struct kv_context *context, struct ibv_device *device, i
     kv_add_cqs(verbs);
     kv_add_qps(verbs);
     kv_add_posting(verbs);
+    kv_add_absent(verbs);
 }
 
 struct ibv_context *ibv_open_device(struct ibv_device *device)

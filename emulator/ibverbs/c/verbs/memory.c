@@ -43,11 +43,17 @@ static int prepare(struct kv_mr *mr)
 {
     mr->access &= ~(IBV_ACCESS_OPTIONAL_RANGE | IBV_ACCESS_HUGETLB);
     if (mr->access & IBV_ACCESS_ON_DEMAND)
-        return EOPNOTSUPP;
-    if (mr->access & ~KNOWN_ACCESS || mr->public.length == 0)
-        return EINVAL;
+        return LACKS("reg_mr", "on-demand paging; leave IBV_ACCESS_ON_DEMAND out");
+    if (mr->access & ~KNOWN_ACCESS)
+        return REFUSE("reg_mr", EINVAL, "the access flags %#x are unknown; leave them out",
+                      mr->access & ~KNOWN_ACCESS);
+    if (mr->public.length == 0)
+        return REFUSE("reg_mr", EINVAL, "the length is 0; register at least one byte");
     bool writes = mr->access & IBV_ACCESS_LOCAL_WRITE;
-    return populate(mr->public.addr, mr->public.length, writes) ? 0 : EFAULT;
+    if (populate(mr->public.addr, mr->public.length, writes))
+        return 0;
+    return REFUSE("reg_mr", EFAULT, "the %zu bytes at %p are not all %s; register mapped memory",
+                  mr->public.length, mr->public.addr, writes ? "writable" : "readable");
 }
 
 struct ibv_mr *ibv_reg_mr_iova2(struct ibv_pd *pd, void *address, size_t nbytes, uint64_t iova,
@@ -94,7 +100,9 @@ int ibv_rereg_mr(struct ibv_mr *mr, int flags, struct ibv_pd *pd, void *address,
         changed.public.pd = pd;
     if (flags & IBV_REREG_MR_CHANGE_ACCESS)
         changed.access = access;
-    int error = flags & ~IBV_REREG_MR_FLAGS_SUPPORTED ? EINVAL : prepare(&changed);
+    int error = flags & ~IBV_REREG_MR_FLAGS_SUPPORTED
+                    ? REFUSE("rereg_mr", EINVAL, "the flags %#x include an unknown one", flags)
+                    : prepare(&changed);
     if (!error)
         error = ASK(mr->context, NULL, "rereg_mr", mr->handle, changed.public.pd->handle,
                     (intptr_t)changed.public.addr, changed.public.length, changed.iova,

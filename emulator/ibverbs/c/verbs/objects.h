@@ -106,7 +106,9 @@ static inline struct kv_context *kv_context_of(struct ibv_context *public)
 /* Return an errno if the context is inherited by fork or has failed, else 0. */
 static inline int kv_context_error(struct kv_context *context)
 {
-    return context->channel.fd < 0 ? EBADF : LOAD(context->page->failed) ? EIO : 0;
+    if (context->channel.fd < 0)
+        return REFUSE("a verb", EBADF, KV_INHERITED);
+    return LOAD(context->page->failed) ? EIO : 0;
 }
 
 /* Free an object that could not be created, and return NULL. */
@@ -165,6 +167,7 @@ void kv_add_windows(struct verbs_context *verbs);
 void kv_add_cqs(struct verbs_context *verbs);
 void kv_add_qps(struct verbs_context *verbs);
 void kv_add_posting(struct verbs_context *verbs);
+void kv_add_absent(struct verbs_context *verbs);
 
 /* device.c */
 void *kv_map(int fd, size_t nbytes);

@@ -55,7 +55,8 @@ int ibv_init_ah_from_wc(struct ibv_context *context, uint8_t port, struct ibv_wc
                         struct ibv_grh *grh, struct ibv_ah_attr *path)
 {
     if (!(wc->wc_flags & IBV_WC_GRH))
-        return kv_minus_one(EINVAL);
+        return kv_minus_one(REFUSE("init_ah_from_wc", EINVAL,
+                                   "the completion has no GRH; pass that of a received datagram"));
     const uint8_t *ipv4 = (uint8_t *)grh + IPV4_AT;
     uint32_t first_word = be32toh(grh->version_tclass_flow);
     bool is_ipv6 = first_word >> 28 == 6;
@@ -66,10 +67,12 @@ int ibv_init_ah_from_wc(struct ibv_context *context, uint8_t port, struct ibv_wc
     path->grh.traffic_class = is_ipv6 ? first_word >> 20 : ipv4[IPV4_TOS];
     path->grh.flow_label = is_ipv6 ? first_word & 0xfffff : 0;
     path->grh.hop_limit = MAX_HOPS;
-    for (; !ibv_query_gid(context, port, path->grh.sgid_index, &candidate); path->grh.sgid_index++)
-        if (!memcmp(&candidate, &own, sizeof own))
+    for (int index = 0; index < kv_context_of(context)->gid_count; path->grh.sgid_index = ++index)
+        if (!ibv_query_gid(context, port, index, &candidate) &&
+            !memcmp(&candidate, &own, sizeof own))
             return 0;
-    return -1;
+    return kv_minus_one(REFUSE("init_ah_from_wc", EINVAL,
+                               "the GRH names no GID of this port; pass the receive's buffer"));
 }
 
 struct ibv_ah *ibv_create_ah_from_wc(struct ibv_pd *pd, struct ibv_wc *wc, struct ibv_grh *grh,

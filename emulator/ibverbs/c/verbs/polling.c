@@ -58,7 +58,7 @@ static int take(struct kv_cq *cq)
     struct kv_cq_page *page = cq->page;
 
     if (LOAD(page->overrun))
-        return EOVERFLOW;
+        return REFUSE("poll_cq", EOVERFLOW, "the queue has overrun; poll sooner, or enlarge it");
     if (page->head >= LOAD(page->tail))
         return ENOENT;
     /* This check follows the tail's, because a failed context's completions may be untrue. */
@@ -81,7 +81,7 @@ static int start_poll(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options
     int error = kv_context_error(kv_context_of(public->context));
 
     if (error || options->comp_mask)
-        return error ?: EINVAL;
+        return error ?: REFUSE("start_poll", EINVAL, "comp_mask has unknown bits; pass 0");
     pthread_mutex_lock(&cq->lock);
     if ((error = take(cq)))
         end_poll(public);

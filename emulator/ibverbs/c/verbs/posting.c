@@ -41,7 +41,9 @@ static int make_room(struct kv_context *context, struct kv_work_queue *queue, in
     int error = 0, cancel_state;
 
     if (queue->posted - LOAD(context->device->retired[queue->number]) + count > queue->depth)
-        return ENOMEM;
+        return REFUSE("a work request", ENOMEM,
+                      "its queue of %lld is full; poll for completions, or enlarge the queue",
+                      (long long)queue->depth);
     while (!error && context->page->tail - LOAD(context->page->head) >= KV_SUBMISSIONS) {
         pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
         ring_doorbell(context);
@@ -86,7 +88,8 @@ static void submit_send(struct kv_context *context, struct kv_qp *qp)
 int kv_put_elements(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_sge *list, size_t n)
 {
     if (n > (size_t)qp->sends.max_sge)
-        return EINVAL;
+        return REFUSE("post_send", EINVAL, "num_sge is %zd; raise max_send_sge, which is %d", n,
+                      qp->sends.max_sge);
     PUT_ELEMENTS(work, list, n);
     return 0;
 }
@@ -100,9 +103,11 @@ int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *dat
 {
     struct kv_wqe *work = &entry->send;
 
-    if (!carries_payload(work->opcode) || work->num_sge ||
-        nbytes > (size_t)(qp->cap.max_inline_data - work->length))
-        return EINVAL;
+    if (!carries_payload(work->opcode) || work->num_sge)
+        return REFUSE("post_send", EINVAL, "only a SEND or WRITE without other data can be inline");
+    if (nbytes > (size_t)(qp->cap.max_inline_data - work->length))
+        return REFUSE("post_send", EINVAL, "%zu bytes are inline; raise max_inline_data, which is %u",
+                      (size_t)work->length + nbytes, qp->cap.max_inline_data);
     if (nbytes)
         memcpy(entry->inlined + work->length, data, nbytes);
     work->length += nbytes;
@@ -115,7 +120,7 @@ int kv_put_destination(struct kv_wqe *work, struct ibv_ah *public, uint32_t qpn,
     struct kv_ah *ah = (struct kv_ah *)public;
 
     if (!ah)
-        return EINVAL;
+        return REFUSE("post_send", EINVAL, "the datagram has no address handle; set wr.ud.ah");
     work->ud_hi = be64toh(ah->route.dgid.global.subnet_prefix);
     work->ud_lo = be64toh(ah->route.dgid.global.interface_id);
     work->ud_local_hi = ah->local_hi;
@@ -133,7 +138,7 @@ static int put_bind(struct kv_wqe *work, const struct ibv_send_wr *wr)
     const struct ibv_mw_bind_info *bind = &wr->bind_mw.bind_info;
 
     if (!wr->bind_mw.mw || (bind->length && !bind->mr))
-        return EINVAL;
+        return REFUSE("post_send", EINVAL, "the bind lacks its window or its region; set both");
     work->mw_key = wr->bind_mw.mw->rkey;
     work->mw_new_key = wr->bind_mw.rkey;
     work->mw_lkey = bind->mr ? bind->mr->lkey : 0;
@@ -147,8 +152,11 @@ static int put_bind(struct kv_wqe *work, const struct ibv_send_wr *wr)
 int kv_put_operation(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_send_wr *wr)
 {
     memset(work, 0, offsetof(struct kv_wqe, sge_addr));
-    if (qp->public.state < IBV_QPS_RTS || wr->opcode >= 64 || !(qp->opcodes >> wr->opcode & 1))
-        return EINVAL;
+    if (qp->public.state < IBV_QPS_RTS)
+        return REFUSE("post_send", EINVAL, "the queue pair is not ready; move it to RTS first");
+    if (wr->opcode >= 64 || !(qp->opcodes >> wr->opcode & 1))
+        return REFUSE("post_send", EINVAL, "QP type %d has no opcode %u", qp->public.qp_type,
+                      wr->opcode);
     work->wr_id = wr->wr_id;
     work->opcode = wr->opcode;
     work->send_flags = wr->send_flags & ~IBV_SEND_INLINE;
@@ -232,12 +240,18 @@ int kv_post_batch(struct kv_qp *qp)
 static int post_receives(struct kv_context *context, struct kv_work_queue *queue,
                          struct ibv_recv_wr *wr, struct ibv_recv_wr **refused)
 {
-    int error = queue ? lock_ring(context) : EINVAL;
+    int error = queue ? lock_ring(context)
+                      : REFUSE("post_recv", EINVAL,
+                               "the queue pair is in RESET or has a shared receive queue; "
+                               "move it to INIT, or use ibv_post_srq_recv");
 
     if (!error) {
         for (; wr; wr = wr->next) {
             bool fits = wr->num_sge >= 0 && wr->num_sge <= queue->max_sge;
-            if ((error = fits ? make_room(context, queue, 1) : EINVAL))
+            error = fits ? make_room(context, queue, 1)
+                         : REFUSE("post_recv", EINVAL, "num_sge is %d; raise the queue's limit of %d",
+                                  wr->num_sge, queue->max_sge);
+            if (error)
                 break;
             struct kv_rqe *receive = &next_entry(context)->receive;
             receive->wr_id = wr->wr_id;

@@ -14,6 +14,11 @@ static int hand_over(void *theirs, size_t their_bytes, const void *ours, size_t 
     return 0;
 }
 
+static int check_port(uint32_t port)
+{
+    return port == PORT ? 0 : REFUSE("a query", EINVAL, "there is no port %u; use port 1", port);
+}
+
 int ibv_query_device(struct ibv_context *context, struct ibv_device_attr *out)
 {
     *out = (struct ibv_device_attr){KV_DEVICE_LIMITS, .fw_ver = KV_FIRMWARE,
@@ -51,7 +56,7 @@ static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port
                                 .link_layer = IBV_LINK_LAYER_ETHERNET,
                                 .flags = IBV_QPF_GRH_REQUIRED};
 
-    return port == PORT ? hand_over(out, nbytes, &all, sizeof all) : (errno = EINVAL);
+    return check_port(port) ?: hand_over(out, nbytes, &all, sizeof all);
 }
 
 int(ibv_query_port)(struct ibv_context *context, uint8_t port, struct _compat_ibv_port_attr *out)
@@ -59,15 +64,19 @@ int(ibv_query_port)(struct ibv_context *context, uint8_t port, struct _compat_ib
     return query_port(context, port, (void *)out, offsetof(struct ibv_port_attr, port_cap_flags2));
 }
 
-static bool has_gid(struct ibv_context *context, uint32_t port, uint32_t index)
+static int check_gid(struct ibv_context *context, uint32_t port, uint32_t index)
 {
-    return port == PORT && index < (uint32_t)kv_context_of(context)->gid_count;
+    uint32_t count = kv_context_of(context)->gid_count;
+
+    if (index >= count)
+        return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %u", index, count - 1);
+    return check_port(port);
 }
 
 int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ibv_gid *gid)
 {
     struct kv_reply reply;
-    int error = has_gid(context, port, index) ? ASK(context, &reply, "query_gid", index) : EINVAL;
+    int error = check_gid(context, port, index) ?: ASK(context, &reply, "query_gid", index);
 
     if (!error)
         kv_get_gid(gid, reply.words);
@@ -77,7 +86,7 @@ int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ib
 int ibv_query_gid_type(struct ibv_context *context, uint8_t port, unsigned index, int *type)
 {
     *type = SYSFS_ROCE_V2;
-    return kv_minus_one(has_gid(context, port, index) ? 0 : EINVAL);
+    return kv_minus_one(check_gid(context, port, index));
 }
 
 int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index,
@@ -89,9 +98,9 @@ int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index
         .gid_type = IBV_GID_TYPE_ROCE_V2,
         .ndev_ifindex = if_nametoindex(getenv("KVLANE_VERBS_INTERFACE") ?: "lo")};
 
-    if (flags || !has_gid(context, port, index))
-        return errno = EINVAL;
-    if (ibv_query_gid(context, port, index, &entry.gid))
+    if (flags)
+        return REFUSE("query_gid_ex", EINVAL, "the flags are %#x; pass 0", flags);
+    if (check_gid(context, port, index) || ibv_query_gid(context, port, index, &entry.gid))
         return errno;
     return hand_over(out, nbytes, &entry, sizeof entry);
 }
@@ -100,8 +109,10 @@ ssize_t _ibv_query_gid_table(struct ibv_context *context, struct ibv_gid_entry *
                              uint32_t flags, size_t nbytes)
 {
     size_t count = kv_context_of(context)->gid_count;
-    int error = room < count ? EINVAL : 0;
+    int error = 0;
 
+    if (room < count)
+        error = REFUSE("query_gid_table", EINVAL, "the port has %zu GIDs; make room for all", count);
     for (size_t i = 0; i < count && !error; i++)
         error = _ibv_query_gid_ex(context, PORT, i, (void *)out + i * nbytes, flags, nbytes);
     return error ? -error : (ssize_t)count;
@@ -110,12 +121,16 @@ ssize_t _ibv_query_gid_table(struct ibv_context *context, struct ibv_gid_entry *
 int ibv_query_pkey(struct ibv_context *context, uint8_t port, int index, __be16 *pkey)
 {
     *pkey = DEFAULT_PKEY;
-    return kv_minus_one(port == PORT && index == 0 ? 0 : EINVAL);
+    if (index)
+        return kv_minus_one(REFUSE("query_pkey", EINVAL, "there is no P_Key %d; use 0", index));
+    return kv_minus_one(check_port(port));
 }
 
 int ibv_get_pkey_index(struct ibv_context *context, uint8_t port, __be16 pkey)
 {
-    return kv_minus_one(port == PORT && pkey == DEFAULT_PKEY ? 0 : ENOENT);
+    if (port == PORT && pkey == DEFAULT_PKEY)
+        return 0;
+    return kv_minus_one(REFUSE("get_pkey_index", ENOENT, "only port 1 has a P_Key; it is 0xffff"));
 }
 
 static int query_rt_values(struct ibv_context *context, struct ibv_values_ex *values)

@@ -21,9 +21,9 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
     struct kv_reply reply;
 
     if (!opcodes_of(init->qp_type))
-        return kv_null(EOPNOTSUPP);
+        return kv_null(LACKS("create_qp", "XRC, raw or vendor's queue pairs; use RC, UC or UD"));
     if (!init->send_cq || !init->recv_cq)
-        return kv_null(EINVAL);
+        return kv_null(REFUSE("create_qp", EINVAL, "send_cq or recv_cq is NULL; set both"));
     cap.max_send_sge = cap.max_send_sge ?: 1;
     cap.max_recv_sge = cap.max_recv_sge ?: 1;
     if (init->srq)
@@ -62,13 +62,18 @@ static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_in
     const uint32_t known =
         IBV_QP_INIT_ATTR_PD | IBV_QP_INIT_ATTR_CREATE_FLAGS | IBV_QP_INIT_ATTR_SEND_OPS_FLAGS;
     bool has_batches = init->comp_mask & IBV_QP_INIT_ATTR_SEND_OPS_FLAGS;
+    uint64_t lacking = has_batches ? init->send_ops_flags & ~opcodes_of(init->qp_type) : 0;
 
-    if (init->comp_mask & ~known ||
-        (init->comp_mask & IBV_QP_INIT_ATTR_CREATE_FLAGS && init->create_flags) ||
-        (has_batches && init->send_ops_flags & ~opcodes_of(init->qp_type)))
-        return kv_null(EOPNOTSUPP);
+    if (init->comp_mask & ~known)
+        return kv_null(LACKS("create_qp_ex", "XRC, TSO or RSS; leave them out of comp_mask"));
+    if (init->comp_mask & IBV_QP_INIT_ATTR_CREATE_FLAGS && init->create_flags)
+        return kv_null(LACKS("create_qp_ex", "create_flags; pass 0"));
+    if (lacking)
+        return kv_null(REFUSE("create_qp_ex", EOPNOTSUPP,
+                              "QP type %d lacks the send_ops_flags %#llx; leave them out",
+                              init->qp_type, (unsigned long long)lacking));
     if (!(init->comp_mask & IBV_QP_INIT_ATTR_PD))
-        return kv_null(EINVAL);
+        return kv_null(REFUSE("create_qp_ex", EINVAL, "pd is not in comp_mask; add it"));
     struct kv_qp *qp = (struct kv_qp *)ibv_create_qp(init->pd, (struct ibv_qp_init_attr *)init);
     if (qp && has_batches) {
         /* One more entry absorbs the requests of a batch that is too long. */
@@ -84,7 +89,10 @@ static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_in
 
 struct ibv_qp_ex *ibv_qp_to_qp_ex(struct ibv_qp *qp)
 {
-    return ((struct kv_qp *)qp)->batch ? (struct ibv_qp_ex *)qp : NULL;
+    if (((struct kv_qp *)qp)->batch)
+        return (struct ibv_qp_ex *)qp;
+    return kv_null(REFUSE("qp_to_qp_ex", EOPNOTSUPP,
+                          "the queue pair has no send_ops_flags; give them to ibv_create_qp_ex"));
 }
 
 /* Send a request that removes the queue pair's completions; no thread may poll meanwhile. */
@@ -96,7 +104,7 @@ static int request_purge(struct ibv_qp *qp, const char *name, const int64_t *wor
     struct kv_cq *second = (struct kv_cq *)(in_order ? qp->recv_cq : qp->send_cq);
 
     if (channel->fd < 0) /* a forked child may have inherited the locks held */
-        return errno = EBADF;
+        return REFUSE(name, EBADF, KV_INHERITED);
     pthread_mutex_lock(&first->lock);
     pthread_mutex_lock(&second->lock);
     int error = kv_request(channel, NULL, name, words, count);

@@ -3,28 +3,43 @@
 #include "channel.h"
 #include "register_driver.h"
 
-#define NO_OBJECT(name) void *name(void) { return kv_null(EOPNOTSUPP); }
-#define MINUS_ONE(name) int name(void) { return kv_minus_one(EOPNOTSUPP); }
-#define REFUSED(name) int name(void) { return errno = EOPNOTSUPP; }
+#define NO_OBJECT(name, feature) void *name(void) { return kv_null(LACKS(#name, feature)); }
+#define MINUS_ONE(name, feature) int name(void) { return kv_minus_one(LACKS(#name, feature)); }
+#define REFUSED(name, feature) int name(void) { return LACKS(#name, feature); }
 
-NO_OBJECT(ibv_alloc_buf) NO_OBJECT(ibv_alloc_dmah) NO_OBJECT(ibv_create_comp_cntr)
-NO_OBJECT(ibv_import_device) NO_OBJECT(ibv_import_dm) NO_OBJECT(ibv_import_mr)
-NO_OBJECT(ibv_import_pd) NO_OBJECT(ibv_reg_buf_mr) NO_OBJECT(ibv_reg_dmabuf_mr)
-NO_OBJECT(ibv_reg_mr_ex) NO_OBJECT(_verbs_init_and_alloc_context) NO_OBJECT(ibv_dmabuf_heap_alloc)
-NO_OBJECT(ibv_dmabuf_heap_cc_shared_init) NO_OBJECT(verbs_open_device)
+#define BUFFERS "buffers of its own"
+#define COUNTERS "completion counters"
+#define DMA_BUF "dma-buf; register memory with ibv_reg_mr"
+#define ECE "enhanced connection establishment"
+#define IMPORTS "imported objects; open the device in each process"
+#define MULTICAST "multicast groups; send to each peer"
+#define PROVIDERS "vendor's interface; use plain verbs"
 
-MINUS_ONE(ibv_dm_export_dmabuf_fd) MINUS_ONE(ibv_export_buf_dmabuf_fd)
-MINUS_ONE(ibv_read_ibdev_sysfs_file)
+NO_OBJECT(ibv_alloc_buf, BUFFERS) NO_OBJECT(ibv_reg_buf_mr, BUFFERS) REFUSED(ibv_free_buf, BUFFERS)
+NO_OBJECT(ibv_reg_mr_ex, BUFFERS) REFUSED(ibv_query_port_speed, "effective speed")
 
-REFUSED(_ibv_query_comp_cntr_caps) REFUSED(ibv_attach_mcast) REFUSED(ibv_copy_ah_attr_from_kern)
-REFUSED(ibv_copy_path_rec_from_kern) REFUSED(ibv_copy_path_rec_to_kern)
-REFUSED(ibv_copy_qp_attr_from_kern) REFUSED(ibv_dealloc_dmah) REFUSED(ibv_destroy_comp_cntr)
-REFUSED(ibv_detach_mcast) REFUSED(ibv_free_buf) REFUSED(ibv_inc_comp_cntr)
-REFUSED(ibv_inc_err_comp_cntr) REFUSED(ibv_qp_attach_comp_cntr) REFUSED(ibv_query_ece)
-REFUSED(ibv_query_port_speed) REFUSED(ibv_read_comp_cntr) REFUSED(ibv_read_err_comp_cntr)
-REFUSED(ibv_resolve_eth_l2_from_gid) REFUSED(ibv_set_comp_cntr) REFUSED(ibv_set_ece)
-REFUSED(ibv_set_err_comp_cntr) REFUSED(ibv_unimport_dm) REFUSED(ibv_unimport_mr)
-REFUSED(ibv_unimport_pd)
+NO_OBJECT(ibv_create_comp_cntr, COUNTERS) REFUSED(ibv_destroy_comp_cntr, COUNTERS)
+REFUSED(_ibv_query_comp_cntr_caps, COUNTERS) REFUSED(ibv_qp_attach_comp_cntr, COUNTERS)
+REFUSED(ibv_inc_comp_cntr, COUNTERS) REFUSED(ibv_inc_err_comp_cntr, COUNTERS)
+REFUSED(ibv_read_comp_cntr, COUNTERS) REFUSED(ibv_read_err_comp_cntr, COUNTERS)
+REFUSED(ibv_set_comp_cntr, COUNTERS) REFUSED(ibv_set_err_comp_cntr, COUNTERS)
+
+NO_OBJECT(ibv_reg_dmabuf_mr, DMA_BUF) NO_OBJECT(ibv_dmabuf_heap_alloc, DMA_BUF)
+NO_OBJECT(ibv_dmabuf_heap_cc_shared_init, DMA_BUF) MINUS_ONE(ibv_dm_export_dmabuf_fd, DMA_BUF)
+MINUS_ONE(ibv_export_buf_dmabuf_fd, DMA_BUF)
+NO_OBJECT(ibv_alloc_dmah, "DMA handles") REFUSED(ibv_dealloc_dmah, "DMA handles")
+
+NO_OBJECT(ibv_import_device, IMPORTS) NO_OBJECT(ibv_import_dm, IMPORTS)
+NO_OBJECT(ibv_import_mr, IMPORTS) NO_OBJECT(ibv_import_pd, IMPORTS)
+REFUSED(ibv_unimport_dm, IMPORTS) REFUSED(ibv_unimport_mr, IMPORTS)
+REFUSED(ibv_unimport_pd, IMPORTS)
+
+REFUSED(ibv_attach_mcast, MULTICAST) REFUSED(ibv_detach_mcast, MULTICAST)
+REFUSED(ibv_query_ece, ECE) REFUSED(ibv_set_ece, ECE)
+REFUSED(ibv_resolve_eth_l2_from_gid, "Ethernet addresses")
+
+NO_OBJECT(_verbs_init_and_alloc_context, PROVIDERS) NO_OBJECT(verbs_open_device, PROVIDERS)
+MINUS_ONE(ibv_read_ibdev_sysfs_file, PROVIDERS)
 
 /* 0 promises no order among the bytes of one message. */
 int ibv_query_qp_data_in_order(void) { return 0; }
@@ -32,32 +47,36 @@ int ibv_query_qp_data_in_order(void) { return 0; }
 /* Providers such as libmlx5 import the rest, and call it only for their own hardware. */
 bool verbs_allow_disassociate_destroy;
 
-REFUSED(__ioctl_final_num_attrs) REFUSED(__verbs_log) REFUSED(execute_ioctl)
-REFUSED(ibv_cmd_advise_mr) REFUSED(ibv_cmd_alloc_dm) REFUSED(ibv_cmd_alloc_dmah)
-REFUSED(ibv_cmd_alloc_mw) REFUSED(ibv_cmd_alloc_pd) REFUSED(ibv_cmd_attach_mcast)
-REFUSED(ibv_cmd_close_xrcd) REFUSED(ibv_cmd_create_ah) REFUSED(ibv_cmd_create_comp_cntr)
-REFUSED(ibv_cmd_create_counters) REFUSED(ibv_cmd_create_cq) REFUSED(ibv_cmd_create_cq_ex)
-REFUSED(ibv_cmd_create_cq_ex2) REFUSED(ibv_cmd_create_flow) REFUSED(ibv_cmd_create_flow_action_esp)
-REFUSED(ibv_cmd_create_qp) REFUSED(ibv_cmd_create_qp_ex) REFUSED(ibv_cmd_create_qp_ex2)
-REFUSED(ibv_cmd_create_rwq_ind_table) REFUSED(ibv_cmd_create_srq) REFUSED(ibv_cmd_create_srq_ex)
-REFUSED(ibv_cmd_create_wq) REFUSED(ibv_cmd_dealloc_mw) REFUSED(ibv_cmd_dealloc_pd)
-REFUSED(ibv_cmd_dereg_mr) REFUSED(ibv_cmd_destroy_ah) REFUSED(ibv_cmd_destroy_comp_cntr)
-REFUSED(ibv_cmd_destroy_counters) REFUSED(ibv_cmd_destroy_cq) REFUSED(ibv_cmd_destroy_flow)
-REFUSED(ibv_cmd_destroy_flow_action) REFUSED(ibv_cmd_destroy_qp)
-REFUSED(ibv_cmd_destroy_rwq_ind_table) REFUSED(ibv_cmd_destroy_srq) REFUSED(ibv_cmd_destroy_wq)
-REFUSED(ibv_cmd_detach_mcast) REFUSED(ibv_cmd_export_dmabuf_fd) REFUSED(ibv_cmd_free_dm)
-REFUSED(ibv_cmd_free_dmah) REFUSED(ibv_cmd_get_context) REFUSED(ibv_cmd_inc_comp_cntr)
-REFUSED(ibv_cmd_inc_err_comp_cntr) REFUSED(ibv_cmd_modify_cq)
-REFUSED(ibv_cmd_modify_flow_action_esp) REFUSED(ibv_cmd_modify_qp) REFUSED(ibv_cmd_modify_qp_ex)
-REFUSED(ibv_cmd_modify_srq) REFUSED(ibv_cmd_modify_wq) REFUSED(ibv_cmd_open_qp)
-REFUSED(ibv_cmd_open_xrcd) REFUSED(ibv_cmd_poll_cq) REFUSED(ibv_cmd_post_recv)
-REFUSED(ibv_cmd_post_send) REFUSED(ibv_cmd_post_srq_recv) REFUSED(ibv_cmd_qp_attach_comp_cntr)
-REFUSED(ibv_cmd_query_comp_cntr_caps) REFUSED(ibv_cmd_query_context) REFUSED(ibv_cmd_query_device)
-REFUSED(ibv_cmd_query_device_any) REFUSED(ibv_cmd_query_device_ex) REFUSED(ibv_cmd_query_mr)
-REFUSED(ibv_cmd_query_port) REFUSED(ibv_cmd_query_port_speed) REFUSED(ibv_cmd_query_qp)
-REFUSED(ibv_cmd_query_srq) REFUSED(ibv_cmd_read_comp_cntr) REFUSED(ibv_cmd_read_counters)
-REFUSED(ibv_cmd_read_err_comp_cntr) REFUSED(ibv_cmd_reg_dm_mr) REFUSED(ibv_cmd_reg_dmabuf_mr)
-REFUSED(ibv_cmd_reg_mr) REFUSED(ibv_cmd_reg_mr_ex) REFUSED(ibv_cmd_req_notify_cq)
-REFUSED(ibv_cmd_rereg_mr) REFUSED(ibv_cmd_resize_cq) REFUSED(ibv_cmd_set_comp_cntr)
-REFUSED(ibv_cmd_set_err_comp_cntr) REFUSED(ibv_dmabuf_heap_destroy) REFUSED(ibv_dmabuf_heap_free)
-REFUSED(ibv_get_fw_ver) REFUSED(verbs_init_cq) REFUSED(verbs_set_ops) REFUSED(verbs_uninit_context)
+#define PRIVATE(name) int name(void) { return errno = EOPNOTSUPP; }
+
+PRIVATE(__ioctl_final_num_attrs) PRIVATE(__verbs_log) PRIVATE(execute_ioctl)
+PRIVATE(ibv_cmd_advise_mr) PRIVATE(ibv_cmd_alloc_dm) PRIVATE(ibv_cmd_alloc_dmah)
+PRIVATE(ibv_cmd_alloc_mw) PRIVATE(ibv_cmd_alloc_pd) PRIVATE(ibv_cmd_attach_mcast)
+PRIVATE(ibv_cmd_close_xrcd) PRIVATE(ibv_cmd_create_ah) PRIVATE(ibv_cmd_create_comp_cntr)
+PRIVATE(ibv_cmd_create_counters) PRIVATE(ibv_cmd_create_cq) PRIVATE(ibv_cmd_create_cq_ex)
+PRIVATE(ibv_cmd_create_cq_ex2) PRIVATE(ibv_cmd_create_flow) PRIVATE(ibv_cmd_create_flow_action_esp)
+PRIVATE(ibv_cmd_create_qp) PRIVATE(ibv_cmd_create_qp_ex) PRIVATE(ibv_cmd_create_qp_ex2)
+PRIVATE(ibv_cmd_create_rwq_ind_table) PRIVATE(ibv_cmd_create_srq) PRIVATE(ibv_cmd_create_srq_ex)
+PRIVATE(ibv_cmd_create_wq) PRIVATE(ibv_cmd_dealloc_mw) PRIVATE(ibv_cmd_dealloc_pd)
+PRIVATE(ibv_cmd_dereg_mr) PRIVATE(ibv_cmd_destroy_ah) PRIVATE(ibv_cmd_destroy_comp_cntr)
+PRIVATE(ibv_cmd_destroy_counters) PRIVATE(ibv_cmd_destroy_cq) PRIVATE(ibv_cmd_destroy_flow)
+PRIVATE(ibv_cmd_destroy_flow_action) PRIVATE(ibv_cmd_destroy_qp)
+PRIVATE(ibv_cmd_destroy_rwq_ind_table) PRIVATE(ibv_cmd_destroy_srq) PRIVATE(ibv_cmd_destroy_wq)
+PRIVATE(ibv_cmd_detach_mcast) PRIVATE(ibv_cmd_export_dmabuf_fd) PRIVATE(ibv_cmd_free_dm)
+PRIVATE(ibv_cmd_free_dmah) PRIVATE(ibv_cmd_get_context) PRIVATE(ibv_cmd_inc_comp_cntr)
+PRIVATE(ibv_cmd_inc_err_comp_cntr) PRIVATE(ibv_cmd_modify_cq)
+PRIVATE(ibv_cmd_modify_flow_action_esp) PRIVATE(ibv_cmd_modify_qp) PRIVATE(ibv_cmd_modify_qp_ex)
+PRIVATE(ibv_cmd_modify_srq) PRIVATE(ibv_cmd_modify_wq) PRIVATE(ibv_cmd_open_qp)
+PRIVATE(ibv_cmd_open_xrcd) PRIVATE(ibv_cmd_poll_cq) PRIVATE(ibv_cmd_post_recv)
+PRIVATE(ibv_cmd_post_send) PRIVATE(ibv_cmd_post_srq_recv) PRIVATE(ibv_cmd_qp_attach_comp_cntr)
+PRIVATE(ibv_cmd_query_comp_cntr_caps) PRIVATE(ibv_cmd_query_context) PRIVATE(ibv_cmd_query_device)
+PRIVATE(ibv_cmd_query_device_any) PRIVATE(ibv_cmd_query_device_ex) PRIVATE(ibv_cmd_query_mr)
+PRIVATE(ibv_cmd_query_port) PRIVATE(ibv_cmd_query_port_speed) PRIVATE(ibv_cmd_query_qp)
+PRIVATE(ibv_cmd_query_srq) PRIVATE(ibv_cmd_read_comp_cntr) PRIVATE(ibv_cmd_read_counters)
+PRIVATE(ibv_cmd_read_err_comp_cntr) PRIVATE(ibv_cmd_reg_dm_mr) PRIVATE(ibv_cmd_reg_dmabuf_mr)
+PRIVATE(ibv_cmd_reg_mr) PRIVATE(ibv_cmd_reg_mr_ex) PRIVATE(ibv_cmd_req_notify_cq)
+PRIVATE(ibv_cmd_rereg_mr) PRIVATE(ibv_cmd_resize_cq) PRIVATE(ibv_cmd_set_comp_cntr)
+PRIVATE(ibv_cmd_set_err_comp_cntr) PRIVATE(ibv_copy_ah_attr_from_kern)
+PRIVATE(ibv_copy_path_rec_from_kern) PRIVATE(ibv_copy_path_rec_to_kern)
+PRIVATE(ibv_copy_qp_attr_from_kern) PRIVATE(ibv_dmabuf_heap_destroy) PRIVATE(ibv_dmabuf_heap_free)
+PRIVATE(ibv_get_fw_ver) PRIVATE(verbs_init_cq) PRIVATE(verbs_set_ops) PRIVATE(verbs_uninit_context)
