@@ -246,6 +246,35 @@ void check_moved_region(void)
     CHECK(b.memory[8] == 7 && b.memory[0] == 0);
 }
 
+/* The functions are looked up, because the headers of older distributions lack them. */
+void check_buffers(void)
+{
+    char *(*alloc_buf)(void *, size_t, void **) = dlsym(RTLD_DEFAULT, "ibv_alloc_buf");
+    struct ibv_mr *(*reg_buf_mr)(void *, void *, void *, size_t, int) =
+        dlsym(RTLD_DEFAULT, "ibv_reg_buf_mr");
+    struct ibv_mr *(*reg_mr_ex)(void *, uint64_t *) = dlsym(RTLD_DEFAULT, "ibv_reg_mr_ex");
+    void (*free_buf)(void *) = dlsym(RTLD_DEFAULT, "ibv_free_buf");
+    const int access = IBV_ACCESS_LOCAL_WRITE | REMOTE;
+    void *buffer;
+    char *start = alloc_buf(b.pd, 5000, &buffer);
+
+    CHECK(start && (uintptr_t)start % 4096 == 0);
+    CHECK(!reg_buf_mr(b.pd, buffer, start + 1, 5000, access) && errno == EINVAL);
+    CHECK(!reg_buf_mr(a.pd, buffer, start, 5000, access) && errno == EINVAL);
+    CHECK(!reg_mr_ex(b.pd, (uint64_t[8]){8, access, 4 | 8}) && errno == EOPNOTSUPP);
+    struct ibv_mr *mr[] = {reg_buf_mr(b.pd, buffer, start, 5000, access),
+                           reg_mr_ex(b.pd, (uint64_t[8]){8, access, 1 | 2, 64, (uintptr_t)start + 2})};
+    strcpy((char *)a.memory, "ab");
+    REPEAT(2) {
+        uint64_t address = i ? 64 : (uintptr_t)start;
+        CHECK(mr[i] && !post(&a, WR(RDMA_WRITE, .wr.rdma = {address, mr[i]->rkey}), part(&a, 0, 2)));
+        completion(&a, OK);
+        CHECK(!ibv_dereg_mr(mr[i]));
+    }
+    CHECK(!strcmp(start, "abab"));
+    free_buf(buffer);
+}
+
 void check_windows(void)
 {
     struct ibv_mw *mw = ibv_alloc_mw(b.pd, IBV_MW_TYPE_1);

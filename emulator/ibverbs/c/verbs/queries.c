@@ -64,6 +64,13 @@ int(ibv_query_port)(struct ibv_context *context, uint8_t port, struct _compat_ib
     return query_port(context, port, (void *)out, offsetof(struct ibv_port_attr, port_cap_flags2));
 }
 
+/* The unit is 100 Mbit/s. */
+int ibv_query_port_speed(struct ibv_context *context, uint32_t port, uint64_t *speed)
+{
+    *speed = 1000;
+    return check_port(port);
+}
+
 static int check_gid(struct ibv_context *context, uint32_t port, uint32_t index)
 {
     uint32_t count = kv_context_of(context)->gid_count;

@@ -7,16 +7,12 @@
 #define MINUS_ONE(name, feature) int name(void) { return kv_minus_one(LACKS(#name, feature)); }
 #define REFUSED(name, feature) int name(void) { return LACKS(#name, feature); }
 
-#define BUFFERS "buffers of its own"
 #define COUNTERS "completion counters"
 #define DMA_BUF "dma-buf; register memory with ibv_reg_mr"
 #define ECE "enhanced connection establishment"
 #define IMPORTS "imported objects; open the device in each process"
 #define MULTICAST "multicast groups; send to each peer"
 #define PROVIDERS "vendor's interface; use plain verbs"
-
-NO_OBJECT(ibv_alloc_buf, BUFFERS) NO_OBJECT(ibv_reg_buf_mr, BUFFERS) REFUSED(ibv_free_buf, BUFFERS)
-NO_OBJECT(ibv_reg_mr_ex, BUFFERS) REFUSED(ibv_query_port_speed, "effective speed")
 
 NO_OBJECT(ibv_create_comp_cntr, COUNTERS) REFUSED(ibv_destroy_comp_cntr, COUNTERS)
 REFUSED(_ibv_query_comp_cntr_caps, COUNTERS) REFUSED(ibv_qp_attach_comp_cntr, COUNTERS)
