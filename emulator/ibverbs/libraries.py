@@ -18,6 +18,10 @@ SOURCES = Path(__file__).with_name("c")
 SHIPPED = Path(__file__).with_name("built")
 _FOLDERS = {"libibverbs.so.1": "verbs", "librdmacm.so.1": "cm"}
 """The source folder for each SONAME. A library links with those before it."""
+_ALIASES = {soname.removesuffix(".1"): soname for soname in _FOLDERS}
+"""Empty libraries that link with ours. ``dlopen`` prefers a loaded SONAME to every search path, so
+these answer a program that asks for the name without a number."""
+_SONAMES = (*_FOLDERS, *_ALIASES)
 _PRIVATE_VERSIONS = range(17, 100)
 """Providers such as libmlx5 import symbols of IBVERBS_PRIVATE_N, and each release may raise N."""
 _COMPILERS = ("cc", "gcc", "clang")
@@ -71,6 +75,9 @@ def build_into(
             files = sorted([*SOURCES.glob("*.c"), *SOURCES.glob(f"{name}/*.c")])
             _compile([compiler, *flags, *files, *built, "-ldl", "-o", target / soname])
             built.append(target / soname)
+    for alias, soname in _ALIASES.items():
+        flags = ["-shared", "-nostdlib", f"-Wl,-soname,{alias}", "-Wl,--no-as-needed"]
+        _compile([compiler, *flags, target / soname, "-o", target / alias])
 
 
 def paths() -> list[Path]:
@@ -78,9 +85,9 @@ def paths() -> list[Path]:
     folder = SHIPPED
     if not folder.is_dir():
         sources = [path.read_bytes() for path in sorted(SOURCES.rglob("*.*"))]
-        digest = digest_of(header_text(), _FLAGS, list(_FOLDERS), sources)
+        digest = digest_of(header_text(), _FLAGS, _SONAMES, sources)
         folder = cached_folder(f"ibverbs-{digest}", build_into)
-    return [folder / soname for soname in _FOLDERS]
+    return [folder / soname for soname in _SONAMES]
 
 
 def loader_variables(libraries: Sequence[Path], base: Mapping[str, str]) -> dict[str, str]:
@@ -102,7 +109,7 @@ def loader_variables(libraries: Sequence[Path], base: Mapping[str, str]) -> dict
     theirs = [
         each
         for each in re.findall("[^ :]+", base.get("LD_PRELOAD", ""))
-        if Path(each).name not in _FOLDERS
+        if Path(each).name not in _SONAMES
     ]
     variables["LD_PRELOAD"] = ":".join([*theirs, *ours])
     # AddressSanitizer refuses to start unless it is the first library, but works behind these.

@@ -353,9 +353,13 @@ void check_signals(void)
 
 void check_dlopen(void)
 {
-    void *library = dlopen("libibverbs.so.1", RTLD_NOW);
+    REPEAT(2) {
+        void *verbs = dlopen(i ? "libibverbs.so" : "libibverbs.so.1", RTLD_NOW);
+        void *cm = dlopen(i ? "librdmacm.so" : "librdmacm.so.1", RTLD_NOW);
 
-    CHECK(dlvsym(library, "ibv_open_device", "IBVERBS_1.1") == ibv_open_device);
+        CHECK(verbs && dlvsym(verbs, "ibv_open_device", "IBVERBS_1.1") == ibv_open_device);
+        CHECK(cm && dlsym(cm, "rdma_listen") == dlsym(RTLD_DEFAULT, "rdma_listen"));
+    }
     CHECK(dlopen("libmlx5.so.1", RTLD_NOW));
 }
 
