@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from emulator.ibverbs import layout, qp_words
+from emulator.ibverbs import granting, layout, qp_words
 from emulator.pyverbs._device_attributes import DeviceAttr, DeviceAttrEx
 from emulator.pyverbs._posting import OPCODES
 from emulator.pyverbs.config import MAX_DEVICES
@@ -51,6 +51,8 @@ def _macros() -> dict[str, object]:
     shared = ("SUBMISSIONS", "NAME_BYTES", "MAX_WORDS", "RECV_QUEUES", "SHARED_QUEUES")
     limits = ("MAX_SGE", "MAX_INLINE_BYTES", "MAX_MESSAGE_BYTES", "CQ_INDEX_MASK")
     route = [f"grh.{name}" for name in qp_words.ROUTE_FIELDS]
+    device = {name: getattr(DeviceAttr, name) for name in _DEVICE_FIELDS}
+    device |= {"max_qp_wr": granting.MAX_WR, "max_srq_wr": granting.MAX_WR}
     return {
         **{name: getattr(layout, name) for name in shared},
         **{name: getattr(state, name) for name in limits},
@@ -64,7 +66,7 @@ def _macros() -> dict[str, object]:
         "MAX_SRQS": layout.LIMITS.max_srqs,
         "CLOCK_KHZ": DeviceAttrEx.hca_core_clock,
         "FIRMWARE": f'"{DeviceAttr.fw_version}"',
-        "DEVICE_LIMITS": ", ".join(f".{n} = {getattr(DeviceAttr, n)}" for n in _DEVICE_FIELDS),
+        "DEVICE_LIMITS": ", ".join(f".{name} = {value}" for name, value in device.items()),
         "PATH_WORDS": qp_words.PATH_WORDS,
         "QP_WORDS": len(qp_words.QP_FIELDS) + qp_words.PATH_WORDS,
         "EACH_QP_FIELD(DO)": _each(qp_words.QP_FIELDS),

@@ -9,20 +9,20 @@ import os
 import socket
 from collections.abc import Container
 from contextlib import suppress
+from dataclasses import astuple
 from typing import Any
 
 import numpy as np
 
-from emulator.ibverbs import layout, qp_words
+from emulator.ibverbs import granting, layout, qp_words
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
 from emulator.link.gid import gid_halves
-from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.pyverbs.fabric import EventQueue
 from emulator.roce.attributes import QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
-from emulator.roce.state import ARM_SOLICITED, CQE, MAX_SGE, OWNER_SHIFT
+from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import EventType, MwType, QpState, QpType
 
@@ -41,11 +41,6 @@ def can_reach(pid: int, address: int) -> bool:
 def _require(handle: int, owned: Container[int], kind: str) -> None:
     if handle not in owned:
         raise VerbsError(f"the {kind} is not one of this context; create it there")
-
-
-def _require_size(name: str, size: int, least: int, most: int) -> None:
-    if not least <= size <= most:
-        raise VerbsError(f"{name} is {size}; use {least} to {most}")
 
 
 def _busy(kind: str) -> OSError:
@@ -236,8 +231,8 @@ class ProgramContext:
         os.close(channel)
 
     def on_create_cq(self, depth: int, channel: int) -> Reply:
-        """Return a new queue's index and number, and its memory. -1 means no channel."""
-        _require_size("cqe", depth, 1, DeviceAttr.max_cqe)
+        """Return a new queue's index, number and depth, and its memory. -1 means no channel."""
+        depth = granting.depth_of("cqe", depth, 1, granting.MAX_CQE)
         _require(channel, {-1, *self._channels}, "channel")
         with self._port.engine() as engine:
             self._cqs.add(index := engine.cqs.create(depth))
@@ -247,7 +242,7 @@ class ProgramContext:
             if channel >= 0:
                 engine.cqs.arm(index, ARM_SOLICITED)
             self._port.cq_events[index] = self._events
-            return Reply([index, engine.cqs.number(index)], [fd])
+            return Reply([index, engine.cqs.number(index), depth], [fd])
 
     def _share_cq(self, engine: RoceEngine, index: int, depth: int) -> int:
         """Move a queue into new shared memory; a request for a notification stays in force."""
@@ -263,11 +258,13 @@ class ProgramContext:
         return fd
 
     def on_resize_cq(self, index: int, depth: int) -> Reply:
-        """Return the memory of the resized queue."""
+        """Return the depth and the memory of the resized queue."""
         _require(index, self._cqs, "completion queue")
         with self._port.engine() as engine:
-            _require_size("cqe", depth, max(1, engine.cqs.fill(index)), DeviceAttr.max_cqe)
-            return Reply([], [self._share_cq(engine, index, depth)])
+            depth = granting.depth_of(
+                "cqe", depth, max(1, engine.cqs.fill(index)), granting.MAX_CQE
+            )
+            return Reply([depth], [self._share_cq(engine, index, depth)])
 
     def on_destroy_cq(self, index: int) -> None:
         """Free a queue that no queue pair uses."""
@@ -284,27 +281,27 @@ class ProgramContext:
     # Work queues
 
     def on_create_srq(self, pd: int, depth: int, max_sge: int) -> Reply:
-        """Return the index of a new shared receive queue."""
+        """Return the index and the sizes of a new shared receive queue."""
         _require(pd, self._pds, "protection domain")
-        _require_size("max_wr", depth, 1, DeviceAttr.max_srq_wr)
-        _require_size("max_sge", max_sge, 0, MAX_SGE)
+        depth = granting.depth_of("max_wr", depth, 1, granting.MAX_WR)
+        max_sge = granting.elements_of("max_sge", max_sge)
         with self._port.engine() as engine:
             self._srqs.add(index := engine.srqs.create(pd, depth))
             self._bridge.queues[layout.SHARED_QUEUES + index] = self._index, 0
             self._bridge.record.srq_high = max(self._bridge.record.srq_high, index + 1)
             self._port.srq_events[index] = self._events
-        return Reply([index])
+        return Reply([index, depth, max_sge])
 
     def on_modify_srq(self, index: int, depth: int, limit: int) -> Reply:
-        """Set the values that are not -1; return the limit."""
+        """Set the values that are not -1; return the limit, and the new depth or -1."""
         _require(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if depth >= 0:
-                _require_size("max_wr", depth, max(1, limit), DeviceAttr.max_srq_wr)
+                depth = granting.depth_of("max_wr", depth, max(1, limit), granting.MAX_WR)
                 engine.srqs.resize(index, depth)
             if limit >= 0:
                 engine.srqs.set_limit(index, limit)
-            return Reply([engine.srqs.limit(index)])
+            return Reply([engine.srqs.limit(index), depth])
 
     def on_destroy_srq(self, index: int) -> None:
         """Free a shared receive queue that no queue pair uses."""
@@ -320,20 +317,19 @@ class ProgramContext:
     def on_create_qp(
         self, kind: int, pd: int, send_cq: int, recv_cq: int, srq: int, signals: int, *sizes: int
     ) -> Reply:
-        """Return a new queue pair's index and number. ``srq`` is -1 without one."""
-        caps = QpCaps(*sizes)
+        """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one."""
+        caps = granting.caps_of(QpCaps(*sizes), has_srq=srq >= 0)
         _require(pd, self._pds, "protection domain")
         _require(srq, {-1, *self._srqs}, "shared receive queue")
-        for cq, depth in (send_cq, caps.max_send_wr), (recv_cq, caps.max_recv_wr):
+        for cq in send_cq, recv_cq:
             _require(cq, self._cqs, "completion queue")
-            _require_size("a work queue's depth", depth, 0, DeviceAttr.max_qp_wr)
         parts = {"pd": pd, "send_cq": send_cq, "recv_cq": recv_cq, "srq": srq}
         with self._port.engine() as engine:
             index = engine.qps.create(QpType(kind), caps=caps, sq_sig_all=bool(signals), **parts)
             self._qps.add(index)
             self._bridge.queues[[index, layout.RECV_QUEUES + index]] = self._index, 0
             self._port.qp_events[engine.qps.number(index)] = self._events
-            return Reply([index, engine.qps.number(index)])
+            return Reply([index, engine.qps.number(index), *astuple(caps)])
 
     def on_modify_qp(self, index: int, mask: int, *words: int) -> None:
         """Change a queue pair's attributes."""
@@ -341,6 +337,8 @@ class ProgramContext:
         if unknown := mask & ~sum(QpMask):
             raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
+        for warning in granting.fit(new, QpMask(mask), self._port.mtu):
+            self._port.warn_once(warning)
         with self._port.engine() as engine:
             if self._index not in self._port.on_fault and new.qp_state == QpState.RTR:
                 raise OSError(errno.EIO, "the context has failed; open the device again")

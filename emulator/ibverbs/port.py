@@ -7,6 +7,7 @@ import mmap
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ from kvlane.processors import keep_apart
 from kvlane.verbs.records import new_records
 
 _log = logging.getLogger(__name__)
+_REMEMBERED_WARNINGS = 256
 
 
 def shared_memory(nbytes: int) -> tuple[int, Any]:
@@ -85,6 +87,8 @@ class ProgramPort(Port):
         self.bridge = bridge = Bridge()
         self.on_fault: dict[int, Callable[[RoceEngine], None]] = {}
         """Context index -> the function that gives the context up after a failed copy."""
+        self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
+        """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
         record, calls = bridge.record, self.nic.calls
         record.nic, record.wanted = calls.context, calls.wanted
         record.nic_progress, record.nic_sleep = calls.progress, calls.sleep

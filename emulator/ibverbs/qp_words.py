@@ -28,7 +28,10 @@ def path_of(port: Port, words: Sequence[int]) -> AddressHandle:
             "program its GID index, such as -g 0"
         )
     gid = gid_of_halves(high, low)
-    path = AddressHandle(gid, port.udp_port_of(gid), **dict(zip(_PATH_FIELDS, rest, strict=True)))
+    given = dict(zip(_PATH_FIELDS, rest, strict=True))
+    given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
+    given["sl"] &= 0xF
+    path = AddressHandle(gid, port.udp_port_of(gid), **given)
     if path.sgid_index >= len(port.gids) or path.port_num != PORT_NUM:
         raise VerbsError(
             f"port {path.port_num} has no GID {path.sgid_index}; use port {PORT_NUM} and GID 0"

@@ -69,6 +69,14 @@ def test_faults_change_no_byte(program: Path, name: str) -> None:
         assert server.ports[0].nic.counters()["retransmitted_packets"] > 0
 
 
+def test_a_path_mtu_above_the_ports_is_lowered_with_one_warning(
+    program: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with DeviceServer(FabricConfig(mtu_bytes=1024)) as server:
+        check(server, program, "batches")
+    assert caplog.text.count("path_mtu 5 is out of range and counts as 3") == 1
+
+
 def test_the_library_has_no_warning_and_passes_the_sanitizers(tmp_path: Path) -> None:
     sanitize = ("-O0", "-fsanitize=address,undefined")
     program = build_checks(tmp_path, *sanitize)

@@ -22,7 +22,7 @@ REASONS = {
     "xrc_domain": "open_xrcd is refused: the emulated device has no XRC",
     "xrc_qp": "no XRC",
     "device_memory": "no device memory",
-    "on_demand": "IBV_ACCESS_ON_DEMAND",
+    "implicit": "no implicit regions",
     "unmapped": "the 8 bytes at 0x1000",
     "port": "no port 2",
     "elements": "num_sge is 33",

@@ -12,7 +12,7 @@
                  : (fprintf(stderr, "line %d: %s (errno %d)\n", __LINE__, #condition, errno),      \
                     _exit(1)))
 
-enum { BYTES = 1 << 20, DEPTH = 600, QKEY = 7 };
+enum { BYTES = 1 << 20, DEPTH = 1023, QKEY = 7 };
 #define REMOTE (IBV_ACCESS_REMOTE_READ | IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_REMOTE_ATOMIC)
 
 struct end {
@@ -61,7 +61,7 @@ static struct ibv_ah_attr path_to(struct end *peer)
     return path;
 }
 
-static void connect_end(struct end *end, struct end *peer)
+static void move_to_rts(struct ibv_qp *qp, struct ibv_qp_attr attr)
 {
     const int datagram[] = {IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_QKEY, 0, IBV_QP_SQ_PSN};
     const int reliable[] = {IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS,
@@ -69,16 +69,22 @@ static void connect_end(struct end *end, struct end *peer)
                                 IBV_QP_MAX_DEST_RD_ATOMIC | IBV_QP_MIN_RNR_TIMER,
                             IBV_QP_SQ_PSN | IBV_QP_TIMEOUT | IBV_QP_RETRY_CNT | IBV_QP_RNR_RETRY |
                                 IBV_QP_MAX_QP_RD_ATOMIC};
-    const int *masks = end->qp->qp_type == IBV_QPT_UD ? datagram : reliable;
+    const int *masks = qp->qp_type == IBV_QPT_UD ? datagram : reliable;
+
+    for (int step = 0; step < 3; step++) {
+        attr.qp_state = IBV_QPS_INIT + step;
+        CHECK(!ibv_modify_qp(qp, &attr, IBV_QP_STATE | masks[step]));
+    }
+}
+
+static void connect_end(struct end *end, struct end *peer)
+{
     struct ibv_qp_attr attr = {.path_mtu = IBV_MTU_4096, .qkey = QKEY, .qp_access_flags = REMOTE,
                                .dest_qp_num = peer->qp->qp_num, .ah_attr = path_to(peer),
                                .max_rd_atomic = 16, .max_dest_rd_atomic = 16, .min_rnr_timer = 14,
                                .port_num = 1, .timeout = 14, .retry_cnt = 7, .rnr_retry = 7};
 
-    for (int step = 0; step < 3; step++) {
-        attr.qp_state = IBV_QPS_INIT + step;
-        CHECK(!ibv_modify_qp(end->qp, &attr, IBV_QP_STATE | masks[step]));
-    }
+    move_to_rts(end->qp, attr);
 }
 
 static void open_pair(struct end *one, struct end *other, enum ibv_qp_type type)

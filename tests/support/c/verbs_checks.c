@@ -188,8 +188,8 @@ static void await_event(struct end *end, enum ibv_event_type type, void *subject
 
 void check_overrun(void)
 {
-    CHECK(!ibv_resize_cq(a.cq, 2));
-    REPEAT(3) CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, 8)));
+    CHECK(!ibv_resize_cq(a.cq, 3));
+    REPEAT(4) CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, 8)));
     await_event(&a, IBV_EVENT_CQ_ERR, a.cq);
     CHECK(ibv_poll_cq(a.cq, 1, &(struct ibv_wc){0}) < 0);
 }
@@ -221,6 +221,53 @@ void check_refusals(void)
     CHECK(!ibv_reg_mr(a.pd, a.memory, 8, IBV_ACCESS_REMOTE_WRITE) && errno == EINVAL);
     CHECK(!munmap(fixed, 4096) && !ibv_reg_mr(a.pd, fixed, 8, 0) && errno == EFAULT);
     CHECK(!ibv_reg_dmabuf_mr(a.pd, 0, 8, 0, 0, 0) && errno == EOPNOTSUPP);
+}
+
+void check_sizes_are_rounded_up(void)
+{
+    struct ibv_cq *cq = ibv_create_cq(a.context, 8, NULL, NULL, sysconf(_SC_NPROCESSORS_CONF) - 1);
+    struct ibv_srq_init_attr shared = {.attr = {4, 0}};
+    struct ibv_srq *srq = ibv_create_srq(a.pd, &shared);
+    struct ibv_qp_init_attr init = {NULL, cq, cq, NULL, {16, 5, 1, 1, 0}, IBV_QPT_RC};
+
+    CHECK(cq && cq->cqe == 15 && !ibv_resize_cq(cq, 16) && cq->cqe == 31);
+    CHECK(srq && shared.attr.max_wr == 7 && shared.attr.max_sge == 1);
+    CHECK(!ibv_modify_srq(srq, &(struct ibv_srq_attr){8}, IBV_SRQ_MAX_WR));
+    CHECK(!ibv_query_srq(srq, &shared.attr) && shared.attr.max_wr == 15);
+    CHECK(a.qp = ibv_create_qp(a.pd, &init));
+    CHECK(!memcmp(&init.cap, &(struct ibv_qp_cap){31, 7, 1, 1, 16}, sizeof init.cap));
+    b.qp = new_qp(&b, IBV_QPT_RC);
+    connect_end(&a, &b);
+    connect_end(&b, &a);
+    REPEAT(8) CHECK(expect(&a, 0, part(&a, 0, 8)) == (i < 7 ? 0 : ENOMEM));
+    REPEAT(32) CHECK(post(&a, WR(SEND, .send_flags = IBV_SEND_INLINE), part(&a, 0, 16)) ==
+                     (i < 31 ? 0 : ENOMEM));
+    init.cap = (struct ibv_qp_cap){100000, 100000, 1, 1, 100};
+    CHECK(ibv_create_qp(a.pd, &init) && init.cap.max_send_sge == 6);
+    open_pair(&a, &b, IBV_QPT_RC);
+}
+
+void check_values_beyond_their_range(void)
+{
+    struct ibv_qp_init_attr init;
+    union ibv_gid gid = {{1}};
+
+    a.qp = new_qp(&a, IBV_QPT_RC);
+    b.qp = new_qp(&b, IBV_QPT_RC);
+    struct ibv_qp_attr attr = {.path_mtu = IBV_MTU_4096, .dest_qp_num = b.qp->qp_num | 1 << 24,
+                               .ah_attr = path_to(&b), .pkey_index = 1, .max_rd_atomic = 128,
+                               .max_dest_rd_atomic = 3, .min_rnr_timer = 32 + 12, .port_num = 1,
+                               .timeout = 14, .retry_cnt = 10, .rnr_retry = 255};
+    attr.ah_attr.sl = 16;
+    attr.ah_attr.grh.flow_label = ~0;
+    move_to_rts(a.qp, attr);
+    connect_end(&b, &a);
+    CHECK(!ibv_query_qp(a.qp, &attr, IBV_QP_STATE, &init));
+    CHECK(attr.min_rnr_timer == 12 && attr.max_dest_rd_atomic == 4 && attr.retry_cnt == 7);
+    REPEAT(3) move_once(i);
+    CHECK(ibv_reg_mr(a.pd, a.memory, 8, IBV_ACCESS_ON_DEMAND | 1 << 8)); /* and FLUSH_GLOBAL */
+    CHECK(!ibv_query_gid(a.context, 1, 255, &gid) && !gid.raw[0]);
+    open_pair(&a, &b, IBV_QPT_RC);
 }
 
 void check_reregistration(void)

@@ -62,7 +62,7 @@ struct ibv_cq *ibv_create_cq(struct ibv_context *context, int depth, void *cq_co
         .context = context, .channel = channel, .cq_context = cq_context, .handle = reply.words[0]};
     cq->number = reply.words[1];
     cq->lock = (pthread_mutex_t)PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
-    if ((error = map_queue(cq, reply.fds[0], depth))) {
+    if ((error = map_queue(cq, reply.fds[0], reply.words[2]))) {
         ASK(context, NULL, "destroy_cq", cq->public.handle);
         return kv_discard(cq, error);
     }
@@ -92,7 +92,7 @@ int ibv_resize_cq(struct ibv_cq *public, int depth)
 
     pthread_mutex_lock(&cq->lock);
     int error = ASK(public->context, &reply, "resize_cq", public->handle, depth)
-                    ?: map_queue(cq, reply.fds[0], depth);
+                    ?: map_queue(cq, reply.fds[0], reply.words[0]);
     pthread_mutex_unlock(&cq->lock);
     return error;
 }

@@ -76,7 +76,7 @@ static void fill_public(struct kv_context *context, struct ibv_device *device, i
     verbs->context = (struct ibv_context){.device = device,
                                           .cmd_fd = context->page_fd,
                                           .async_fd = event_fd,
-                                          .num_comp_vectors = 1,
+                                          .num_comp_vectors = sysconf(_SC_NPROCESSORS_CONF),
                                           .mutex = PTHREAD_MUTEX_INITIALIZER,
                                           .abi_compat = __VERBS_ABI_IS_EXTENDED};
     kv_add_queries(verbs);

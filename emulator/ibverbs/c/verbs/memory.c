@@ -2,7 +2,7 @@
 #include "objects.h"
 
 enum { POPULATE_READ = 22, POPULATE_WRITE = 23 }; /* madvise, since Linux 5.14 */
-#define KNOWN_ACCESS ((IBV_ACCESS_HUGETLB << 1) - 1)
+#define KNOWN_ACCESS 0x3ff /* up to IBV_ACCESS_FLUSH_PERSISTENT, which older headers lack */
 
 struct kv_mr {
     struct ibv_mr public;
@@ -41,9 +41,9 @@ static bool populate(void *address, size_t nbytes, bool writes)
 /* Check a range and its access, and drop the flags that are only hints. */
 static int prepare(struct kv_mr *mr)
 {
-    mr->access &= ~(IBV_ACCESS_OPTIONAL_RANGE | IBV_ACCESS_HUGETLB);
-    if (mr->access & IBV_ACCESS_ON_DEMAND)
-        return LACKS("reg_mr", "on-demand paging; leave IBV_ACCESS_ON_DEMAND out");
+    if (mr->access & IBV_ACCESS_ON_DEMAND && mr->public.length == SIZE_MAX)
+        return LACKS("reg_mr", "implicit regions; register each range");
+    mr->access &= ~(IBV_ACCESS_OPTIONAL_RANGE | IBV_ACCESS_HUGETLB | IBV_ACCESS_ON_DEMAND);
     if (mr->access & ~KNOWN_ACCESS)
         return REFUSE("reg_mr", EINVAL, "the access flags %#x are unknown; leave them out",
                       mr->access & ~KNOWN_ACCESS);

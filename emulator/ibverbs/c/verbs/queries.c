@@ -5,6 +5,7 @@
 #include <time.h>
 
 enum { WIDTH_4X = 2, SPEED_25_GBPS = 32, LINK_UP = 5, SYSFS_ROCE_V2 = 1, DEFAULT_PKEY = 0xffff };
+enum { GID_ROWS = 1024 };
 
 /* Fill a struct whose size comes from the program's header, which may be older or newer. */
 static int hand_over(void *theirs, size_t their_bytes, const void *ours, size_t our_bytes)
@@ -80,11 +81,21 @@ static int check_gid(struct ibv_context *context, uint32_t port, uint32_t index)
     return check_port(port);
 }
 
+/* Programs search tables of hardware and soft-RoCE without asking for their length. */
+static bool is_empty_row(struct ibv_context *context, uint32_t port, uint32_t index)
+{
+    return port == PORT && index >= (uint32_t)kv_context_of(context)->gid_count && index < GID_ROWS;
+}
+
 int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ibv_gid *gid)
 {
     struct kv_reply reply;
-    int error = check_gid(context, port, index) ?: ASK(context, &reply, "query_gid", index);
 
+    if (is_empty_row(context, port, index)) {
+        *gid = (union ibv_gid){{0}};
+        return 0;
+    }
+    int error = check_gid(context, port, index) ?: ASK(context, &reply, "query_gid", index);
     if (!error)
         kv_get_gid(gid, reply.words);
     return kv_minus_one(error);
@@ -92,8 +103,8 @@ int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ib
 
 int ibv_query_gid_type(struct ibv_context *context, uint8_t port, unsigned index, int *type)
 {
-    *type = SYSFS_ROCE_V2;
-    return kv_minus_one(check_gid(context, port, index));
+    *type = is_empty_row(context, port, index) ? 0 : SYSFS_ROCE_V2;
+    return *type ? kv_minus_one(check_gid(context, port, index)) : 0;
 }
 
 int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index,

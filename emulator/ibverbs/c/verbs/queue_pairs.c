@@ -24,10 +24,6 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
         return kv_null(LACKS("create_qp", "XRC, raw or vendor's queue pairs; use RC, UC or UD"));
     if (!init->send_cq || !init->recv_cq)
         return kv_null(REFUSE("create_qp", EINVAL, "send_cq or recv_cq is NULL; set both"));
-    cap.max_send_sge = cap.max_send_sge ?: 1;
-    cap.max_recv_sge = cap.max_recv_sge ?: 1;
-    if (init->srq)
-        cap.max_recv_wr = cap.max_recv_sge = 0;
     struct kv_qp *qp = calloc(1, sizeof *qp);
     int error = qp ? ASK(pd->context, &reply, "create_qp", init->qp_type, pd->handle,
                          init->send_cq->handle, init->recv_cq->handle,
@@ -37,7 +33,8 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
                    : ENOMEM;
     if (error)
         return kv_discard(qp, error);
-    int64_t index = reply.words[0];
+    int64_t index = reply.words[0], *granted = reply.words + 2;
+    cap = (struct ibv_qp_cap){granted[0], granted[1], granted[2], granted[3], granted[4]};
     qp->public = (struct ibv_qp){.context = pd->context,
                                  .qp_context = init->qp_context,
                                  .pd = pd,
@@ -120,9 +117,7 @@ int ibv_modify_qp(struct ibv_qp *qp, struct ibv_qp_attr *attr, int mask)
 
 #define PUT(field) *next++ = attr->field;
     KV_EACH_QP_FIELD(PUT)
-    struct ibv_ah_attr path = attr->ah_attr;
-    path.grh.flow_label &= IB_GRH_FLOWLABEL_MASK; /* UCX also sets the 12 bits above the label */
-    kv_put_path(next, &path);
+    kv_put_path(next, &attr->ah_attr);
     int error = mask & IBV_QP_STATE && attr->qp_state == IBV_QPS_RESET
                     ? request_purge(qp, "modify_qp", words, COUNT(words))
                     : kv_request(channel, NULL, "modify_qp", words, COUNT(words));
@@ -174,7 +169,7 @@ int ibv_destroy_qp(struct ibv_qp *qp)
 struct ibv_srq *ibv_create_srq(struct ibv_pd *pd, struct ibv_srq_init_attr *init)
 {
     struct kv_srq *srq = calloc(1, sizeof *srq);
-    uint32_t depth = init->attr.max_wr, max_sge = init->attr.max_sge ?: 1;
+    uint32_t depth = init->attr.max_wr, max_sge = init->attr.max_sge;
     struct kv_reply reply;
     int error = srq ? ASK(pd->context, &reply, "create_srq", pd->handle, depth, max_sge) : ENOMEM;
 
@@ -183,8 +178,9 @@ struct ibv_srq *ibv_create_srq(struct ibv_pd *pd, struct ibv_srq_init_attr *init
     int64_t index = reply.words[0];
     srq->public = (struct ibv_srq){
         .context = pd->context, .srq_context = init->srq_context, .pd = pd, .handle = index};
+    init->attr.max_wr = depth = reply.words[1];
+    init->attr.max_sge = max_sge = reply.words[2];
     srq->receives = (struct kv_work_queue){KV_SHARED_QUEUES + index, 0, depth, max_sge};
-    init->attr.max_sge = max_sge;
     ENTER(pd->context, srqs[index], &srq->public);
     return &srq->public;
 }
@@ -194,14 +190,15 @@ int ibv_modify_srq(struct ibv_srq *srq, struct ibv_srq_attr *attr, int mask)
     int64_t depth = mask & IBV_SRQ_MAX_WR ? (int64_t)attr->max_wr : -1;
     int64_t limit = mask & IBV_SRQ_LIMIT ? (int64_t)attr->srq_limit : -1;
     struct kv_context *context = kv_context_of(srq->context);
+    struct kv_reply reply;
     int error = kv_context_error(context);
 
     if (error)
         return error;
     pthread_mutex_lock(&context->ring_lock); /* no thread may post against the old depth */
-    error = ASK(srq->context, NULL, "modify_srq", srq->handle, depth, limit);
+    error = ASK(srq->context, &reply, "modify_srq", srq->handle, depth, limit);
     if (!error && depth >= 0)
-        ((struct kv_srq *)srq)->receives.depth = depth;
+        ((struct kv_srq *)srq)->receives.depth = attr->max_wr = reply.words[1];
     pthread_mutex_unlock(&context->ring_lock);
     return error;
 }
