@@ -52,7 +52,7 @@ def _macros() -> dict[str, object]:
     limits = ("MAX_SGE", "MAX_INLINE_BYTES", "MAX_MESSAGE_BYTES", "CQ_INDEX_MASK")
     route = [f"grh.{name}" for name in qp_words.ROUTE_FIELDS]
     device = {name: getattr(DeviceAttr, name) for name in _DEVICE_FIELDS}
-    device |= {"max_qp_wr": granting.MAX_WR, "max_srq_wr": granting.MAX_WR}
+    device |= dict.fromkeys(("max_cqe", "max_qp_wr", "max_srq_wr"), granting.MAX_DEPTH)
     return {
         **{name: getattr(layout, name) for name in shared},
         **{name: getattr(state, name) for name in limits},

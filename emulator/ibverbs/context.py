@@ -232,7 +232,7 @@ class ProgramContext:
 
     def on_create_cq(self, depth: int, channel: int) -> Reply:
         """Return a new queue's index, number and depth, and its memory. -1 means no channel."""
-        depth = granting.depth_of("cqe", depth, 1, granting.MAX_CQE)
+        depth = granting.depth_of("cqe", depth, 1)
         _require(channel, {-1, *self._channels}, "channel")
         with self._port.engine() as engine:
             self._cqs.add(index := engine.cqs.create(depth))
@@ -261,9 +261,7 @@ class ProgramContext:
         """Return the depth and the memory of the resized queue."""
         _require(index, self._cqs, "completion queue")
         with self._port.engine() as engine:
-            depth = granting.depth_of(
-                "cqe", depth, max(1, engine.cqs.fill(index)), granting.MAX_CQE
-            )
+            depth = granting.depth_of("cqe", depth, max(1, engine.cqs.fill(index)))
             return Reply([depth], [self._share_cq(engine, index, depth)])
 
     def on_destroy_cq(self, index: int) -> None:
@@ -283,7 +281,7 @@ class ProgramContext:
     def on_create_srq(self, pd: int, depth: int, max_sge: int) -> Reply:
         """Return the index and the sizes of a new shared receive queue."""
         _require(pd, self._pds, "protection domain")
-        depth = granting.depth_of("max_wr", depth, 1, granting.MAX_WR)
+        depth = granting.depth_of("max_wr", depth, 1)
         max_sge = granting.elements_of("max_sge", max_sge)
         with self._port.engine() as engine:
             self._srqs.add(index := engine.srqs.create(pd, depth))
@@ -297,7 +295,7 @@ class ProgramContext:
         _require(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if depth >= 0:
-                depth = granting.depth_of("max_wr", depth, max(1, limit), granting.MAX_WR)
+                depth = granting.depth_of("max_wr", depth, max(1, limit))
                 engine.srqs.resize(index, depth)
             if limit >= 0:
                 engine.srqs.set_limit(index, limit)

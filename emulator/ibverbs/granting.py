@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC, MAX_SGE
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import Mtu
 
-MAX_CQE = DeviceAttr.max_cqe
-MAX_WR = (1 << 20) - 1
-"""Entries of a work queue, as many as soft-RoCE has. Only those that were used take memory."""
+MAX_DEPTH = (1 << 20) - 1
+"""Entries of a queue; libfabric asks for 262,144 completions. Unused ones take no memory."""
 _SGE_BYTES = 16
 _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
@@ -26,9 +24,9 @@ def _require_size(name: str, size: int, least: int, most: int) -> None:
         raise VerbsError(f"{name} is {size}; use {least} to {most}")
 
 
-def depth_of(name: str, wanted: int, least: int, most: int) -> int:
+def depth_of(name: str, wanted: int, least: int) -> int:
     """Return a queue's depth, the next power of two less one, or raise ``VerbsError``."""
-    _require_size(name, wanted, least, most)
+    _require_size(name, wanted, least, MAX_DEPTH)
     return (1 << wanted.bit_length()) - 1
 
 
@@ -44,8 +42,8 @@ def caps_of(wanted: QpCaps, *, has_srq: bool) -> QpCaps:
     elements = elements_of("max_send_sge", wanted.max_send_sge)
     room_bytes = max(elements * _SGE_BYTES, wanted.max_inline_data)
     return QpCaps(
-        max_send_wr=depth_of("max_send_wr", wanted.max_send_wr, 0, MAX_WR),
-        max_recv_wr=0 if has_srq else depth_of("max_recv_wr", wanted.max_recv_wr, 0, MAX_WR),
+        max_send_wr=depth_of("max_send_wr", wanted.max_send_wr, 0),
+        max_recv_wr=0 if has_srq else depth_of("max_recv_wr", wanted.max_recv_wr, 0),
         max_send_sge=room_bytes // _SGE_BYTES,
         max_recv_sge=0 if has_srq else elements_of("max_recv_sge", wanted.max_recv_sge),
         max_inline_data=room_bytes,

@@ -186,6 +186,17 @@ static void await_event(struct end *end, enum ibv_event_type type, void *subject
     ibv_ack_async_event(&event);
 }
 
+void check_largest_completion_queue(void)
+{
+    struct ibv_device_attr device;
+
+    CHECK(!ibv_query_device(b.context, &device) && device.max_cqe >= 262144);
+    send_one(1, 0);
+    CHECK(ibv_resize_cq(b.cq, device.max_cqe + 1) == EINVAL && !ibv_resize_cq(b.cq, device.max_cqe));
+    send_one(2, 0);
+    REPEAT(2) CHECK(completion(&b, OK).wr_id == (uint64_t)i + 1);
+}
+
 void check_overrun(void)
 {
     CHECK(!ibv_resize_cq(a.cq, 3));
