@@ -19,7 +19,7 @@ from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
 from emulator.link.gid import gid_halves
 from emulator.pyverbs.fabric import EventQueue
-from emulator.roce.attributes import QpCaps, QpMask
+from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
@@ -63,6 +63,8 @@ class ProgramContext:
         self._cqs: set[int] = set()
         self._srqs: set[int] = set()
         self._qps: set[int] = set()
+        self._paths: dict[int, AddressHandle] = {}
+        """Queue pair -> its last path, with the GIDs that the program gave."""
 
     def open(self, *, bounces: bool) -> Reply:
         """Share the pages, and describe the port. With ``bounces`` the program copies payload."""
@@ -81,7 +83,7 @@ class ProgramContext:
             bridge.record.context_high = max(bridge.record.context_high, index + 1)
             port.on_fault[index] = self._give_up
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
-        return Reply([int(port.mtu), len(port.gids)], [page_fd, *lent, *more_fds])
+        return Reply([int(port.mtu), len(port.shown_gids)], [page_fd, *lent, *more_fds])
 
     def _give_up(self, engine: RoceEngine) -> None:
         """End the context's work after a failed copy, as a device does after a DMA error."""
@@ -128,7 +130,7 @@ class ProgramContext:
 
     def on_query_gid(self, index: int) -> Reply:
         """Return the halves of a GID."""
-        return Reply(gid_halves(self._port.gids[index]))
+        return Reply(gid_halves(self._port.shown_gids[index]))
 
     def on_get_async_event(self) -> Reply:
         """Return the oldest event and its subject, without waiting."""
@@ -137,9 +139,10 @@ class ProgramContext:
         return Reply([event.event, event.subject])
 
     def on_create_ah(self, *words: int) -> Reply:
-        """Check a path; return its source GID and the peer's UDP port."""
-        path = qp_words.path_of(self._port, words)
-        return Reply([*gid_halves(self._port.gids[path.sgid_index]), path.udp_port])
+        """Check a path; return both GIDs, the peer's UDP port and the flow label of its packets."""
+        path = self._port.on_the_wire(qp_words.path_of(self._port, words))
+        ends = *gid_halves(self._port.gids[path.sgid_index]), *gid_halves(path.dgid)
+        return Reply([*ends, path.udp_port, path.flow_label])
 
     # Memory
 
@@ -337,17 +340,24 @@ class ProgramContext:
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
         for warning in granting.fit(new, QpMask(mask), self._port.mtu):
             self._port.warn_once(warning)
+        given = new.ah
+        if mask & QpMask.AV:
+            new.ah = self._port.on_the_wire(given)
         with self._port.engine() as engine:
             if self._index not in self._port.on_fault and new.qp_state == QpState.RTR:
                 raise OSError(errno.EIO, "the context has failed; open the device again")
             engine.qps.modify(index, new, QpMask(mask))
+        if mask & QpMask.AV:
+            self._paths[index] = given
 
     def on_query_qp(self, index: int) -> Reply:
         """Return whether a queue pair is draining, and its attributes."""
         _require(index, self._qps, "queue pair")
         with self._port.engine() as engine:
-            words = qp_words.words_of(engine.qps.query(index)[0])
-            return Reply([engine.qps.is_draining(index), *words])
+            attributes, _ = engine.qps.query(index)
+            if attributes.ah != AddressHandle():
+                attributes.ah = self._paths[index]
+            return Reply([engine.qps.is_draining(index), *qp_words.words_of(attributes)])
 
     def on_destroy_qp(self, index: int) -> None:
         """Free a queue pair, with its completions and events."""

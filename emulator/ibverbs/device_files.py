@@ -24,7 +24,7 @@ _OF_A_DEVICE = {
 
 def _texts(config: FabricConfig) -> dict[str, str]:
     own = dict(_OF_A_DEVICE)
-    for gid in range(GID_TABLE_LENGTH if config.interface else 1):
+    for gid in range(GID_TABLE_LENGTH if config.interface else 2):
         own[f"ports/1/gid_attrs/types/{gid}"] = "RoCE v2"
         own[f"ports/1/gid_attrs/ndevs/{gid}"] = config.interface or "lo"
     texts = {"infiniband_verbs/abi_version": "6"}

@@ -7,6 +7,7 @@ import mmap
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -15,9 +16,14 @@ import numpy as np
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
 from emulator.ibverbs import layout, state
+from emulator.ibverbs.ipv4_gids import ipv4_gid_of, virtual_gid_of
 from emulator.link.calls import LinkCalls, calls_of
 from emulator.link.frames import Burst, Link
+from emulator.link.gid import gid_halves, gid_ip
+from emulator.nic.links import UDP
+from emulator.pyverbs.config import ADDRESSING
 from emulator.pyverbs.fabric import Port
+from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
 from kvlane.calls import Callbacks
 from kvlane.processors import keep_apart
@@ -89,6 +95,9 @@ class ProgramPort(Port):
         """Context index -> the function that gives the context up after a failed copy."""
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
+        alias = None if self.config.gids_are_addresses else ipv4_gid_of(self.gids[0])
+        self.shown_gids = [*self.gids, alias] if alias else self.gids
+        """The GID table that programs see."""
         record, calls = bridge.record, self.nic.calls
         record.nic, record.wanted = calls.context, calls.wanted
         record.nic_progress, record.nic_sleep = calls.progress, calls.sleep
@@ -99,6 +108,20 @@ class ProgramPort(Port):
         self.nic.cover_link(bridge)
         self.at_close.append(bridge.close)
         super()._start()
+
+    def on_the_wire(self, path: AddressHandle) -> AddressHandle:
+        """Return a program's path with the GIDs and the UDP port that packets carry."""
+        if not self.config.gids_are_addresses:
+            path = replace(path, dgid=virtual_gid_of(path.dgid), sgid_index=0)
+        path = replace(path, udp_port=self.udp_port_of(path.dgid))
+        kind = self.config.addressing
+        socket = ADDRESSING[kind]().socket_address(*gid_halves(path.dgid), path.udp_port)
+        if self.config.link == UDP and socket is None:
+            self.warn_once(
+                f"no device with {kind} addressing has the GID {gid_ip(path.dgid)}, so packets to "
+                "it are lost; give both ends the same --addressing and a GID index that exists"
+            )
+        return path
 
     def use_link(self, link: Link) -> None:
         """Replace the link by one on the same socket, such as a wrapper that injects faults."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import fields
 
+from emulator.ibverbs.port import ProgramPort
 from emulator.link.gid import gid_halves, gid_of_halves
-from emulator.pyverbs.fabric import PORT_NUM, Port
+from emulator.pyverbs.fabric import PORT_NUM
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import QpState
@@ -19,27 +20,26 @@ PATH_WORDS = 3 + len(_PATH_FIELDS)
 """A path is ``is_global``, the halves of the peer's GID, and these fields."""
 
 
-def path_of(port: Port, words: Sequence[int]) -> AddressHandle:
-    """Read a path, or raise ``VerbsError``."""
+def path_of(port: ProgramPort, words: Sequence[int]) -> AddressHandle:
+    """Read a path as the program gives it, or raise ``VerbsError``."""
     is_global, high, low, *rest = words
     if not is_global:
         raise VerbsError(
             "the address has no GID, which RoCE needs; set is_global and grh.dgid, or give the "
             "program its GID index, such as -g 0"
         )
-    gid = gid_of_halves(high, low)
     given = dict(zip(_PATH_FIELDS, rest, strict=True))
     given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
     given["sl"] &= 0xF
-    path = AddressHandle(gid, port.udp_port_of(gid), **given)
-    if path.sgid_index >= len(port.gids) or path.port_num != PORT_NUM:
+    path = AddressHandle(gid_of_halves(high, low), **given)
+    if path.sgid_index >= len(port.shown_gids) or path.port_num != PORT_NUM:
         raise VerbsError(
             f"port {path.port_num} has no GID {path.sgid_index}; use port {PORT_NUM} and GID 0"
         )
     return path
 
 
-def attributes_of(port: Port, mask: QpMask, words: Sequence[int]) -> QpAttributes:
+def attributes_of(port: ProgramPort, mask: QpMask, words: Sequence[int]) -> QpAttributes:
     """Read the attributes of a modify. Fields outside ``mask`` may hold anything."""
     new = QpAttributes()
     for name, value in zip(QP_FIELDS, words, strict=False):

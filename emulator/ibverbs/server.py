@@ -17,14 +17,26 @@ from emulator.ibverbs.context import ProgramContext, can_reach
 from emulator.ibverbs.device_files import device_files
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.requests import Reply, RequestHandler, answer, peer_of, read_request
-from emulator.pyverbs.config import FabricConfig
+from emulator.nic.links import UDP
+from emulator.pyverbs.config import IPV4, FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
 from kvlane.jit.ahead import compile_sets
+from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.report.plain_text import plain_text
 from kvlane.warm_ups import IBVERBS, device_sets
 
 _log = logging.getLogger(__name__)
 _RETRY_S = 0.5
+
+
+def _warn_if_alone(config: FabricConfig) -> None:
+    ports = {config.endpoint(index)[1] for index in range(config.devices)}
+    if config.link == UDP and config.addressing == IPV4 and ports - {ROCE_V2_UDP_PORT}:
+        _log.warning(
+            "with --addressing ipv4, other devices reach a device only on UDP port 4791; give each "
+            "run one device and its own address (--listen 127.0.0.2:4791, --listen "
+            "127.0.0.3:4791), or leave --addressing out and use GID 1"
+        )
 
 
 class _Visitor:
@@ -77,6 +89,7 @@ class DeviceServer:
 
     def __init__(self, config: FabricConfig, *, bounces: bool = False) -> None:
         self.config = config
+        _warn_if_alone(config)
         self._bounces = bounces
         self._libraries = libraries.paths()
         self._files = device_files(config)

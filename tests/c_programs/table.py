@@ -81,6 +81,8 @@ _RELIABLE = ProgramEnding.WELL, ProgramEnding.LAST_ACK_LOST
 _DEVINFO = ProgramRow(
     "ibv_devinfo", "ibverbs-utils", "ibv_devinfo -v", "PORT_ACTIVE", server=None, client=""
 )
+_RC = _pingpongs("rc")[0]
+_RC_OVER_IPV4 = replace(_RC, name=f"{_RC.name} -g 1", command=_RC.command.replace("-g 0", "-g 1"))
 _GIGABYTE = "{wheel_python} -m tests.c_programs.gigabyte"
 _PYVERBS = "/usr/bin/python3 -m tests.c_programs.real_pyverbs"
 
@@ -88,6 +90,7 @@ ROWS = (
     _DEVINFO,
     _with_loss(_DEVINFO),
     *_pingpongs("rc", *_RELIABLE),
+    _RC_OVER_IPV4,
     *_pingpongs("srq", *_RELIABLE),
     *_pingpongs("uc", ProgramEnding.STALLS),
     *_pingpongs("ud", ProgramEnding.STALLS),

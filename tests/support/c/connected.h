@@ -53,11 +53,13 @@ static void open_end(struct end *end, struct ibv_device *device, enum ibv_qp_typ
     end->qp = new_qp(end, type);
 }
 
+static int gid_index;
+
 static struct ibv_ah_attr path_to(struct end *peer)
 {
-    struct ibv_ah_attr path = {.is_global = 1, .port_num = 1};
+    struct ibv_ah_attr path = {.grh.sgid_index = gid_index, .is_global = 1, .port_num = 1};
 
-    CHECK(!ibv_query_gid(peer->context, 1, 0, &path.grh.dgid));
+    CHECK(!ibv_query_gid(peer->context, 1, gid_index, &path.grh.dgid));
     return path;
 }
 

@@ -365,6 +365,21 @@ void check_datagram_reply(void)
     CHECK(!strcmp((char *)a.memory + 240, "echo") && !ibv_destroy_ah(ah));
 }
 
+void check_ipv4_gid(void)
+{
+    struct ibv_qp_init_attr init;
+    struct ibv_qp_attr attr;
+
+    gid_index = 1;
+    open_pair(&a, &b, IBV_QPT_RC);
+    union ibv_gid peer = path_to(&b).grh.dgid;
+    CHECK(!memcmp(&peer, (char[13]){[10] = 0xff, 0xff, 127}, 13));
+    REPEAT(3) move_once(i);
+    CHECK(!ibv_query_qp(a.qp, &attr, IBV_QP_AV, &init) && attr.ah_attr.grh.sgid_index == 1);
+    CHECK(!memcmp(&attr.ah_attr.grh.dgid, &peer, sizeof peer));
+    check_datagram_reply();
+}
+
 static void lose_memory(struct end *loser, struct end *other)
 {
     b.memory[0] = 7;

@@ -39,7 +39,9 @@ struct ibv_ah *ibv_create_ah(struct ibv_pd *pd, struct ibv_ah_attr *path)
     if (error)
         return kv_discard(ah, error);
     *ah = (struct kv_ah){
-        {pd->context, pd, 0}, path->grh, reply.words[0], reply.words[1], reply.words[2]};
+        {pd->context, pd, 0}, path->grh, reply.words[0], reply.words[1], reply.words[4]};
+    kv_get_gid(&ah->route.dgid, reply.words + 2);
+    ah->route.flow_label = reply.words[5];
     return &ah->public;
 }
 
