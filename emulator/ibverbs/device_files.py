@@ -2,51 +2,87 @@
 
 from __future__ import annotations
 
+import fcntl
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from emulator.ibverbs.cached_folder import cached_folder
-from emulator.pyverbs._device_attributes import GID_TABLE_LENGTH, DeviceAttr
-from emulator.pyverbs.config import FabricConfig
-from kvlane.jit.origin import digest_of
+from emulator.ibverbs.port import ProgramPort
+from emulator.pyverbs._device_attributes import DeviceAttr
+from kvlane.errors import StorageError
+from kvlane.jit import folder
 
+_PREFIX = "running-devices-"
 _OF_A_DEVICE = {
     "node_type": "1: CA",
     "fw_ver": DeviceAttr.fw_version,
+    "hw_rev": str(DeviceAttr.hw_ver),
+    "hca_type": "kvlane",
     "board_id": "kvlane",
     "device/numa_node": "0",
     "ports/1/state": "4: ACTIVE",
     "ports/1/phys_state": "5: LinkUp",
     "ports/1/link_layer": "Ethernet",
     "ports/1/rate": "100 Gb/sec (4X EDR)",
+    "ports/1/cap_mask": "0x04010000",  # connection management, and GIDs that are IP addresses
+    "ports/1/lid": "0x0",
+    "ports/1/lid_mask_count": "0",
+    "ports/1/sm_lid": "0x0",
+    "ports/1/sm_sl": "0",
     "ports/1/pkeys/0": "0xffff",
 }
 
 
-def _texts(config: FabricConfig) -> dict[str, str]:
-    own = dict(_OF_A_DEVICE)
-    for gid in range(GID_TABLE_LENGTH if config.interface else 2):
-        own[f"ports/1/gid_attrs/types/{gid}"] = "RoCE v2"
-        own[f"ports/1/gid_attrs/ndevs/{gid}"] = config.interface or "lo"
-    texts = {"infiniband_verbs/abi_version": "6"}
-    for index in range(config.devices):
-        name = f"{config.name}{index}"
-        texts[f"infiniband_verbs/uverbs{index}/ibdev"] = name
-        texts |= {f"infiniband/{name}/{path}": text for path, text in own.items()}
-    return texts
+def _texts(port: ProgramPort) -> dict[str, str]:
+    name, interface = port.device.name, port.config.interface or "lo"
+    guid = port.device.guid.to_bytes(8, "big").hex(":", 2)
+    own = _OF_A_DEVICE | {"node_guid": guid, "sys_image_guid": guid, "node_desc": name}
+    own[f"device/net/{interface}/dev_port"] = "0"
+    for index, gid in enumerate(port.shown_gids):
+        own[f"ports/1/gids/{index}"] = gid.hex(":", 2)
+        own[f"ports/1/gid_attrs/types/{index}"] = "RoCE v2"
+        own[f"ports/1/gid_attrs/ndevs/{index}"] = interface
+    texts = {f"infiniband/{name}/{path}": text for path, text in own.items()}
+    return texts | {f"infiniband_verbs/uverbs{port.device.index}/ibdev": name}
 
 
-def device_files(config: FabricConfig) -> Path:
-    """Return the root of the tree. It holds nothing of one run, so runs share it."""
-    texts = _texts(config)
-
-    def fill(root: Path) -> None:
+def _fill(root: Path, ports: Sequence[ProgramPort]) -> None:
+    (root / "dev/infiniband").mkdir(parents=True)
+    for name in ("rdma_cm", *(f"uverbs{port.device.index}" for port in ports)):
+        # Programs demand a character device that they may open.
+        (root / "dev/infiniband" / name).symlink_to("/dev/null")
+    for texts in {"infiniband_verbs/abi_version": "6"}, *map(_texts, ports):
         for name, text in texts.items():
             path = root / "sys/class" / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(f"{text}\n")
-        (root / "dev/infiniband").mkdir(parents=True)
-        for name in ("rdma_cm", *(f"uverbs{index}" for index in range(config.devices))):
-            # Programs demand a character device that they may open.
-            (root / "dev/infiniband" / name).symlink_to("/dev/null")
 
-    return cached_folder(f"device-files-{digest_of(texts)}", fill)
+
+def _remove_orphans() -> None:
+    """Remove the trees of killed servers. A server locks its tree before it makes ``dev``."""
+    for mark in folder.CACHE_DIR.glob(f"{_PREFIX}*/dev"):
+        with suppress(OSError), mark.with_name("lock").open("r+") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(mark.parent)
+
+
+@contextmanager
+def device_files(ports: Sequence[ProgramPort]) -> Iterator[Path]:
+    """Yield the root of a new tree in the kernel cache. Each run has its own, for its GIDs."""
+    with ExitStack() as undo:
+        try:
+            with suppress(OSError):  # a tree may vanish meanwhile
+                _remove_orphans()
+            folder.CACHE_DIR.mkdir(parents=True, exist_ok=True)
+            root = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=folder.CACHE_DIR))
+            undo.callback(shutil.rmtree, root, ignore_errors=True)
+            fcntl.flock(undo.enter_context((root / "lock").open("w")), fcntl.LOCK_EX)
+            _fill(root, ports)
+        except OSError as error:
+            raise StorageError(
+                f"{folder.CACHE_DIR} cannot be written: {error.strerror}; "
+                "set KVLANE_CACHE_DIR to a writable folder"
+            ) from error
+        yield root

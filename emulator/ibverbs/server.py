@@ -92,7 +92,6 @@ class DeviceServer:
         _warn_if_alone(config)
         self._bounces = bounces
         self._libraries = libraries.paths()
-        self._files = device_files(config)
         compile_sets([IBVERBS, *device_sets("emulator", {})])
         self._visitors: list[_Visitor] = []
         self._closing = threading.Event()
@@ -103,6 +102,7 @@ class DeviceServer:
             for index in range(config.devices):
                 self.ports.append(port := ProgramPort(RdmaDevice(index, config)))
                 undo.callback(port.close)
+            self._files = undo.enter_context(device_files(self.ports))
             self._door = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
             self._door.setblocking(True)
             self._door.bind(f"\0{self._name}")

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import ctypes
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from ipaddress import IPv6Address
 from pathlib import Path
 
 import pytest
 
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import can_reach
+from emulator.ibverbs.device_files import device_files
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from kvlane.errors import ConfigError
@@ -138,6 +141,30 @@ def test_shell_tools_find_the_device_files() -> None:
         done = subprocess.run(words, env=environment, capture_output=True, text=True)
     assert done.stderr == ""
     assert done.stdout == f"{root}/kvlane0/ports/1/state\n4: ACTIVE\n{root}\nkvlane0\n"
+
+
+@pytest.mark.usefixtures("program")
+def test_the_files_show_each_runs_own_gids_and_end_with_it() -> None:
+    folder = "/sys/class/infiniband/kvlane0"
+    words = ["sh", "-ec", f"cd {folder}; ls device/net; cat node_guid ports/1/gids/*"]
+    with DeviceServer(FabricConfig()) as first, DeviceServer(FabricConfig()) as second:
+        for server in first, second:
+            environment = server.environment(os.environ)
+            net, guid, *gids = subprocess.check_output(words, env=environment, text=True).split()
+            assert (net, guid) == ("lo", "0200:6b76:6c00:0001")
+            assert [IPv6Address(gid).packed for gid in gids] == server.ports[0].shown_gids
+    assert not Path(environment["KVLANE_VERBS_FILES"]).exists()
+
+
+@pytest.mark.usefixtures("program")
+def test_the_files_of_a_killed_run_are_removed_by_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvlane.jit.folder.CACHE_DIR", tmp_path)
+    with device_files([]) as alive:
+        shutil.copytree(alive, f"{alive}-unlocked", symlinks=True)
+        with device_files([]) as new:
+            assert set(tmp_path.iterdir()) == {alive, new}
 
 
 def test_the_probe_tells_reachable_memory_from_other() -> None:
