@@ -6,7 +6,7 @@ draws randomness only from the generator it is given. Calls are not thread-safe.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from emulator.cm.communication import KEPT, NEVER, Communication, Registry
@@ -25,6 +25,7 @@ from emulator.cm.events import (
 from emulator.cm.states import CALLS, RULES, TIMER_OF, CmInput, CmState, Send, Tell, Timer
 from emulator.wire import cm
 from emulator.wire.errors import WireError
+from emulator.wire.ip_cm import IpAddress, IpCmHeader
 from kvlane.errors import VerbsError
 from kvlane.seams import Rng
 
@@ -64,6 +65,18 @@ class OutgoingMad:
 class _Listener:
     service_id: int
     backlog: int
+    addresses: Sequence[IpAddress]
+
+    def serves_any(self, service_id: int, addresses: Sequence[IpAddress]) -> bool:
+        """No address stands for all, and a wildcard for all of its IP version."""
+        if service_id != self.service_id or not (addresses and self.addresses):
+            return service_id == self.service_id
+        return any(
+            ours.version == other.version
+            and (ours == other or ours.is_unspecified or other.is_unspecified)
+            for ours in self.addresses
+            for other in addresses
+        )
 
 
 class ConnectionManager:
@@ -73,8 +86,6 @@ class ConnectionManager:
         self._options = options
         self._registry = Registry(rng, options.max_communications)
         self._listeners: dict[int, _Listener] = {}
-        self._services: dict[int, int] = {}
-        """Service id -> listener."""
         self._next_listener = 1
         self._next_transaction = rng.getrandbits(31) << _TRANSACTION_SHIFT
         self._mads: list[OutgoingMad] = []
@@ -109,19 +120,32 @@ class ConnectionManager:
 
     # Listening
 
-    def listen(self, service_id: int, backlog: int) -> int:
-        """Listen for a service, with at most ``backlog`` pending requests; return a listener id."""
-        if service_id in self._services:
+    def listen(self, service_id: int, backlog: int, addresses: Sequence[IpAddress] = ()) -> int:
+        """Listen for a service, with at most ``backlog`` pending requests; return a listener id.
+
+        With ``addresses``, other listeners may have the same service at other addresses.
+        """
+        if self._listener_at(service_id, addresses) is not None:
             raise VerbsError(f"service {service_id:#x} already has a listener")
         listener = self._next_listener
         self._next_listener += 1
-        self._listeners[listener] = _Listener(service_id, backlog)
-        self._services[service_id] = listener
+        self._listeners[listener] = _Listener(service_id, backlog, addresses)
         return listener
+
+    def _listener_at(self, service_id: int, addresses: Sequence[IpAddress]) -> int | None:
+        listeners = self._listeners.items()
+        return next((key for key, one in listeners if one.serves_any(service_id, addresses)), None)
+
+    def _listener_for(self, req: cm.Req | cm.SidrReq) -> int | None:
+        try:
+            addresses = [IpCmHeader.parse(req.private_data).destination]
+        except WireError:
+            addresses = []
+        return self._listener_at(req.service_id, addresses)
 
     def unlisten(self, listener: int, now: int) -> None:
         """Remove a listener and reject its pending requests."""
-        self._services.pop(self._listeners.pop(listener).service_id)
+        del self._listeners[listener]
         for waiting in self._waiting(listener):
             self.abandon(waiting.comm_id, now)
 
@@ -288,7 +312,7 @@ class ConnectionManager:
     def _on_request(
         self, gid: bytes, req: cm.Req, transaction: int, options: int, now: int
     ) -> None:
-        listener = self._services.get(req.service_id)
+        listener = self._listener_for(req)
         if listener is None:
             reason = cm.RejectReason.INVALID_SERVICE_ID
         elif req.transport not in (cm.TransportService.RC, cm.TransportService.UC):
@@ -322,7 +346,7 @@ class ConnectionManager:
         return bool(stale)
 
     def _on_service_request(self, gid: bytes, req: cm.SidrReq, transaction: int) -> None:
-        listener = self._services.get(req.service_id)
+        listener = self._listener_for(req)
         if listener is None or not self._has_room(listener):
             known = listener is not None
             status = cm.SidrStatus.NO_QP if known else cm.SidrStatus.SERVICE_ID_NOT_SUPPORTED

@@ -8,7 +8,6 @@ import logging
 import secrets
 import time
 from contextlib import nullcontext, suppress
-from ipaddress import IPv4Address, IPv6Address
 
 from emulator.cm import events
 from emulator.cm.rendezvous import EPHEMERAL_PORTS
@@ -34,7 +33,6 @@ class ProgramEndpoint(Endpoint):
     """The address of the ID in the program."""
     traffic_class = 0
     reuses_address = False
-    is_ipv6_only = False
     is_closed = False
 
     def reserve(self, local: SocketAddress) -> None:
@@ -124,9 +122,8 @@ class ProgramEndpoint(Endpoint):
             self.events.discard(lambda pending: pending[0] is self)
 
     def _claim_address(self, local: SocketAddress, gid: bytes) -> None:
-        """``::`` serves IPv4 too, as on Linux. Only devices with IPv4 addresses leave notes."""
-        serves_ipv4 = local.ip == IPv6Address(0) and not self.is_ipv6_only
-        super()._claim_address(local._replace(ip=IPv4Address(0)) if serves_ipv4 else local, gid)
+        """Claim the IPv4 side of ``::``, because only devices with IPv4 addresses leave notes."""
+        super()._claim_address(local._replace(ip=self._served_ips(local.ip)[0]), gid)
         assert self.local is not None
         self.local = self.local._replace(ip=local.ip)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from ipaddress import IPv4Address, IPv6Address
 
 from emulator.cm import events
 from emulator.cm.rendezvous import Claim, claim_any
@@ -23,7 +24,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import ECE, QP, QPAttr
 from emulator.roce.attributes import QpMask
 from emulator.wire.cm import RejectReason, Rep, Req, SidrStatus
-from emulator.wire.ip_cm import IpCmHeader, PortSpace, service_id
+from emulator.wire.ip_cm import IpAddress, IpCmHeader, PortSpace, service_id
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import QpState
 
@@ -37,6 +38,7 @@ class Endpoint:
     """Addresses, device, communication and queue pair of one CM ID."""
 
     port: Port = read_only("service.port", "The port of the bound device.")
+    is_ipv6_only = False
 
     def __init__(
         self,
@@ -115,7 +117,9 @@ class Endpoint:
             with verbs_errors(failed), self.service.manager() as manager:
                 self._claim_address(self.local, self.port.gids[0])
                 self._listener = manager.listen(
-                    self._service_id(self.local), backlog or _DEFAULT_BACKLOG
+                    self._service_id(self.local),
+                    backlog or _DEFAULT_BACKLOG,
+                    self._served_ips(self.local.ip),
                 )
                 self.service.listeners[self._listener] = self._on_request
         except PyverbsRDMAError as error:
@@ -123,6 +127,10 @@ class Endpoint:
             if isinstance(error.__cause__, VerbsError):
                 raise PyverbsRDMAError(failed, errno.EADDRINUSE) from error.__cause__
             raise
+
+    def _served_ips(self, ip: IpAddress) -> list[IpAddress]:
+        """``::`` serves IPv4 too, as on Linux."""
+        return [IPv4Address(0), ip] if ip == IPv6Address(0) and not self.is_ipv6_only else [ip]
 
     def _claim_address(self, local: SocketAddress, gid: bytes) -> None:
         """Replace the claim. With an empty ``gid``, the address is taken but leads nowhere."""

@@ -167,6 +167,22 @@ static void migration(void)
     SKIP(server, ESTABLISHED);
 }
 
+static void two_families(void)
+{
+    struct sockaddr_in6 any = {.sin6_family = AF_INET6};
+    Id six = new_id(), four = new_id(), both = new_id();
+
+    OK(rdma_set_option(six, RDMA_OPTION_ID, RDMA_OPTION_ID_AFONLY, &(int){1}, sizeof(int)));
+    OK(rdma_bind_addr(six, (struct sockaddr *)&any) || rdma_listen(six, 0));
+    any.sin6_port = rdma_get_src_port(six);
+    OK(rdma_bind_addr(four, LOOPBACK(any.sin6_port)) || rdma_listen(four, 0));
+    FAILS(rdma_bind_addr(both, (struct sockaddr *)&any) ?: rdma_listen(both, 0), EADDRINUSE);
+    Id client = asking(four);
+    OK(rdma_accept(request_of(four), NULL));
+    SKIP(client, ESTABLISHED);
+    assert(!has_event(six->channel, 0));
+}
+
 static void killed_child(void)
 {
     Id listener = new_listener();
@@ -228,5 +244,6 @@ int main(int count, char **words)
 {
 #define RUN(check) if (count == 2 && !strcmp(words[1], #check)) return check(), 0;
     RUN(parameters) RUN(rejects) RUN(mistakes) RUN(migration) RUN(killed_child) RUN(threads)
+    RUN(two_families)
     return 2;
 }
