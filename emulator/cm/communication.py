@@ -45,7 +45,7 @@ class Communication:
     transaction_id: int
     max_retries: int
     retry_ns: int
-    """Interval between retransmissions."""
+    """The longest interval between retransmissions."""
     linger_ns: int
     """How long late messages are still answered; spans several of the peer's retries."""
     service_timeout_code: int
@@ -62,6 +62,8 @@ class Communication:
     """This side's enhanced connection establishment options, sent with a REQ or REP."""
     kept: cm.CmMessage | None = None
     deadline: int = NEVER
+    wait_ns: int = 0
+    """The present interval between retransmissions."""
     retries_left: int = 0
     abandoned: bool = False
     """True once the consumer has closed its handle; no more events are reported."""

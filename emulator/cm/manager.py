@@ -43,14 +43,17 @@ _WAITING_FOR_CONSUMER = frozenset(
 class CmOptions:
     """Timeouts and sizes of a connection manager. Codes stand for 4.096 us x 2^code."""
 
-    response_timeout_code: int = 16
-    """Time to wait for the peer's answer; 16 is 268 ms."""
+    response_timeout_code: int = 20
+    """Time to wait for the peer's answer; 20 is 4.3 s, as on Linux."""
     max_retries: int = 15
     """Retransmissions before the peer counts as unreachable, at most 15."""
     service_timeout_code: int = 20
     """The consumer's response time that an MRA announces; 20 is 4.3 s. The peer waits that long per
     retry, over a minute in all, but also needs that long to notice a lost RTU or REJ."""
     max_communications: int = 4096
+    first_timeout_code: int = 16
+    """A lost message is repeated sooner than Linux would: after 268 ms, and then after twice as
+    long each time. These retries do not count until they are the response timeout apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,7 @@ class ConnectionManager:
 
     def __init__(self, rng: Rng, options: CmOptions = CmOptions()) -> None:
         self._options = options
+        self._first_wait_ns = cm.timeout_ns(options.first_timeout_code)
         self._registry = Registry(rng, options.max_communications)
         self._listeners: dict[int, _Listener] = {}
         self._next_listener = 1
@@ -262,7 +266,12 @@ class ConnectionManager:
         for one in self._registry:
             if one.deadline > now:
                 continue
-            if TIMER_OF[one.state] == Timer.RETRY and one.retries_left > 0:
+            retries = TIMER_OF[one.state] == Timer.RETRY
+            # A DREQ stays quick: an emulated peer that has exited answers nothing, unlike Linux.
+            if retries and one.wait_ns < one.retry_ns and one.state != CmState.DREQ_SENT:
+                one.wait_ns = min(2 * one.wait_ns, one.retry_ns)
+                self._apply(one, CmInput.TIMEOUT, now)
+            elif retries and one.retries_left > 0:
                 one.retries_left -= 1
                 self._apply(one, CmInput.TIMEOUT, now)
             else:
@@ -412,6 +421,7 @@ class ConnectionManager:
         if send in KEPT:
             one.kept = message
             one.retries_left = one.max_retries
+            one.wait_ns = min(self._first_wait_ns, one.retry_ns)
         if send == Send.DREQ:
             one.transaction_id = self._new_transaction()
         self._post(one.gid, one.transaction_id, message, one.options)
@@ -424,11 +434,13 @@ class ConnectionManager:
         timer = TIMER_OF[one.state]
         if timer == Timer.NONE:
             one.deadline = NEVER
+        elif one.state == CmState.TIMEWAIT:  # programs wait for its end
+            one.deadline = now + min(one.linger_ns, _LINGER_INTERVALS * self._first_wait_ns)
         elif timer == Timer.LINGER:
             one.deadline = now + one.linger_ns
         else:
             extra = _interval_ns(message.service_timeout) if isinstance(message, cm.Mra) else 0
-            one.deadline = now + one.retry_ns + extra
+            one.deadline = now + one.wait_ns + extra
 
     def _tell(
         self, one: Communication, tell: Tell, message: cm.CmMessage | None, options: int

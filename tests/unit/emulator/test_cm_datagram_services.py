@@ -67,7 +67,7 @@ def test_a_repeated_question_gets_the_answer_again() -> None:
 
 
 def test_a_question_that_nobody_answers() -> None:
-    pair = CmPair(CmOptions(max_retries=2))
+    pair = CmPair(CmOptions(response_timeout_code=16, max_retries=2))
     pair.to_b = nothing
     comm_id = pair.a.manager.resolve_service(pair.b.gid, SERVICE, b"", pair.now)
     while pair.tick():

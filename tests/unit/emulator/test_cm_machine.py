@@ -52,7 +52,7 @@ from tests.support.cm_pair import (
     request,
 )
 
-INTERVAL_NS = timeout_ns(CmOptions().response_timeout_code)
+INTERVAL_NS = timeout_ns(CmOptions().first_timeout_code)
 
 
 # How it goes when nothing is lost
@@ -165,7 +165,7 @@ def test_a_request_is_repeated_until_it_is_answered() -> None:
     assert len({message.emit() for message in pair.a.sent}) == 1
 
 
-def test_repetitions_are_one_interval_apart() -> None:
+def test_repetitions_come_less_often_with_time() -> None:
     pair = CmPair()
     pair.to_b = nothing
     pair.connect()
@@ -173,11 +173,25 @@ def test_repetitions_are_one_interval_apart() -> None:
     for _ in range(3):
         deadlines.append(pair.a.manager.next_deadline())
         pair.tick()
-    assert deadlines == [INTERVAL_NS, 2 * INTERVAL_NS, 3 * INTERVAL_NS]
+    assert deadlines == [INTERVAL_NS, 3 * INTERVAL_NS, 7 * INTERVAL_NS]
+
+
+@pytest.mark.parametrize("waiting", [ACTIVE, PASSIVE])
+def test_a_silent_peer_is_awaited_as_long_as_on_linux(waiting: str) -> None:
+    made = Connection().request()
+    made.pair.to_a = made.pair.to_b = nothing
+    made.accept()
+    side, _ = made.side(waiting)
+    while side.manager.next_deadline() < 69 * 10**9:
+        made.expire(waiting)
+    assert not side.told(Unreachable)
+    while side.manager.next_deadline() < 75 * 10**9:
+        made.expire(waiting)
+    assert side.told(Unreachable)
 
 
 def test_nobody_there() -> None:
-    pair = CmPair(CmOptions(max_retries=3))
+    pair = CmPair(CmOptions(response_timeout_code=16, max_retries=3))
     pair.to_b = nothing
     comm_id = pair.connect()
     pair.settle()
@@ -234,7 +248,7 @@ def test_a_slow_consumer_is_excused_by_mra() -> None:
     made.deliver(ACTIVE, mra)
     assert made.states == (CmState.REQ_ACKNOWLEDGED, CmState.MRA_REQ_SENT)
     wait = made.pair.a.manager.next_deadline() - made.pair.now
-    assert wait == timeout_ns(20) + INTERVAL_NS
+    assert wait == timeout_ns(20) + 2 * INTERVAL_NS
     made.accept().establish()
     assert made.states == (CmState.ESTABLISHED, CmState.ESTABLISHED)
     assert len(made.pair.b.told(ConnectRequest)) == 1
@@ -299,6 +313,16 @@ def test_a_dreq_that_nobody_answers_ends_it_all_the_same() -> None:
         made.expire(ACTIVE)
     assert made.states[0] == CmState.TIMEWAIT
     assert len(made.pair.a.told(Disconnected)) == 1
+
+
+def test_a_disconnect_from_a_peer_that_is_gone_ends_within_seconds() -> None:
+    made = established()
+    made.pair.to_b = nothing
+    made.pair.a.manager.disconnect(made.a, made.pair.now)
+    while made.pair.tick():
+        made.pair.settle()
+    assert made.pair.a.told(TimewaitExit)
+    assert made.pair.now < 6 * 10**9
 
 
 def test_a_dreq_before_the_rtu_ends_it() -> None:

@@ -61,7 +61,7 @@ def test_every_state_can_be_left_and_abandoned() -> None:
 
 def _in_state(state: CmState) -> tuple[Connection, str]:
     """A connection of which one side is in that state, and which side that is."""
-    made = Connection(CmPair(CmOptions(max_retries=2)))
+    made = Connection(CmPair(CmOptions(response_timeout_code=16, max_retries=2)))
     if state in (CmState.SIDR_REQ_SENT, CmState.SIDR_REQ_RECEIVED, CmState.SIDR_REP_SENT):
         pair, made.a, question = asked()
         made.pair, made.b = pair, question.comm_id
