@@ -29,7 +29,8 @@ def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
 def _commands(row: ProgramRow) -> list[str]:
     parts = (row.command, row.server, row.client)
     shown = (
-        f"`{part}`".format(port="PORT", wheel_python="python") if part else "" for part in parts
+        f"`{part}`".format(port="PORT", wheel_python="python", conda="PREFIX") if part else ""
+        for part in parts
     )
     return [row.package, *shown]
 

@@ -19,12 +19,13 @@ from emulator.bench.peers.processes import dying_with_us
 from emulator.cm.rendezvous import has_cm_listener
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
-from tests.c_programs.table import WHEELS, ProgramEnding, ProgramRow
+from tests.c_programs.table import CONDA_PACKAGE, WHEELS, ProgramEnding, ProgramRow
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 INSTALL = "run scripts/install-c-programs"
 LIMIT_S = 100.0
+_CONDA = ROOT / ".tools" / CONDA_PACKAGE
 _POLL_S = 0.02
 _SILENCE_S = 0.5
 _NO_ACK = "(12) for wr_id"
@@ -32,7 +33,10 @@ _NO_ACK = "(12) for wr_id"
 
 
 def version_of(package: str) -> str | None:
-    """Return the version of a wheel or Debian package, or None if it is not installed."""
+    """Return the version of a wheel, a conda or a Debian package; None if it is missing."""
+    if package == CONDA_PACKAGE:
+        records = _CONDA.glob(f"conda-meta/{package}-[0-9]*.json")
+        return next((path.name.split("-")[-2] for path in records), None)
     if package in WHEELS:
         folders = [str(path) for path in PEERS_FOLDER.glob("lib/*/site-packages")]
         found = importlib.metadata.distributions(name=package, path=folders)
@@ -62,7 +66,8 @@ class _ProgramEnd:
         self._nic = devices.ports[0].nic
         self._before = self._nic.counters()
         self._log = undo.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        words = [word.format(port=port, wheel_python=PEERS_PYTHON) for word in command.split()]
+        places = {"port": port, "wheel_python": PEERS_PYTHON, "conda": _CONDA}
+        words = [word.format(**places) for word in command.split()]
         self.process = subprocess.Popen(
             dying_with_us(["env", *words]),
             env=devices.environment({"PATH": os.environ["PATH"], "PYTHONDONTWRITEBYTECODE": "1"}),

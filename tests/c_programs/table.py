@@ -9,6 +9,7 @@ from enum import Enum
 GIB = 1 << 30
 LOSS = "drop=0.01"
 WHEELS = MOONCAKE, NIXL = "mooncake-transfer-engine-non-cuda", "nixl-cu12"
+CONDA_PACKAGE = "rdma-core"
 
 
 class ProgramEnding(Enum):
@@ -22,7 +23,7 @@ class ProgramEnding(Enum):
 
 @dataclass(frozen=True)
 class ProgramRow:
-    """One program with its arguments. Commands may contain ``{port}`` and ``{wheel_python}``."""
+    """A program. Its commands may contain ``{port}``, ``{wheel_python}`` and ``{conda}``."""
 
     name: str
     package: str
@@ -77,6 +78,22 @@ def _python(name: str, package: str, command: str, nbytes: int) -> ProgramRow:
     return replace(row, is_quick=package not in WHEELS)
 
 
+def _open_mpi(name: str, options: str) -> ProgramRow:
+    """Both ranks share a device. Their options leave them no other transport."""
+    nbytes = (1 << 25) - 1
+    start = "mpirun --allow-run-as-root --oversubscribe --bind-to none -n 2 --mca btl self"
+    command = f"{start} {options} /usr/bin/python3 -m tests.c_programs.mpi_exchange"
+    prints = f"all {nbytes} bytes are right"
+    row = ProgramRow(name, "openmpi-bin", command, prints, 2 * nbytes, server=None, client="")
+    return replace(row, is_quick=False)
+
+
+def _fi_pingpong(name: str, endpoint: str) -> ProgramRow:
+    command, nbytes = f"fi_pingpong -p verbs -e {endpoint} -I 100 -S 4096 -c", 100 * 4096
+    row = ProgramRow(name, "libfabric-bin", command, r"4k\s+100\s+=100", nbytes, nbytes)
+    return replace(row, server="-B {port}", client="-P {port} 127.0.0.1")
+
+
 _RELIABLE = ProgramEnding.WELL, ProgramEnding.LAST_ACK_LOST
 _DEVINFO = ProgramRow(
     "ibv_devinfo", "ibverbs-utils", "ibv_devinfo -v", "PORT_ACTIVE", server=None, client=""
@@ -89,8 +106,24 @@ _PYVERBS = "/usr/bin/python3 -m tests.c_programs.real_pyverbs"
 ROWS = (
     _DEVINFO,
     _with_loss(_DEVINFO),
+    ProgramRow(
+        "ibstat",
+        "infiniband-diags",
+        "/usr/sbin/ibstat",
+        "State: Active",
+        server=None,
+        client="",
+        is_quick=False,
+    ),
     *_pingpongs("rc", *_RELIABLE),
     _RC_OVER_IPV4,
+    replace(
+        _RC,
+        name=f"{_RC.name} of conda-forge",
+        package=CONDA_PACKAGE,
+        command=f"{{conda}}/bin/{_RC.command}",
+        is_quick=False,
+    ),
     *_pingpongs("srq", *_RELIABLE),
     *_pingpongs("uc", ProgramEnding.STALLS),
     *_pingpongs("ud", ProgramEnding.STALLS),
@@ -118,14 +151,35 @@ ROWS = (
         uses_cm=True,
     ),
     ProgramRow(
-        "fi_pingpong",
-        "libfabric-bin",
-        "fi_pingpong -p verbs -e msg -I 100 -S 4096 -c",
-        r"4k\s+100\s+=100",
-        to_server_bytes=100 * 4096,
-        to_client_bytes=100 * 4096,
-        server="-B {port}",
-        client="-P {port} 127.0.0.1",
+        "rdma_xclient",
+        "rdmacm-utils",
+        "",
+        "rdma_xclient: end 0",
+        to_server_bytes=16,
+        server="rdma_xserver -p {port}",
+        client="rdma_xclient -p {port}",
+        uses_cm=True,
+        is_quick=False,
+    ),
+    ProgramRow(
+        "qperf",
+        "qperf",
+        "qperf -lp {port}",
+        r"(?s)rc_bw:\s+bw .*rc_rdma_read_bw:\s+bw ",
+        to_server_bytes=1 << 20,
+        to_client_bytes=1 << 20,
+        server="",
+        client="127.0.0.1 -cm1 -t 1 rc_bw rc_rdma_read_bw quit",
+        is_quick=False,
+    ),
+    _fi_pingpong("fi_pingpong", "msg"),
+    replace(_fi_pingpong("fi_pingpong -e rdm", "rdm"), is_quick=False),
+    _open_mpi(
+        "Open MPI over UCX",
+        "--mca pml ucx --mca pml_ucx_tls any --mca pml_ucx_devices any -x UCX_TLS=rc_v,self",
+    ),
+    _open_mpi(
+        "Open MPI over libfabric", "--mca pml cm --mca mtl ofi --mca mtl_ofi_provider_include verbs"
     ),
     _python("pyverbs", "python3-pyverbs", _PYVERBS, 1 << 20),
 )
