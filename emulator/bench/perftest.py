@@ -1,7 +1,8 @@
 """``perftest``: unmodified C programs on emulated devices, against the transport engine itself.
 
 Both sides use two NICs on the udp link, and perftest's default size and depths. The reference
-spins on two processors and works on its own memory.
+spins on two processors and works on its own memory. It needs no copies between processes, so the
+ratios have no target.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import numpy as np
 
 from emulator.bench._verbs_kernels import keep_busy
 from emulator.bench.engine import BareEnd
-from emulator.bench.report import Goal, MissingPeer, Report, summarise
+from emulator.bench.report import MissingPeer, Report, summarise
 from emulator.bench.rounds import Progress, alternate
 from emulator.bench.transfer import GBPS
 from emulator.ibverbs.server import DeviceServer
@@ -40,7 +41,6 @@ from kvlane.verbs.enums import Mtu, WrOpcode
 from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
 
 NAME = "perftest"
-GOAL = Goal(0.7)
 PROGRAMS = {
     "ib_write_bw": (WrOpcode.RDMA_WRITE, 65536),
     "ib_read_bw": (WrOpcode.RDMA_READ, 65536),
@@ -70,8 +70,7 @@ def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float 
             values = alternate(rounds, sides, progress, report)
             reference = _ENGINE, values.pop(_ENGINE)
             for name, ours in values.items():
-                goal = GOAL if name == program else None
-                report.results.append(summarise(f"{NAME}-{name}", GBPS, ours, *reference, goal))
+                report.results.append(summarise(f"{NAME}-{name}", GBPS, ours, *reference))
     return report
 
 
