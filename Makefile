@@ -22,7 +22,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/tes
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 litmus deploy-check faults lost-agent upgrade-soak systemd store-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -66,6 +66,9 @@ wheel: setup ## Build a wheel with compiled kernels into dist/; ARGS='--arch aar
 arm64: setup ## Test the Arm wheel in an arm64 Debian under qemu-user (root)
 	scripts/install-tools arm64
 	$(BIN)/python -m tests.arm64 $(ARGS)
+
+conda: ## Run the README's example, run and doctor on conda-forge's Pythons; ARGS='3.12 3.14'
+	scripts/conda-pythons $(ARGS)
 
 litmus: setup ## Record herd7's verdicts on the memory order of rings and locks
 	$(BIN)/python -m tests.litmus

@@ -17,6 +17,7 @@ from host_driver.config import EMULATED_START_TIMEOUT_MS
 from host_driver.connection.forking import belongs_to_this_process
 from host_driver.namesakes import without_namesakes
 from kvlane.config import load_mapping
+from kvlane.descriptors import pidfd_open
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.interpreter import module_arguments
 from kvlane.jit.ahead import compile_sets
@@ -246,7 +247,7 @@ def agent_environment() -> dict[str, str]:
 def _this_process() -> Iterator[tuple[int, ...]]:
     """Yield a pidfd of this process in a tuple, which is empty if Linux has no pidfds."""
     try:
-        descriptor = os.pidfd_open(os.getpid())
+        descriptor = pidfd_open(os.getpid())
     except OSError:
         yield ()
         return

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from emulator.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 from emulator.diagnosis.rdma import check_rdma
+from kvlane.descriptors import pidfd_open
 from kvlane.jit import folder, shipped
 from kvlane.memory_left import memory_left_bytes, numbers_in
 from kvlane.processors import text_of
@@ -83,8 +84,8 @@ def _has_feature(name: str) -> bool:
             with socket.socket(type=socket.SOCK_DGRAM) as probe:
                 probe.setsockopt(socket.IPPROTO_UDP, _UDP_OPTIONS[name], 0)
         else:
-            os.close(os.pidfd_open(os.getpid()))
-    except (OSError, AttributeError):
+            os.close(pidfd_open(os.getpid()))
+    except OSError:
         return False
     return True
 

@@ -26,6 +26,7 @@ from emulator.pyverbs.fabric import Port
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
 from kvlane.calls import Callbacks
+from kvlane.descriptors import memfd_create
 from kvlane.processors import keep_apart
 from kvlane.verbs.records import new_records
 
@@ -35,7 +36,7 @@ _REMEMBERED_WARNINGS = 256
 
 def shared_memory(nbytes: int) -> tuple[int, Any]:
     """Return a new file's descriptor, and its bytes. The mapping lives as long as the array."""
-    fd = os.memfd_create("kvlane-verbs", os.MFD_CLOEXEC)
+    fd = memfd_create("kvlane-verbs")
     try:
         os.ftruncate(fd, nbytes)
         return fd, np.frombuffer(mmap.mmap(fd, nbytes), np.uint8)

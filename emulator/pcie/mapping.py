@@ -18,12 +18,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane import descriptors
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
 
 _STATUS_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` in stat(2)."""
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
-_SEAL_FUTURE_WRITE = 0x10  # fcntl has no name for it
+_SEALS = descriptors.F_SEAL_SHRINK | descriptors.F_SEAL_GROW
 _MAP_FIXED = 0x10  # mmap has no name for it
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 _MADV_HUGEPAGE = 14
@@ -31,7 +31,7 @@ _MADV_POPULATE_WRITE = 23
 HUGE_PAGE_BYTES = 2 << 20
 _POPULATE_UP_TO_BYTES = 1 << 30
 """Larger mappings are paged in on demand: populating would take seconds and may waste memory."""
-_IN_HUGE_PAGES = os.MFD_HUGETLB | os.MFD_HUGE_2MB
+_IN_HUGE_PAGES = descriptors.MFD_HUGETLB | descriptors.MFD_HUGE_2MB
 NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 _NAME = "kvlane-memory"
 
@@ -123,13 +123,13 @@ class SharedFile:
         self, name: str, nbytes: int, *, peers_only_read: bool = False, in_huge_pages: bool = False
     ) -> None:
         """Create the file or raise ``OSError``. ``nbytes`` is a multiple of the page size."""
-        flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
-        self.fd = os.memfd_create(name, flags | (_IN_HUGE_PAGES if in_huge_pages else 0))
+        flags = descriptors.MFD_ALLOW_SEALING | (_IN_HUGE_PAGES if in_huge_pages else 0)
+        self.fd = descriptors.memfd_create(name, flags)
         try:
             os.ftruncate(self.fd, nbytes)
             self.mapping = Mapping(self.fd, nbytes)
-            seals = _SEALS | (_SEAL_FUTURE_WRITE if peers_only_read else 0)
-            fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, seals)
+            seals = _SEALS | (descriptors.F_SEAL_FUTURE_WRITE if peers_only_read else 0)
+            fcntl.fcntl(self.fd, descriptors.F_ADD_SEALS, seals)
         except OSError:
             mapping = getattr(self, "mapping", None)
             if mapping is not None:
@@ -197,7 +197,7 @@ def _in_reserved_huge_pages(nbytes: int) -> SharedFile | None:
 def map_of_peer(fd: int, nbytes: int | None = None, *, writable: bool = True) -> Mapping:
     """Map a peer's file; raise ``ProtocolError`` if it is unsealed or not ``nbytes`` long."""
     try:
-        seals = fcntl.fcntl(fd, fcntl.F_GET_SEALS)
+        seals = fcntl.fcntl(fd, descriptors.F_GET_SEALS)
         status = os.fstat(fd)
         size = status.st_size
         if seals & _SEALS != _SEALS or size == 0 or (nbytes is not None and size != nbytes):

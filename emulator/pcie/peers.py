@@ -17,6 +17,7 @@ from emulator.pcie import layout
 from emulator.pcie.mapping import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
 from emulator.pcie.messages import bell_name
 from emulator.pcie.state import State
+from kvlane.descriptors import pidfd_open
 from kvlane.errors import CapacityError, ProtocolError
 from kvlane.verbs.enums import WcStatus
 from kvlane.verbs.protocols import QpEndpoint, QpOptions
@@ -95,7 +96,7 @@ class PeerDevice:
         self.board = board
         # Prefer the message's pidfd: it is immune to PID reuse and crosses PID namespaces.
         came = introduction.pidfd
-        self.pidfd = os.dup(came) if came >= 0 else os.pidfd_open(self.pid)
+        self.pidfd = os.dup(came) if came >= 0 else pidfd_open(self.pid)
         self.maps = new_records(layout.MAP, layout.MAP_CAPACITY)
         self._mappings: dict[int, Mapping] = {}
         self.bell_address = np.frombuffer(_AF_UNIX + bell_name(self.gid), np.uint8)

@@ -24,6 +24,7 @@ from emulator.nic.links import LinkPlace, open_link
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import ADDRESSING, FabricConfig
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent
+from kvlane.descriptors import memfd_create
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import EventType, Mtu
 
@@ -168,7 +169,7 @@ class Port:
         """SRQ index -> asynchronous event queue of the SRQ's context."""
         self.shared: dict[tuple[str, int], Any] = {}
         """Objects that other contexts may import, by kind (``pd``, ``mr``, ``dm``) and handle."""
-        self.cmd_fd = os.memfd_create(device.name, os.MFD_CLOEXEC)
+        self.cmd_fd = memfd_create(device.name)
         """The emulated command descriptor; any duplicate of it identifies this port."""
         self.at_close: list[Callable[[], None]] = []
         """Callbacks that stop other threads on this port after it has closed."""

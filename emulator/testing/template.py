@@ -14,6 +14,7 @@ from contextlib import suppress
 from importlib import import_module
 
 from emulator.testing.launcher import MESSAGE_BYTES
+from kvlane.descriptors import pidfd_open
 from kvlane.warm_ups import agent_sets, device_sets
 
 _COMMAND = "emulator.command_line.emulate"
@@ -74,7 +75,7 @@ def main() -> None:
     """Serve the orders that come on standard input."""
     ends_with = ["--exit-on-stdin-eof"]
     with suppress(OSError):  # forks of pytest may keep the agent's input open
-        ends_with.append(f"--owner-fd={os.pidfd_open(os.getppid())}")
+        ends_with.append(f"--owner-fd={pidfd_open(os.getppid())}")
     gc.disable()
     for name in (_COMMAND, *_IMPORTED_BY_A_START):
         import_module(name)

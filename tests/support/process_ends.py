@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import select
 
+from kvlane.descriptors import pidfd_open
+
 _PATIENCE_MS = 60_000
 
 
 def has_ended(pid: int) -> bool:
     """Wait for the end of a process; False when that does not come."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:

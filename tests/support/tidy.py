@@ -57,6 +57,13 @@ BANS = (
         "a field of the configuration, or an option of the command line",
         rf"{_EDGE}|^proto/kvlane/(jit/folder|pytest_plugin)\.py$",
     ),
+    Ban(
+        # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.
+        r"os\.(memfd_create|MFD_\w+|pidfd_\w+|P_PIDFD|RWF_\w+|copy_file_range)|fcntl\.F_\w*SEAL\w*"
+        r"|signal\.pidfd_send_signal|select\.EPOLLEXCLUSIVE|mmap\.MADV_FREE|socket\.(SOL_RDS"
+        r"|SO_INCOMING_CPU|TCP_NOTSENT_LOWAT|IPPROTO_MPTCP|IPV6_(DONTFRAG|(RECV)?PATHMTU))",
+        "kvlane.descriptors or Linux's number, since conda-forge's Python lacks this name",
+    ),
     # It runs the text behind -c, as the interpreter does.
     Ban("eval|exec", "a table of functions", r"^emulator/pyverbs/__main__\.py$"),
 )

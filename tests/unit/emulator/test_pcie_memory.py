@@ -17,6 +17,7 @@ from emulator.pcie import layout, mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
 from emulator.pcie.mapping import HUGE_PAGE_BYTES
+from kvlane import descriptors
 from kvlane.errors import CapacityError
 from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import Device
@@ -58,15 +59,15 @@ def test_without_huge_pages_there_are_ordinary_ones(
     device: Device, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """Whichever step finds the pool empty; no descriptor is lost on the way."""
-    make, resize = os.memfd_create, os.ftruncate
+    make, resize = descriptors.memfd_create, os.ftruncate
     huge: set[int] = set()
 
     def memfd_create(name: str, flags: int) -> int:
-        is_huge = bool(flags & os.MFD_HUGETLB)
+        is_huge = bool(flags & descriptors.MFD_HUGETLB)
         if is_huge and step == "memfd_create":
             raise OSError(errno.ENOSYS, "no huge pages")
         # An ordinary file in its place: this machine may have no pool.
-        fd = make(name, flags & (os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING))
+        fd = make(name, flags & descriptors.MFD_ALLOW_SEALING)
         if is_huge:
             huge.add(fd)
         return fd
@@ -79,7 +80,7 @@ def test_without_huge_pages_there_are_ordinary_ones(
         resize(fd, nbytes)
 
     answers = iter([False, True] if step == "populate" else [True])
-    monkeypatch.setattr(os, "memfd_create", memfd_create)
+    monkeypatch.setattr(descriptors, "memfd_create", memfd_create)
     monkeypatch.setattr(os, "ftruncate", ftruncate)
     monkeypatch.setattr(mapping.Mapping, "populate", lambda _self: next(answers))
     before = len(os.listdir("/proc/self/fd"))
@@ -93,16 +94,16 @@ def test_huge_pages_of_the_pool_are_used_first(
     device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
-    make = os.memfd_create
+    make = descriptors.memfd_create
 
     def memfd_create(name: str, flags: int) -> int:
-        asked.append(flags & os.MFD_HUGETLB)
-        return make(name, flags & (os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING))
+        asked.append(flags & descriptors.MFD_HUGETLB)
+        return make(name, flags & descriptors.MFD_ALLOW_SEALING)
 
-    monkeypatch.setattr(os, "memfd_create", memfd_create)
+    monkeypatch.setattr(descriptors, "memfd_create", memfd_create)
     device.alloc(HUGE_PAGE_BYTES)
     device.alloc(HUGE_PAGE_BYTES - 1)
-    assert asked == [os.MFD_HUGETLB, 0]
+    assert asked == [descriptors.MFD_HUGETLB, 0]
 
 
 def test_more_allocations_than_peers_can_map_are_refused(device: Device) -> None:

@@ -20,6 +20,7 @@ from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE, MAX_OFFERS
 from emulator.pcie.messages import Message, MessageKind
 from emulator.pcie.peers import Introduction, PeerDevice, advice, why_not_reached
+from kvlane.descriptors import pidfd_open
 from kvlane.errors import CapacityError, VerbsError
 from kvlane.verbs.enums import QpState, WcStatus
 from kvlane.verbs.protocols import QpEndpoint
@@ -290,7 +291,7 @@ def test_a_process_that_is_not_seen_is_not_reached_into() -> None:
 
 def test_a_process_that_is_not_seen_is_known_by_its_descriptor(ends: tuple[End, End]) -> None:
     here, _ = ends
-    pidfd = os.pidfd_open(os.getpid())
+    pidfd = pidfd_open(os.getpid())
     board = type("Board", (), {"close": lambda self: None})()
     try:
         peer = PeerDevice(Introduction(here.device.gid, 0, 0, pidfd), 0, board)

@@ -14,6 +14,7 @@ import pytest
 from emulator.pcie import _foreign_kernels as foreign
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CONTEXT, PAGE_BYTES, PEER, SCRATCH_WORDS
+from kvlane.descriptors import pidfd_open
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.records import RecordArray, new_records
 from tests.support.pcie_ends import End, EndProcess, joined
@@ -48,7 +49,7 @@ def bench() -> Iterator[Bench]:
     bench.context.scratch = bench.scratch.ctypes.data
     bench.context.board = pages.ctypes.data
     bench.peer.pid = os.getpid()
-    bench.peer.pidfd = os.pidfd_open(os.getpid())
+    bench.peer.pidfd = pidfd_open(os.getpid())
     yield bench
     os.close(int(bench.peer.pidfd[0]))
 
@@ -88,7 +89,7 @@ def test_a_process_that_does_not_exist_is_a_peer_that_is_gone(bench: Bench) -> N
 
 def test_a_dead_process_is_not_reached_even_if_its_number_is_taken(bench: Bench) -> None:
     child = os.posix_spawn("/bin/true", ["true"], {})
-    dead = os.pidfd_open(child)
+    dead = pidfd_open(child)
     os.waitpid(child, 0)
     bench.peer.pidfd = dead  # while the number is that of this process
     bench.pages[:PAGE_BYTES] = 7
@@ -96,7 +97,7 @@ def test_a_dead_process_is_not_reached_even_if_its_number_is_taken(bench: Bench)
     assert bench.move(start + PAGE_BYTES, start, PAGE_BYTES, True) == WcStatus.RETRY_EXC_ERR
     assert not bench.pages[PAGE_BYTES : 2 * PAGE_BYTES].any()
     os.close(dead)
-    bench.peer.pidfd = os.pidfd_open(os.getpid())
+    bench.peer.pidfd = pidfd_open(os.getpid())
 
 
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])

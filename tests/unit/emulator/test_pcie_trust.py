@@ -12,9 +12,10 @@ import pytest
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.mapping import map_of_peer
 from emulator.pcie.messages import Message, MessageKind
+from kvlane import descriptors
 from kvlane.errors import ProtocolError, VerbsError
 
-_SHRINK, _BOTH = fcntl.F_SEAL_SHRINK, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
+_SHRINK, _BOTH = descriptors.F_SEAL_SHRINK, descriptors.F_SEAL_SHRINK | descriptors.F_SEAL_GROW
 
 
 @pytest.fixture
@@ -31,10 +32,10 @@ def control() -> Iterator[ControlSocket]:
 def test_memory_that_could_shrink_or_is_too_small_is_refused(
     seals: int, size: int, needed: int | None
 ) -> None:
-    fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = descriptors.memfd_create("test", descriptors.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, size)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+        fcntl.fcntl(fd, descriptors.F_ADD_SEALS, seals)
         with pytest.raises(ProtocolError, match="sealed"):
             map_of_peer(fd, needed)
     finally:
