@@ -2,7 +2,7 @@
 
 A send request costs 1 us to create and 0.2 us to refill, so they are reused. pyverbs cannot cut a
 list, so a batch of n uses the last n of one permanent list. Receives cannot be refilled. Both kinds
-leak unless closed explicitly, because their destructor is misspelt up to release 59.
+are closed explicitly, because pyverbs frees them by itself only from release 65 on.
 """
 
 from __future__ import annotations
@@ -93,17 +93,22 @@ class SendRequests:
         wr = self._binding.wr
         element = wr.SGE(0, 0, 0)
         request = wr.SendWR(num_sge=1, sg=[element])
+        request.close()  # frees its copy of the element
+        request.sg_list = element
         if self._requests:
             request.next_wr = self._requests[-1]
         self._elements.append(element)
         self._requests.append(request)
 
     def close(self) -> None:
-        """Free the elements. Closing the requests would free them twice, so each leaks 16 bytes."""
-        for element in self._elements:
+        """Free the elements, which own the memory that their requests point to."""
+        while self._requests:
+            element, request = self._elements.pop(), self._requests.pop()
             element.close()
-        self._elements.clear()
-        self._requests.clear()
+            # A pyverbs whose requests free their list has made the element's pointer null.
+            request.sg_list = element
+
+    __del__ = close  # runs before pyverbs' destructors, also if nobody closes the device
 
 
 def post_receives(binding: Binding, qp: Any, rows: Sequence[Row], tickets: Sequence[int]) -> None:

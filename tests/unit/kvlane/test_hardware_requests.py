@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -78,19 +79,53 @@ def test_immediate_data_goes_out_as_it_stands_on_the_wire(binding: Binding) -> N
     assert request.imm_data == socket.htonl(0x01020304)
 
 
-def test_every_request_is_freed_once(binding: Binding, monkeypatch: pytest.MonkeyPatch) -> None:
-    """pyverbs frees what it has allocated for a request only when it is told to."""
-    freed: list[int] = []
-    for kind in (wr.SGE, wr.RecvWR, wr.SendWR):
-        monkeypatch.setattr(kind, "close", lambda request: freed.append(id(request)))
-    pool = SendRequests(binding)
-    pool.fill(rows_of(writes(3)), range(3))
-    elements = [id(element) for element in pool._elements]
-    pool.close()
-    pool.close()
-    assert freed == elements
+class _Owner:
+    """The memory of an ``SGE`` or ``SendWR``, as pyverbs up to release 64 keeps it."""
 
-    freed.clear()
+    frees: list[int]
+    """How often each allocation was freed."""
+
+    def __init__(self, *_: object, **__: object) -> None:
+        self.memory: int | None = len(self.frees)
+        self.frees.append(0)
+
+    def close(self) -> None:
+        if self.memory is not None:
+            self.frees[self.memory] += 1
+
+    sg_list = property(fset=lambda self, element: setattr(self, "memory", element.memory))
+
+
+class _OwnerWithDestructor(_Owner):
+    """As of release 65."""
+
+    def close(self) -> None:
+        super().close()
+        self.memory = None
+
+    __del__ = close
+
+
+@pytest.mark.parametrize("closes", [0, 1, 2])
+@pytest.mark.parametrize("release", [_Owner, _OwnerWithDestructor])
+def test_the_memory_of_sends_is_freed_exactly_once(release: type[_Owner], closes: int) -> None:
+    frees: list[int] = []
+    kind = type("Counted", (release,), {"frees": frees})
+    pool = SendRequests(replace(fake_binding(), wr=SimpleNamespace(SGE=kind, SendWR=kind)))
+    sends = writes(3)
+    sends.opcode = WrOpcode.SEND
+    pool.fill(rows_of(sends), range(3))
+    assert frees == [0, 1] * 3  # the elements are in use
+    for _ in range(closes):
+        pool.close()
+    del pool
+    assert frees == [1] * 6
+
+
+def test_every_receive_is_freed_once(binding: Binding, monkeypatch: pytest.MonkeyPatch) -> None:
+    freed: list[int] = []
+    for kind in (wr.SGE, wr.RecvWR):
+        monkeypatch.setattr(kind, "close", lambda request: freed.append(id(request)))
     posted: list[Any] = []
 
     class Queue:
