@@ -19,7 +19,7 @@ from kvlane.hardware.failures import CREATING, DESTROYING, REGISTERING, failing
 from kvlane.hardware.options import HardwareOptions
 from kvlane.hardware.queue_pair import HardwareQp
 from kvlane.hardware.requests import SendRequests
-from kvlane.hardware.selection import choose_port
+from kvlane.hardware.selection import choose_port, port_now
 from kvlane.hardware.sysfs import port_folder, read_counters
 from kvlane.verbs import protocols
 from kvlane.verbs.calls import DeviceOfMethods
@@ -128,8 +128,9 @@ class HardwareDevice(DeviceOfMethods):
             # The peer relies on this value, so silently lowering it would break the connection.
             for limit in ("max_qp_rd_atom", "max_qp_init_rd_atom"):
                 self._require_within("max_rd_atomic", options.max_rd_atomic, limit)
+            port = port_now(self._core.binding, self._port)
             qp = HardwareQp(
-                self._core, self._port, self._pd, cq, options, self._send_requests, self.methods
+                self._core, port, self._pd, cq, options, self._send_requests, self.methods
             )
             self._core.remember(qp)
             return qp

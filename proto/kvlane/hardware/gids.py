@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv6Address
@@ -49,7 +49,7 @@ def address_text(address: IPv6Address) -> str:
 def choose_gid(binding: Binding, context: Any, port: int, wanted: int) -> Gid:
     """Return row ``wanted`` or the best row; raise ``ConfigError`` unless it is RoCE v2."""
     length = int(context.query_port(port).gid_tbl_len)
-    rows = list(_rows(binding, context, port, length))
+    rows = list(_rows(binding, context, port, range(length)))
     listed = ", ".join(map(str, rows)) or "none"
     if wanted >= length:
         raise ConfigError(
@@ -70,9 +70,16 @@ def choose_gid(binding: Binding, context: Any, port: int, wanted: int) -> Gid:
     )
 
 
-def _rows(binding: Binding, context: Any, port: int, length: int) -> Iterator[Gid]:
+def find_gid(binding: Binding, context: Any, port: int, known: Gid) -> Gid | None:
+    """Return the row that has a known address now. Linux may move it when the interface returns."""
+    indices = [known.index, *range(int(context.query_port(port).gid_tbl_len))]
+    rows = _rows(binding, context, port, indices)
+    return next((gid for gid in rows if gid.is_roce_v2 and gid.address == known.address), None)
+
+
+def _rows(binding: Binding, context: Any, port: int, indices: Iterable[int]) -> Iterator[Gid]:
     """Yield the rows in use. Unused rows raise or read as zero, depending on the device."""
-    for index in range(length):
+    for index in indices:
         with suppress(binding.error):
             address = IPv6Address(context.query_gid(port, index).gid)
             if address != _UNSET:

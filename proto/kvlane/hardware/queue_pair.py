@@ -15,7 +15,7 @@ from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
 from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, POSTING, WORKING, failing
 from kvlane.hardware.gids import address_text
-from kvlane.hardware.selection import ChosenPort
+from kvlane.hardware.selection import ChosenPort, row_now
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.calls import CallsOfMethods
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
@@ -93,7 +93,6 @@ class HardwareQp:
         options = self._options
         attributes = self._core.binding.qp.QPAttr(port_num=self._port.number)
         attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
-        attributes.ah_attr = self._path_to(peer)
         attributes.path_mtu = int(_common_mtu(self._port.mtu_bytes, remote.mtu_bytes))
         attributes.dest_qp_num = remote.qp_num
         attributes.rq_psn = remote.psn
@@ -106,6 +105,7 @@ class HardwareQp:
         whither = f"{address_text(peer)} from {address_text(self._port.gid.address)}"
         with self._core.lock:
             self._require_open()
+            attributes.ah_attr = self._path_to(peer)
             for step in ("to_rtr", "to_rts"):
                 doing = f"connecting to {whither} ({step})"
                 with failing(self._core.binding, doing, CONNECTING):
@@ -114,8 +114,9 @@ class HardwareQp:
 
     def _path_to(self, peer: IPv6Address) -> Any:
         names = self._core.binding.addr
+        row = row_now(self._core.binding, self._port).index
         route = names.GlobalRoute(
-            dgid=names.GID(peer.exploded), sgid_index=self._port.gid.index, hop_limit=_HOP_LIMIT
+            dgid=names.GID(peer.exploded), sgid_index=row, hop_limit=_HOP_LIMIT
         )
         return names.AHAttr(port_num=self._port.number, is_global=1, gr=route)
 

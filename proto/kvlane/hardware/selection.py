@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware.abi import LinkLayer, PortState
 from kvlane.hardware.binding import Binding, close_with_events, event_files
 from kvlane.hardware.failures import OPENING, WORKING, failing
-from kvlane.hardware.gids import Gid, choose_gid
-from kvlane.hardware.options import AUTO_MTU, HardwareOptions
+from kvlane.hardware.gids import Gid, address_text, choose_gid, find_gid
+from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
 from kvlane.verbs.enums import Mtu
 
 _USABLE = (PortState.ACTIVE, PortState.ACTIVE_DEFER)
@@ -26,6 +27,7 @@ class ChosenPort:
     gid: Gid
     mtu_bytes: int
     max_message_bytes: int
+    options: HardwareOptions
 
 
 def choose_port(binding: Binding, options: HardwareOptions) -> ChosenPort:
@@ -42,10 +44,47 @@ def choose_port(binding: Binding, options: HardwareOptions) -> ChosenPort:
             gid=gid,
             mtu_bytes=_mtu_bytes(context.name, int(attributes.active_mtu), options.mtu_bytes),
             max_message_bytes=int(attributes.max_msg_sz),
+            options=options,
         )
     except BaseException:
         close_with_events(context)
         raise
+
+
+def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
+    """Read a port's GID and MTU again, for a new queue pair; ``VerbsError`` if it is unusable."""
+    active = Mtu(int(_usable_port(binding, port.context, port.number).active_mtu))
+    mtu_bytes = min(port.options.mtu_bytes or active.nbytes, active.nbytes)
+    gid: Gid | None
+    try:
+        gid = row_now(binding, port)
+    except VerbsError:
+        gid = _successor(binding, port)
+        if gid is None:
+            raise
+    return replace(port, gid=gid, mtu_bytes=mtu_bytes)
+
+
+def row_now(binding: Binding, port: ChosenPort) -> Gid:
+    """Return the row that has the port's address; ``VerbsError`` if none has."""
+    with failing(binding, f"reading the GID table of {port.name}", WORKING):
+        gid = find_gid(binding, port.context, port.number, port.gid)
+    if gid is None:
+        raise VerbsError(
+            f"{port.name} port {port.number} has lost its address "
+            f"{address_text(port.gid.address)}; give it back to the network interface, or start "
+            f"again to use another"
+        )
+    return gid
+
+
+def _successor(binding: Binding, port: ChosenPort) -> Gid | None:
+    """An automatic address of the lost one's kind: peers of IPv4 reach no link-local one."""
+    if port.options.gid_index == AUTO_GID_INDEX:
+        with suppress(ConfigError, binding.error):
+            gid = choose_gid(binding, port.context, port.number, AUTO_GID_INDEX)
+            return gid if gid.rank[0] == port.gid.rank[0] else None
+    return None
 
 
 def device_names(binding: Binding) -> list[str]:
