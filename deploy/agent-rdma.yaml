@@ -18,6 +18,8 @@ device:
     gid_index: auto
     # auto takes the active MTU of the port.
     mtu_bytes: auto
+    # The DSCP times 4. Take the class that the switches keep lossless, such as 104 for DSCP 26.
+    traffic_class: 0
 
 store:
   # Leave a quarter of the DPU's memory to everything else. It is pinned at the start.

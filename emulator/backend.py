@@ -190,7 +190,7 @@ class EmulatedQp:
         self._nic = nic = shared.nic
         self._psp: PspLayer | None
         self._psp, mtu_bytes = shared.with_psp() if options.protected else (None, shared.mtu_bytes)
-        self._options = options
+        self._options, self._traffic_class = options, shared.options.traffic_class
         caps = QpCaps(max_send_wr=options.max_send_wr, max_recv_wr=options.max_recv_wr)
         with nic.engine() as engine:
             self._index = engine.qps.create(
@@ -228,7 +228,12 @@ class EmulatedQp:
             if self._psp and engine.qps.state(self._index) == QpState.INIT:
                 label = self._psp.connect(self.handle, remote.qp_num, remote.psp)
             path = QpAttributes(
-                ah=AddressHandle(dgid=remote.gid, udp_port=remote.udp_port, flow_label=label),
+                ah=AddressHandle(
+                    dgid=remote.gid,
+                    udp_port=remote.udp_port,
+                    flow_label=label,
+                    traffic_class=self._traffic_class,
+                ),
                 path_mtu=int(Mtu.from_bytes_size(min(self.endpoint.mtu_bytes, remote.mtu_bytes))),
                 dest_qp_num=remote.qp_num,
                 rq_psn=remote.psn,

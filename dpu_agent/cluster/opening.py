@@ -41,8 +41,11 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
     options = dict(config.cluster.device_options)
     if config.device.verbs == "emulator":
         options.setdefault("listen", endpoint_text(sockets.host, 0))
+    options = options or dict(config.device.options)
+    if options.get("link") != "pcie":
+        options.setdefault("traffic_class", config.device.options.get("traffic_class", 0))
     try:
-        devices = open_ports(config.device.verbs, options or config.device.options, 2)
+        devices = open_ports(config.device.verbs, options, 2)
     except ConfigError as error:
         raise ConfigError(f"the NIC between agents (cluster.device_options): {error}") from error
     for device in devices:

@@ -11,8 +11,17 @@ from emulator.pcie.channels import AUTO_CHANNELS
 from kvlane.agent_settings import SharedNicOptions
 from kvlane.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.verbs.backends import traffic_class_setting
 
-_PACKET_OPTIONS = ("interface", "mtu_bytes", "congestion_bps", "faults", "pcap", "trace")
+_PACKET_OPTIONS = (
+    "interface",
+    "mtu_bytes",
+    "traffic_class",
+    "congestion_bps",
+    "faults",
+    "pcap",
+    "trace",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +38,7 @@ class NicOptions(SharedNicOptions):
     mtu_bytes: int = setting(
         AUTO_MTU, f"{links.MTU_DOC} Peers use the smaller of theirs.", rule=links.MTU_RULE
     )
+    traffic_class: int = traffic_class_setting()
     congestion_bps: int = setting(
         0,
         "Line rate of the port in bit/s, from which congestion control (DCQCN) slows down when "

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from kvlane.config import setting
 from kvlane.errors import ConfigError
+from kvlane.verbs.backends import traffic_class_setting
 from kvlane.verbs.enums import Mtu
 
 AUTO_GID_INDEX = -1
@@ -43,6 +44,7 @@ class HardwareOptions:
         rule="Leave it 0, unless some link between the hosts has a smaller MTU than both ends.",
         words={"auto": AUTO_MTU},
     )
+    traffic_class: int = traffic_class_setting()
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for an invalid MTU."""

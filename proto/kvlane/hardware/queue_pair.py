@@ -114,9 +114,11 @@ class HardwareQp:
 
     def _path_to(self, peer: IPv6Address) -> Any:
         names = self._core.binding.addr
-        row = row_now(self._core.binding, self._port).index
         route = names.GlobalRoute(
-            dgid=names.GID(peer.exploded), sgid_index=row, hop_limit=_HOP_LIMIT
+            dgid=names.GID(peer.exploded),
+            sgid_index=row_now(self._core.binding, self._port).index,
+            hop_limit=_HOP_LIMIT,
+            traffic_class=self._port.options.traffic_class,
         )
         return names.AHAttr(port_num=self._port.number, is_global=1, gr=route)
 

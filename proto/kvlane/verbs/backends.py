@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Literal, Protocol, cast
+from typing import Any, Literal, Protocol, cast
 
+from kvlane.config import setting
 from kvlane.errors import ConfigError
 from kvlane.verbs.protocols import Device
 
@@ -26,6 +27,18 @@ class Backend(Protocol):
 
     def open_ports(self, options: Mapping[str, object], count: int) -> Sequence[Device]:
         """Open ``count`` equivalent devices, one per thread; at least one if fewer exist."""
+
+
+def traffic_class_setting() -> Any:
+    """Declare the option ``traffic_class``, which every backend has."""
+    return setting(
+        0,
+        "IP traffic class (TOS byte) of this end's packets: the DSCP times 4, such as 104 for DSCP "
+        "26. The NIC decides the two lowest bits (ECN).",
+        rule="Give hosts and agents the class that the switches keep lossless.",
+        minimum=0,
+        maximum=255,
+    )
 
 
 def open_device(backend: str, options: Mapping[str, object]) -> Device:
