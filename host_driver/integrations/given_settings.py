@@ -1,16 +1,20 @@
-"""The settings that the vLLM connector and the LMCache adapter share, and their parsing."""
+"""The settings that all engines take, and their parsing."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
+from numbers import Real
 from typing import Any, ClassVar, TypeVar
 
 from host_driver.config import DriverConfig
-from host_driver.integrations.engine_pipeline import with_pipeline
+from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from kvlane.errors import ConfigError
 
 T = TypeVar("T", bound="EngineSettings")
+
+_OF_DRIVER = ("pipeline", "tls_directory", "data_path", "service_class", "verify_checksums")
+"""Fields of the driver that may also stand beside ``driver``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,48 +23,72 @@ class EngineSettings:
 
     OPTION: ClassVar[str]
     """The engine's option that holds the settings, for error messages."""
-    POSITIVE: ClassVar[tuple[str, ...]]
+    POSITIVE: ClassVar[tuple[str, ...]] = ("deadline_ms",)
+    FOR_ENGINE: ClassVar[tuple[str, ...]] = ()
+    """Names in that option that the engine reads itself."""
+    DRIVER: ClassVar[Mapping[str, Any]] = {}
+    """Fields of the driver that have other defaults with this engine."""
 
-    target: str
+    target: str = ""
     """The agent's control plane, ``host:port``."""
     salt: str = ""
     """The tenant's secret. Only engines with the same salt find each other's blocks."""
     weights_version: str = ""
     """A name for the weights. Change it when they change in a way that kvlane cannot see."""
+    deadline_ms: int = DEFAULT_DEADLINE_MS
+    """Timeout of one call to the agent."""
     pipeline: str = ""
     """Steps that the agent applies to stored blocks, such as ``"int8,aes-256-gcm"``."""
     tenant: str = ""
     """Puts ``TENANT/`` before the namespace's name, so that a policy can tell tenants apart."""
     tls_directory: str = ""
     """A directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on."""
+    data_path: str = ""
+    """With TLS, "plain" turns the encryption of packets off."""
+    service_class: str = ""
+    """One of "realtime", "batch" and "background"."""
+    verify_checksums: bool | None = None
+    """Check each block's CRC-32 on store and on retrieve."""
     driver: DriverConfig = field(default_factory=DriverConfig)
 
     def __post_init__(self) -> None:
         if not self.target:
             raise ConfigError(f'{self.OPTION} needs "target": the agent\'s "host:port"')
+        if not isinstance(self.salt, str):
+            raise ConfigError("salt must be a text; put it in quotes")
         for name in self.POSITIVE:
-            if getattr(self, name) <= 0:
-                raise ConfigError(f"{name} must be positive, not {getattr(self, name)}")
-        if self.tls_directory:
-            if str(self.driver.tls_directory) not in ("", str(self.tls_directory)):
-                raise ConfigError(f"{self.OPTION} and its driver differ in tls_directory; give one")
-            secured = replace(self.driver, tls_directory=self.tls_directory)
-            object.__setattr__(self, "driver", secured)
-        object.__setattr__(self, "driver", with_pipeline(self.driver, self.pipeline))
+            if not isinstance(value := getattr(self, name), Real) or not float(value) > 0:
+                raise ConfigError(f"{name} must be positive, not {value!r}")
+        beside, usual = _given({name: getattr(self, name) for name in _OF_DRIVER}), DriverConfig()
+        for name, value in beside.items():
+            inside = getattr(self.driver, name)
+            if inside != getattr(usual, name) and str(inside) != str(value):  # one may be a Path
+                raise ConfigError(
+                    f"{name} is {value!r}, but the driver's is {inside!r}; set only one"
+                )
+        object.__setattr__(self, "driver", replace(self.driver, **beside))
 
     @classmethod
     def from_mapping(cls: type[T], values: Mapping[str, Any]) -> T:
-        """Parse the option's values, in which ``driver`` is a mapping too."""
-        _require_known(values, cls, cls.OPTION)
-        driver = values.get("driver", {})
-        _require_known(driver, DriverConfig, f"driver of {cls.OPTION}")
-        if "operation_timeout_ms" in driver:
-            raise ConfigError(f"{cls.OPTION} cannot set operation_timeout_ms; use deadline_ms")
-        driver = {"tls_directory": values.get("tls_directory", ""), **driver}
-        return cls(**{"target": "", **values, "driver": DriverConfig(**driver)})
+        """Parse the option's values, in which ``driver`` may be a mapping too."""
+        ours = {name: value for name, value in values.items() if name not in cls.FOR_ENGINE}
+        _require_known(ours, cls, cls.OPTION)
+        if not isinstance(driver := ours.get("driver", {}), DriverConfig):
+            _require_known(driver, DriverConfig, f"driver of {cls.OPTION}")
+            if "operation_timeout_ms" in driver:
+                raise ConfigError(f"{cls.OPTION} cannot set operation_timeout_ms; use deadline_ms")
+            # All at once, since data_path is valid only together with tls_directory.
+            ours["driver"] = DriverConfig(**{**cls.DRIVER, **_given(ours), **driver})
+        return cls(**ours)
 
 
-def _require_known(values: Mapping[str, Any], kind: type[Any], place: str) -> None:
+def _given(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: values[name] for name in _OF_DRIVER if values.get(name) not in (None, "")}
+
+
+def _require_known(values: object, kind: type[Any], place: str) -> None:
+    if not isinstance(values, Mapping):
+        raise ConfigError(f'{place} is {values!r}; write a mapping, as {{"name": value}}')
     known = {entry.name for entry in fields(kind)}
     for name in values:
         if name not in known:

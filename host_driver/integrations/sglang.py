@@ -14,13 +14,11 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.naming import named_by_content, of_tenant
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_namespace import (
-    HiCacheSettings,
     describe_pool,
     has_equal_ranks,
     require_like_first_pool,
@@ -29,6 +27,7 @@ from host_driver.integrations.sglang_namespace import (
 )
 from host_driver.integrations.sglang_pages import Part, PoolPages, pages_of
 from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
+from host_driver.integrations.sglang_settings import HiCacheSettings
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyStatus
 from kvlane.keys import adopted_key
@@ -83,13 +82,7 @@ class KvlaneHiCache(HiCacheStorage):
             settings.target,
             of_tenant(settings.tenant, named_by_content("sglang", pool.namespace)),
             salt=self._salt,
-            config=DriverConfig(
-                verify_checksums=settings.verify_checksums,
-                pipeline=settings.pipeline,
-                tls_directory=settings.tls_directory,
-                data_path=settings.data_path,
-                service_class=settings.service_class,
-            ),
+            config=settings.driver,
             deadline_ms=settings.deadline_ms,
         )
         self._add(PoolName.KV, pool)
@@ -100,7 +93,7 @@ class KvlaneHiCache(HiCacheStorage):
         if host_pool_name not in self._pools:
             require_whole_drafts(self._config, host_pool, host_pool_name)
             first, pool = self._pools[PoolName.KV], self._describe(host_pool, host_pool_name)
-            require_like_first_pool(first.namespace, pool.namespace, self._settings.pipeline)
+            require_like_first_pool(first.namespace, pool.namespace, self._settings.driver.pipeline)
             self._add(host_pool_name, pool)
 
     def clear(self) -> None:
@@ -234,7 +227,7 @@ class KvlaneHiCache(HiCacheStorage):
         if known != version:
             weights = f"{pool.namespace.weights_version} {version}"
             namespace = replace(pool.namespace, weights_version=weights)
-            root = engine_root(namespace, self._salt, self._settings.pipeline)
+            root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
             pool.root = (version, root)
         parts = range(len(pool.pages.part_bytes))
         return [adopted_key(root, f"{page}/{part}".encode()) for page in hashes for part in parts]

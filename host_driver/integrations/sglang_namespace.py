@@ -1,4 +1,4 @@
-"""The settings for SGLang, and the namespace of its pages.
+"""The namespace of SGLang's pages.
 
 SGLang passes a storage only the served model's name. The weights and the element type are read from
 the server that runs in this process.
@@ -6,66 +6,22 @@ the server that runs in this process.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, fields
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.naming import files_digest, within_limit
 from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sglang_settings import HiCacheSettings
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
 with SGLANG.fitting():
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
     from sglang.srt.runtime_context import get_model, get_serving
-
-_FOR_SGLANG = ("backend_name", "module_path", "class_name", "interface_v1", "allocator")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HiCacheSettings:
-    """kvlane's settings in ``--hicache-storage-backend-extra-config``."""
-
-    target: str = ""
-    """The agent's control plane, ``host:port``."""
-    salt: str = ""
-    """The tenant's secret: servers find each other's pages only if theirs is the same."""
-    weights_version: str = ""
-    """Names the weights where neither files nor the server's ``--weight-version`` do."""
-    kv_dtype: str = ""
-    """The element type, for a cache that SGLang keeps as raw bytes."""
-    deadline_ms: int = DEFAULT_DEADLINE_MS
-    """Timeout of one call to the agent."""
-    verify_checksums: bool = False
-    """Check each page's CRC-32 on store and on retrieve."""
-    pipeline: str = ""
-    """Steps that the agent applies to stored blocks, such as ``"int8,aes-256-gcm"``."""
-    tenant: str = ""
-    """Puts ``TENANT/`` before the namespace's name, so that a policy can tell tenants apart."""
-    tls_directory: str = ""
-    """A directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on."""
-    data_path: str = ""
-    """With TLS, "plain" turns the encryption of packets off."""
-    service_class: str = "batch"
-    """One of "realtime", "batch" and "background"."""
-
-    @classmethod
-    def from_mapping(cls, values: Mapping[str, Any]) -> HiCacheSettings:
-        """Parse the extra config. An unknown name or a missing target raises ``ConfigError``."""
-        ours = {name: value for name, value in values.items() if name not in _FOR_SGLANG}
-        known = [field.name for field in fields(cls)]
-        for name in ours:
-            if name not in known:
-                raise ConfigError(f"kvlane has no setting {name!r}, only {', '.join(known)}")
-        if not ours.get("target"):
-            raise ConfigError('kvlane needs "target" in the extra config: the agent\'s "host:port"')
-        return cls(**ours)
 
 
 def describe_pool(

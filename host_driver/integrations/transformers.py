@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,14 +14,20 @@ from numpy.typing import NDArray
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, unbroken
 from host_driver.integrations.engine_pipeline import engine_root, with_pipeline
+from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.transformers_model import describe_model, new_cache
+from kvlane.errors import ConfigError
 from kvlane.keys import block_chain
 
 DEFAULT_BLOCK_TOKENS = 16
 _BUFFER_BYTES = 32 << 20
 """Size of the registered buffer for transfers. It grows to hold at least one block."""
-_DRIVER = DriverConfig(staging_bytes=1 << 20, verify_checksums=True)
+
+
+class _PromptSettings(EngineSettings):
+    OPTION = "PromptCache"
+    DRIVER = MappingProxyType({"staging_bytes": 1 << 20, "verify_checksums": True})
 
 
 class LoadedPrompt(NamedTuple):
@@ -42,19 +49,25 @@ class PromptCache:
         *,
         weights_version: str = "",
         block_tokens: int = DEFAULT_BLOCK_TOKENS,
-        salt: bytes = b"",
+        salt: bytes | str = b"",
         deadline_ms: int = DEFAULT_DEADLINE_MS,
-        config: DriverConfig = _DRIVER,
+        config: DriverConfig | None = None,
         pipeline: str = "",
         tenant: str = "",
+        **settings: Any,
     ) -> None:
         """Connect for ``model``, which may be a configuration if ``weights_version`` is given.
 
         Create a new ``PromptCache`` when the weights change. ``salt`` is a tenant's secret. An
         unsupported model raises ``ConfigError``. ``pipeline`` lists steps for stored blocks.
-        ``tenant`` goes before the namespace's name, for an agent's policy.
+        ``tenant`` goes before the namespace's name, for an agent's policy. ``settings`` are the
+        others that all engines take, and ``config`` is a second name for their ``driver``.
         """
-        config = with_pipeline(config, pipeline)
+        if config is not None and settings.setdefault("driver", config) is not config:
+            raise ConfigError("config and driver are the same setting; pass only one")
+        settings.update(target=target, deadline_ms=deadline_ms)
+        config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
+        salt = salt.encode() if isinstance(salt, str) else salt
         namespace, self._form = describe_model(model, weights_version, block_tokens)
         self._config = getattr(model, "config", model)
         self._device = getattr(model, "device", torch.device("cpu"))

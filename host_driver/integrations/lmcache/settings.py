@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content
 from kvlane.errors import ConfigError
@@ -30,8 +29,6 @@ class AdapterSettings(EngineSettings):
     """The time after which an unreleased lock expires."""
     connections: int = 2
     """Connections for transfers. The agent serves one per lane at a time."""
-    deadline_ms: int = DEFAULT_DEADLINE_MS
-    """Timeout of one call to the agent."""
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots

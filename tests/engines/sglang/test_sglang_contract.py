@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from importlib.metadata import version
 from typing import Any
 
@@ -264,3 +265,16 @@ def test_quantised_pages_come_back_close_and_stay_apart(attached: Any) -> None:
         storage.register_mem_host_pool_v2(host_pool(dtype=torch.float16), "draft")
     with pytest.raises(ConfigError, match="kv_dtype is float32"):
         attached(host_pool(dtype=torch.float32), {"pipeline": "int8"})
+
+
+def test_the_driver_takes_pages_over_shared_memory() -> None:
+    pool, hashes = host_pool(), page_hashes(1, "shared")
+    slots, there = pool.alloc(PAGE), pool.alloc(PAGE)
+    driver = {"driver": {"device_options": {"link": "pcie"}}}
+    with (
+        closing(start_agent(EmulatedOptions(capacity=16 << 20, link="pcie"))) as local,
+        closing(attach(local.control, pool, driver)) as storage,
+    ):
+        wait_until(lambda: all(storage.batch_set_v1(hashes, slots)))
+        assert storage.batch_get_v1(hashes, there) == [True]
+    assert torch.equal(page(pool, there, 0), page(pool, slots, 0))

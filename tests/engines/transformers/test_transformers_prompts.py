@@ -10,12 +10,14 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
 from transformers import AutoModelForCausalLM, DynamicCache
 
+from host_driver import DriverConfig
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from host_driver.integrations import transformers as integration
 from host_driver.integrations.transformers import PromptCache
@@ -190,3 +192,15 @@ def test_a_quantised_cache_comes_back_close_and_stays_apart(agent: EmulatedAgent
         assert 0 < (one.keys[:, :, :tokens] - two.keys).abs().max() < one.keys.abs().max() / 100
     with PromptCache(agent.control, model) as exact:
         assert exact.load(PROMPT).tokens == 0
+
+
+def test_the_settings_of_all_engines_are_taken(model: torch.nn.Module) -> None:
+    driver = {"device_options": {"link": "pcie"}}
+    with closing(start_agent(EmulatedOptions(capacity=16 << 20, link="pcie"))) as local:
+        with PromptCache(local.control, model, salt="secret", driver=driver) as prompts:
+            assert prompts.save(computed(model, PROMPT), PROMPT) == 96
+        config = DriverConfig(**driver)
+        with PromptCache(
+            local.control, model, salt=b"secret", config=config, service_class="background"
+        ) as prompts:
+            assert prompts.load(PROMPT).tokens == 96

@@ -1,0 +1,73 @@
+"""Every engine takes the common settings, and hands the same ones to the driver."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from typing import Any
+
+import pytest
+
+from host_driver import DriverConfig
+from host_driver.integrations.given_settings import EngineSettings
+from host_driver.integrations.lmcache.settings import AdapterSettings
+from host_driver.integrations.sglang_settings import HiCacheSettings
+from host_driver.integrations.vllm.settings import ConnectorSettings
+from kvlane.errors import ConfigError
+from tests.support.repository import ROOT
+
+every_engine = pytest.mark.parametrize(
+    "engine", [AdapterSettings, ConnectorSettings, HiCacheSettings]
+)
+ON_A_DEVICE = {"verbs": "pyverbs", "device_options": {"device": "mlx5_0", "traffic_class": 104}}
+BESIDE = {
+    "pipeline": "int8",
+    "tls_directory": "certificates",
+    "data_path": "psp",
+    "service_class": "realtime",
+    "verify_checksums": True,
+}
+
+
+@every_engine
+@pytest.mark.parametrize(
+    "values",
+    [
+        {**BESIDE, "driver": ON_A_DEVICE},
+        {"driver": ON_A_DEVICE | BESIDE},
+        {**BESIDE, "driver": ON_A_DEVICE | BESIDE},
+        {**BESIDE, "driver": DriverConfig(**ON_A_DEVICE)},
+    ],
+)
+def test_settings_reach_the_driver_from_either_place(engine: Any, values: dict[str, Any]) -> None:
+    settings = engine.from_mapping({"target": "there:1", **values})
+    assert settings.driver == DriverConfig(**ON_A_DEVICE, **BESIDE)
+
+
+@every_engine
+@pytest.mark.parametrize(
+    ("values", "told"),
+    [
+        ({"driver": "pcie"}, "driver of .* is 'pcie'; write a mapping"),
+        ({"deadline_ms": "2s"}, "deadline_ms must be positive, not '2s'"),
+        ({"salt": 1234}, "salt must be a text"),
+        ({"verify_checksums": "no"}, "verify_checksums must be True or False"),
+        ({"service_class": "realtime", "driver": {"service_class": "background"}}, "set only one"),
+        ({"verify_checksums": False, "driver": {"verify_checksums": True}}, "set only one"),
+        ({"tls_directory": "a", "driver": {"tls_directory": "b"}}, "set only one"),
+    ],
+)
+def test_a_wrong_setting_is_named(engine: Any, values: dict[str, Any], told: str) -> None:
+    with pytest.raises(ConfigError, match=told):
+        engine.from_mapping({"target": "there:1", **values})
+
+
+def test_sglangs_own_names_are_left_to_it() -> None:
+    values = {"target": "there:1", "backend_name": "kvlane", "interface_v1": 1}
+    assert HiCacheSettings.from_mapping(values) == HiCacheSettings(target="there:1")
+    with pytest.raises(ConfigError, match="has no 'backend_name'"):
+        AdapterSettings.from_mapping(values)
+
+
+def test_the_manual_lists_the_common_settings() -> None:
+    common = (ROOT / "docs/engines.md").read_text().partition("\n## vLLM")[0]
+    assert [each.name for each in fields(EngineSettings) if f"`{each.name}`" not in common] == []
