@@ -20,6 +20,7 @@ from host_driver.fallback.switch import LOSSES, AgentRoute, FallbackSwitch
 from host_driver.offload.capabilities import pipeline_root
 from host_driver.operations.base import Operation
 from host_driver.operations.typed_buffers import quantised_type
+from host_driver.outage_causes import OutageCauses
 from kvlane.errors import CapacityError, ConfigError, TransferError
 from kvlane.limits import KEY_BYTES
 
@@ -49,6 +50,7 @@ class Supervisor:
         self.memory = LastingMemory(asked.config.staging_bytes if on_pcie else None)
         self.root_key = b""
         self._route: AgentRoute | None = None
+        self._causes = OutageCauses(_logger)
         try:
             switch.route = self._route = self._open()
         except ConfigError:
@@ -56,6 +58,7 @@ class Supervisor:
         except (*LOSSES, CapacityError) as error:
             self.root_key = pipeline_root(asked.root, asked.config.pipeline)
             switch.health.reason, switch.health.outages = str(error), 1
+            self._causes.is_new(error)
             _logger.warning("kvlane: starting without the agent: %s", error)
         self._thread = threading.Thread(target=self._run, name="kvlane-fallback", daemon=True)
         self._thread.start()
@@ -95,12 +98,15 @@ class Supervisor:
                 self._route = route = self._route or self._open()
             except Exception as error:  # an operator may mend any cause while the program runs
                 self.switch.health.reason = str(error)
+                self._causes.tell(error)
                 self._rest()
                 continue
             try:
                 self._follow(route)
             except Exception as error:
                 _logger.debug("the session is given up", exc_info=True)
+                if not (route.was_trusted or self.switch.route or self.switch.why_closed):
+                    self._causes.tell(error)  # the outage goes on, so the switch logs nothing
                 self.switch.give_up(route, error)
             self._end(route)
 
@@ -136,7 +142,9 @@ class Supervisor:
         while session.draining and session.poller.is_busy and time.monotonic() < until_s:
             time.sleep(self._beat_s / 100)
         self._breaker.note_end(was_planned=session.draining)
-        if not route.was_trusted:
+        if route.was_trusted:
+            self._causes.forget()
+        else:
             # An agent whose data path is broken may take every session, and hide the others.
             self._target = _with_last(self._target, session.address)
         try:

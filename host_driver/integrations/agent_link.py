@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.config import DriverConfig
 from host_driver.integrations.engine_pipeline import require_quantisable, require_same_quantiser
+from host_driver.outage_causes import OutageCauses
 from host_driver.sync import Begun, SyncDpu, connect_sync
 from kvlane.errors import (
     ConfigError,
@@ -91,12 +92,14 @@ class AgentLink:
         self._closing = threading.Event()
         self._reconnecting: threading.Thread | None = None
         self._refusals: set[str] = set()
+        self._causes = OutageCauses(_logger)
         self.figures = LinkFigures()
         try:
             self._connect()
         except _SETUP_ERRORS:
             raise
         except KvlaneError as error:
+            self._causes.is_new(error)
             _logger.warning("kvlane: no cache until the agent answers: %s", error)
             self._reconnect()
 
@@ -179,6 +182,7 @@ class AgentLink:
                 if not self._closing.is_set():
                     self._dpu = dpu
                     self.figures.connects += 1
+                    self._causes.forget()
                     return
         except Exception:
             dpu.close()
@@ -206,16 +210,13 @@ class AgentLink:
             self._reconnecting.start()
 
     def _look_for_agent(self) -> None:
-        pause_s, told = _FIRST_PAUSE_S, False
+        pause_s = _FIRST_PAUSE_S
         while not self._closing.wait(pause_s):
             try:
                 self._connect()
             except Exception as error:
                 # Retry after any error: an operator may fix the cause while the engine runs.
-                is_ours = isinstance(error, KvlaneError)
-                if not told and (isinstance(error, _SETUP_ERRORS) or not is_ours):
-                    told = True
-                    _logger.exception("kvlane: the agent answers but cannot be used; retrying")
+                self._causes.tell(error)
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             else:
                 _logger.warning("kvlane: connected to %s again", self._target)
