@@ -33,6 +33,7 @@ _THOUSANDS = re.compile(r"[1-9]\d{0,2}(?:,\d{3})+", re.ASCII)
 """A number with thousands separators, which looks like a list of small capacities."""
 _LIST_OF_THOUSANDS = re.compile(r"(?:\d{1,3},)+\d{3},\d{1,2}(?:,\d{1,3})*,\d{3}", re.ASCII)
 """Several such numbers, as in 6,553,13,107."""
+_SEPARATOR = re.compile(r",(?=\d{3}\b)", re.ASCII)
 _UNLIKELY_DIGITS = 9
 """A capacity with this many digits is at or near the limit, so a list is the likelier meaning."""
 
@@ -90,23 +91,27 @@ def _is_ambiguous(group: str) -> bool:
 
 
 def parse_capacities(text: str) -> list[int]:
-    """Parse a comma-separated list of block counts, or raise ``ConfigError``."""
-    for group in re.split(r",\s+", text.strip()):
-        if _is_ambiguous(group):
-            one = re.sub(r",(?=\d{3}\b)", "", group)
-            raise ConfigError(
-                f"--capacities {group} may be one number or several; write {one}, or "
-                f"'{group.replace(',', ', ')}' with spaces"
-            )
+    """Parse a comma-separated list of block counts, or raise ``ConfigError``.
+
+    Commas that may separate thousands cause a warning.
+    """
+    others = [group for group in re.split(r",\s+", text.strip()) if _is_ambiguous(group)]
+    advice = "; ".join(
+        f"if {group} has thousands separators, write {_SEPARATOR.sub('', group)}"
+        for group in others
+    )
     sizes: list[int] = []
     for part in text.split(","):
         word = part.strip()
         if not (word.isascii() and word.isdigit() and 1 <= int(word[:20]) <= MAX_CAPACITY_BLOCKS):
             raise ConfigError(
                 f"--capacities: {word!r} is not a block count from 1 to {MAX_CAPACITY_BLOCKS}; "
-                f"an example: 1000,3000,10000"
+                f"{advice or 'an example: 1000,3000,10000'}"
             )
         sizes.append(int(word))
+    if advice:
+        listed = ", ".join(map(str, sizes))
+        click.echo(f"warning: --capacities is read as the list {listed}; {advice}", err=True)
     return list(dict.fromkeys(sizes))
 
 

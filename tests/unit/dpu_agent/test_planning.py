@@ -109,17 +109,27 @@ def test_a_wrong_capacity_is_named(tmp_path: Path, capacities: str) -> None:
     assert "is not a block count from 1" in result.output
 
 
-@pytest.mark.parametrize("capacities", ["6,553", "182,790", "1,000,000", " 10,100"])
-def test_a_number_with_a_comma_is_not_taken_for_two(tmp_path: Path, capacities: str) -> None:
-    result = run(tmp_path, "--capacities", capacities)
-    assert result.exit_code == 2
-    assert "may be one number or several" in result.output
-    one, several = capacities.strip().replace(",", ""), capacities.replace(",", ", ")
-    assert f"write {one}, or '{several.strip()}'" in result.output
+@pytest.mark.parametrize(
+    ("capacities", "other"),
+    [
+        ("100,200", "100200"),
+        (" 6,553", "6553"),
+        ("1,234,567", "1234567"),
+        ("182,790,365,580", "182790365580"),
+        ("6,553,13,107", "6553,13107"),
+        ("500, 6,553", "6553"),
+        ("6,553, 13,107", "13107"),
+    ],
+)
+def test_commas_make_a_list_and_a_warning_names_the_other_reading(
+    tmp_path: Path, capacities: str, other: str
+) -> None:
     options = ["--policies", "lru", "--json", "--capacities"]
-    for clear, count in ((one, 1), (several, capacities.count(",") + 1)):
-        if "000" not in clear.split(", "):
-            assert len(json.loads(run(tmp_path, *options, clear).stdout)) == count
+    result = run(tmp_path, *options, capacities)
+    simulated = [rate["capacity_blocks"] for rate in json.loads(result.stdout)]
+    assert simulated == [int(part) for part in capacities.split(",")]
+    assert f"has thousands separators, write {other}\n" in result.stderr
+    assert "warning" not in run(tmp_path, *options, capacities.replace(",", ", ")).stderr
 
 
 @pytest.mark.parametrize("capacities", ["100,200,500", "128,256,512", "10,100,250,500"])
@@ -129,9 +139,13 @@ def test_a_rising_list_of_small_capacities_is_a_list(tmp_path: Path, capacities:
     assert simulated == [int(part) for part in capacities.split(",")]
 
 
-@pytest.mark.parametrize("capacities", ["1,234,567", "100,000,000", "182,790,365,580"])
-def test_other_groups_of_three_digits_stay_ambiguous(tmp_path: Path, capacities: str) -> None:
-    assert "may be one number or several" in run(tmp_path, "--capacities", capacities).output
+@pytest.mark.parametrize("capacities", ["1,000,000", "10,000"])
+def test_a_number_with_groups_of_zeros_is_refused_with_its_plain_form(
+    tmp_path: Path, capacities: str
+) -> None:
+    result = run(tmp_path, "--capacities", capacities)
+    assert result.exit_code == 2
+    assert f"write {capacities.replace(',', '')}" in result.output
 
 
 def test_a_trace_may_come_by_standard_input_and_packed() -> None:
@@ -177,10 +191,3 @@ def test_a_bad_trace_is_named(tmp_path: Path, trace: str, complaint: str) -> Non
     result = run(tmp_path, "--capacities", "5", trace=trace)
     assert result.exit_code == 2
     assert complaint in result.output
-
-
-@pytest.mark.parametrize("capacities", ["6,553, 13,107", "6,553,13,107", "500, 6,553"])
-def test_a_list_of_numbers_with_commas_is_refused_too(tmp_path: Path, capacities: str) -> None:
-    result = run(tmp_path, "--capacities", capacities)
-    assert result.exit_code == 2
-    assert "write 6553" in result.output
