@@ -7,6 +7,8 @@ the program's own tracing stays as it is.
 from __future__ import annotations
 
 import re
+import secrets
+import sys
 import threading
 import time
 from collections.abc import Mapping
@@ -26,6 +28,20 @@ def check_collector(endpoint: object) -> None:
         )
 
 
+class _SystemIds:
+    """Ids from the system's random source. OpenTelemetry's own come from the module ``random``,
+    so equally seeded workers would make equal ids, and tracing would change a seeded run."""
+
+    def generate_span_id(self) -> int:
+        return 1 + secrets.randbelow((1 << 64) - 1)  # 0 is no valid id
+
+    def generate_trace_id(self) -> int:
+        return 1 + secrets.randbelow((1 << 128) - 1)
+
+    def is_trace_id_random(self) -> bool:
+        return True
+
+
 class SpanExport:
     """Makes spans, and sends them in batches from a thread. A full queue loses spans."""
 
@@ -39,8 +55,12 @@ class SpanExport:
             raise ConfigError("tracing needs OpenTelemetry; pip install 'kvlane[otel]'") from error
         self._api: Any = trace
         resource = Resource.create({"service.name": service})
-        self._provider = TracerProvider(sampling.ALWAYS_ON, resource, shutdown_on_exit=False)
+        ids: Any = _SystemIds()
+        self._provider = TracerProvider(
+            sampling.ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=ids
+        )
         exporter = OTLPSpanExporter(endpoint.rstrip("/").removesuffix(_PATH) + _PATH)
+        _keep_exporter_from_global_random()
         self._provider.add_span_processor(export.BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("kvlane")
 
@@ -80,6 +100,13 @@ class SpanExport:
         flush = threading.Thread(target=self._provider.shutdown, name="kvlane-flush", daemon=True)
         flush.start()
         flush.join(_FLUSH_S)
+
+
+def _keep_exporter_from_global_random() -> None:
+    """The exporter draws a retry's pause from ``random`` for every batch, and has no option."""
+    for name, module in sys.modules.copy().items():
+        if name.startswith("opentelemetry.exporter.otlp.") and "random" in vars(module):
+            vars(module)["random"] = secrets.SystemRandom()
 
 
 def _dated(monotonic_ns: int) -> int:

@@ -18,6 +18,7 @@ from host_driver import DriverConfig
 from kvlane.errors import ConfigError
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of, retrieved, store
+from tests.support.repository import run_python
 from tests.support.secured_agent import until
 
 
@@ -105,3 +106,28 @@ def test_a_call_that_leaves_the_short_path_counts_once(collector: Any) -> None:
 def test_a_wrong_setting_is_refused(wrong: dict) -> None:
     with pytest.raises(ConfigError):
         DriverConfig(**wrong)
+
+
+_SEEDED = """
+import random, numpy, host_driver
+random.seed(0)
+numpy.random.seed(0)
+config = host_driver.DriverConfig(tracing_endpoint={url!r}, tracing_ratio=1)
+with host_driver.connect_sync({target!r}, config=config) as dpu:
+    dpu.exist([bytes(32)])
+assert random.random() == random.Random(0).random()
+assert numpy.random.random() == numpy.random.RandomState(0).random()
+"""
+
+
+def test_seeded_programs_get_other_ids_and_keep_their_numbers(
+    collector: Any, tmp_path: Path
+) -> None:
+    url, spans = collector
+    with AgentProcess("--capacity=1MiB", "--block-bytes=16KiB") as agent:
+        for _ in range(2):
+            done = run_python(["-c", _SEEDED.format(url=url, target=agent.control)], cwd=tmp_path)
+            assert done.returncode == 0, done.stderr
+    until(lambda: sum(each.name == "kvlane.exist" for each in spans) == 2)
+    calls = [each for each in spans if each.name == "kvlane.exist"]
+    assert len({each.trace_id for each in calls}) == len({each.span_id for each in calls}) == 2
