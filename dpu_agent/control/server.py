@@ -114,7 +114,7 @@ def _credentials(directory: TlsDirectory) -> grpc.ServerCredentials:
 
     def fetch() -> Any:
         nonlocal served
-        files = directory.current()
+        files = directory.for_handshake()
         if files is served:
             return None
         served = files

@@ -35,7 +35,11 @@ class Guard:
     """One for an agent. Any thread may note and read counters; the rest belongs to the loop."""
 
     def __init__(
-        self, config: SecurityConfig | None = None, audit: AuditConfig | None = None
+        self,
+        config: SecurityConfig | None = None,
+        audit: AuditConfig | None = None,
+        *,
+        is_member: bool = False,
     ) -> None:
         """Raise ``ConfigError`` if a file is unusable. Without settings it allows everything."""
         self.config, audit = config or SecurityConfig(), audit or AuditConfig()
@@ -47,7 +51,9 @@ class Guard:
         if self.config.tls_directory:
             from kvlane import tls
 
-            self.tls = tls.TlsDirectory(self.config.tls_directory, of_agent=True)
+            self.tls = tls.TlsDirectory(
+                self.config.tls_directory, of_agent=True, of_member=is_member
+            )
         self.policy, self.policy_content = ALLOW_ALL, b""
         if path := self.config.policy_file:
             self.policy_content = read_policy_file(path)

@@ -28,6 +28,6 @@ def open_channel(target: str, tls_directory: str | Path = "") -> grpc.Channel:
         _directories[path] = TlsDirectory(path)
     files = _directories[path].current()
     if files.has_expired:
-        raise ConfigError(f"the certificate in {path} expired at {files.expires}; renew it")
+        raise ConfigError(f"{path}: {files.near_end()}; renew it")
     credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.chain)
     return grpc.secure_channel(target, credentials, options=CLIENT_OPTIONS)
