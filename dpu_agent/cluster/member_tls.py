@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ssl
 from typing import cast
 
 from dpu_agent.cluster.sockets import Streams
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from kvlane.errors import PermissionDeniedError
-from kvlane.tls import CA_FILE, CERT_FILE, KEY_FILE, TlsDirectory, is_agent
+from kvlane.tls import TlsDirectory, TlsFiles, is_agent
+from kvlane.tls_trial import TlsEnd, reason_of, ssl_context
 
 
 class MemberTls:
@@ -18,8 +18,8 @@ class MemberTls:
 
     def __init__(self, directory: TlsDirectory, guard: Guard) -> None:
         self._directory, self._guard = directory, guard
-        self._files = directory.current()
-        self._contexts = self._load()
+        self._files = directory.files
+        self._contexts = _contexts_of(self._files)
 
     async def secure(self, plain: asyncio.StreamWriter, accepts: bool) -> Streams:
         """Shake hands over a connection from which nothing was read yet."""
@@ -48,31 +48,21 @@ class MemberTls:
         except BaseException as error:
             plain.transport.abort()
             if isinstance(error, OSError | PermissionDeniedError):
-                cause = getattr(error, "reason", None) or type(error).__name__
+                cause = reason_of(error) or type(error).__name__
                 self._guard.note("refused_members", identity, "MemberHandshake", address, cause)
             raise
         return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
     def _context(self, accepts: bool) -> ssl.SSLContext:
-        files = self._directory.current()
-        if files is not self._files and not self._directory.problem:
-            # The ssl module reads only files, and those may be changing again.
-            with contextlib.suppress(OSError):
-                self._contexts, self._files = self._load(), files
+        if (files := self._directory.for_handshake()) is not self._files:
+            self._contexts, self._files = _contexts_of(files), files
         return self._contexts[accepts]
 
-    def _load(self) -> list[ssl.SSLContext]:
-        """Return the contexts for connecting and for accepting."""
-        path = self._directory.path
-        contexts = [*map(ssl.SSLContext, (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER))]
-        for context in contexts:
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.check_hostname = False  # the identity counts; gossip has only numeric addresses
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.load_verify_locations(path / CA_FILE)
-            context.load_cert_chain(path / CERT_FILE, path / KEY_FILE, password="")
-        contexts[1].num_tickets = 0
-        return contexts
+
+def _contexts_of(files: TlsFiles) -> list[ssl.SSLContext]:
+    """Return the contexts for connecting and for accepting. Only the peer's identity counts."""
+    end = TlsEnd(files.authorities, files.chain, files.key)
+    return [ssl_context(end, accepts=accepts) for accepts in (False, True)]
 
 
 class _SecuredProtocol(asyncio.StreamReaderProtocol):

@@ -117,7 +117,8 @@ def run_agent(
         control, reloader = config.control, Reloader(config, read_again)
         for listen in filter(None, (control.listen, control.health_listen, config.metrics.listen)):
             _require_free(listen)
-        guard, manager = Guard(config.security, config.audit), manager or ServiceManager()
+        guard = Guard(config.security, config.audit, is_member=bool(config.cluster.listen))
+        manager = manager or ServiceManager()
         with closing(guard.audit):
             return _run(reloader, guard, signals, manager, announce, stop_at_stdin_eof)
 

@@ -1,0 +1,61 @@
+"""Real agents with the certificates of an authority that has an intermediate."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from host_driver.cluster import ClusterClient
+from host_driver.control import ControlClient
+from kvlane.key_file import add_key
+from tests.support.agent_process import AgentProcess
+from tests.support.certificates import SERVER, authority, contents, key_usage, leaf, write_directory
+from tests.support.secured_agent import PATIENCE_S
+
+MIDDLE = authority(authority(), name="middle")
+GOOD = contents([MIDDLE], leaf(MIDDLE))
+
+
+def member(folder: Path, name: str, files: list[bytes], *arguments: str) -> AgentProcess:
+    if not (folder / "keys").exists():
+        add_key(folder / "keys")
+    settings = {
+        "security.tls_directory": write_directory(folder / name, files),
+        "cluster.listen": "127.0.0.1:0",
+        "cluster.key_file": folder / "keys",
+        "store.capacity_bytes": 1 << 20,
+        "store.block_bytes": 8192,
+        "data.workers": 1,
+    }
+    return AgentProcess(*(f"--set={key}={value}" for key, value in settings.items()), *arguments)
+
+
+def stats_of(agent: AgentProcess, host: Path) -> Any:
+    with closing(ControlClient(agent.control, 1000 * PATIENCE_S, host)) as client:
+        return client.stats()
+
+
+def test_an_unusable_renewal_is_named_and_the_old_files_serve_on(tmp_path: Path) -> None:
+    host = write_directory(tmp_path / "host", GOOD)
+    renewals = {
+        "not in ca.pem": leaf(authority()),
+        "for clientAuth": leaf(MIDDLE, x509.ExtendedKeyUsage([SERVER])),
+        "secp521r1": leaf(MIDDLE, key=ec.generate_private_key(ec.SECP521R1())),
+        "of gRPC": leaf(MIDDLE, key_usage("key_agreement")),
+    }
+    marked = [pem.decode().encode("utf-8-sig") for pem in GOOD]
+    with member(tmp_path, "first", GOOD) as first, member(tmp_path, "second", marked) as second:
+        ours, other = (ClusterClient(each.control, 30_000, host) for each in (first, second))
+        for renewal in renewals.values():
+            write_directory(tmp_path / "first", contents([MIDDLE], renewal))
+            with ThreadPoolExecutor(24) as pool:  # more handshakes than gRPC has threads
+                assert all(pool.map(lambda _: stats_of(first, host).uptime_ms, range(24)))
+            assert ours.join([other.view().address])
+            assert other.join([ours.view().address])
+        log = first.end()[2]
+    assert [cause for cause in renewals if cause not in log] == []
