@@ -107,6 +107,7 @@ class Agent:
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += [self._unmatched.causes, self._offload.causes]
+        self.conditions.sources.append(self.guard.troubles)
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
@@ -347,6 +348,7 @@ class Agent:
             offload=self._offload_counts(),
             security=self._security_counts(),
             conditions=tuple(self.conditions.present),
+            certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
             reached=StoreFigures.of(self._store),
             memory=_figures_of_lower(memory) if memory is not None else None,
             nvme=_figures_of_nvme(nvme) if nvme is not None else None,

@@ -22,6 +22,8 @@ REMEDIES = {
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
+    "certificate_expires": "renew it, because no new host or member connects after its end",
+    "certificate_refused": "the former certificate stays in use until the files work",
     "reload_refused": "the former settings stay in force until a reload succeeds",
     "member_away": "start the member, or empty its directories and run `kvlane cluster forget`",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",

@@ -14,6 +14,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has the condition {{ $labels.condition }}; kvlane status gives the remedy"
+      - alert: KvlaneCertificateExpires
+        # The condition spares certificates that live only for hours and are renewed in time.
+        expr: >-
+          kvlane_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+          and ignoring (condition) kvlane_condition{condition="certificate_expires"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a certificate or an authority that ends within a week; renew it"
       - alert: KvlaneRestarts
         expr: resets(kvlane_uptime_seconds[30m]) > 2
         labels: {severity: warning}

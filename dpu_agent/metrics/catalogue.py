@@ -83,7 +83,10 @@ _MEANINGS = {
     },
     "Offload": {f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
     "Security and fairness": {
-        f"kvlane_{name}_total": text for name, text in SECURITY_FIGURES.items()
+        **{f"kvlane_{name}_total": text for name, text in SECURITY_FIGURES.items()},
+        "kvlane_certificate_expiry_timestamp_seconds": (
+            "the earliest end of the TLS certificate in use and its issuers, as Unix time"
+        ),
     },
     "Hits and misses": {
         "kvlane_lookup_hits_total namespace operation tier": (

@@ -151,6 +151,8 @@ class AgentCollector(Collector):
             page.add(f"kvlane_offload_{name}_total", (figures.offload or {}).get(name, 0))
         for name in SECURITY_FIGURES:
             page.add(f"kvlane_{name}_total", (figures.security or {}).get(name, 0))
+        if ends := figures.certificate_expires:
+            page.add("kvlane_certificate_expiry_timestamp_seconds", ends.timestamp())
         page.add("kvlane_build_info", 1, self._version, figures.boot_id.hex(), figures.device)
         page.add("kvlane_uptime_seconds", figures.uptime_ns / 1e9)
         page.add("kvlane_sessions", figures.sessions)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures
 from dpu_agent.cache.store import BlockStore, Guesses
@@ -90,3 +91,4 @@ class AgentFigures:
     security: Mapping[str, int] | None = None
     """The counters of the guard, the audit log and fairness."""
     conditions: tuple[str, ...] = ()
+    certificate_expires: datetime | None = None

@@ -77,6 +77,17 @@ class Guard:
         self.is_exposed = True
         return warning
 
+    def troubles(self) -> dict[str, str]:
+        """Return the causes of the certificate's conditions, by name."""
+        if self.tls is None:
+            return {}
+        end = self.tls.files.near_end()
+        causes = {
+            "certificate_expires": end and f"{self.tls.path}: {end}",
+            "certificate_refused": self.tls.problem,
+        }
+        return {name: cause for name, cause in causes.items() if cause}
+
     def features(self) -> list[str]:
         """Return the features that tell clients how this agent is protected."""
         has = {

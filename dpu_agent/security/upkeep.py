@@ -63,7 +63,7 @@ async def follow_certificate(guard: Guard) -> None:
         files = await asyncio.to_thread(tls.current)
         if files != known:
             guard.note("reloads", _ITSELF, "ReloadCertificate", str(tls.path), OK)
-        problem = f"the certificate in {tls.path} has expired" if files.has_expired else tls.problem
+        problem = f"{tls.path}: {files.near_end()}" if files.has_expired else tls.problem
         if problem not in ("", reported):
             guard.note("refused_reloads", _ITSELF, "ReloadCertificate", problem, "invalid")
             if files.has_expired:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,7 @@ ALERTS = DEPLOY / "prometheus/alerts.yaml"
 RULES = {rule["alert"]: rule for rule in read(ALERTS)["groups"][0]["rules"]}
 SERIES = {
     "KvlaneAgentDown": ("1+0x30", "0+0x30"),
+    "KvlaneCertificateExpires": ("999999+0x30", "99999+0x30"),
     "KvlaneCondition": ("0+0x30", "1+0x30"),
     "KvlaneLeftDraining": ("0+0x15 1+0x15", "1+0x30"),
     "KvlaneRestarts": ("0+60x9 0+60x19", "9 1 " * 15),
@@ -136,15 +138,19 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
 @pytest.mark.parametrize("name", RULES)
 def test_an_alert_fires_for_the_sick_agent_alone(name: str, tmp_path: Path) -> None:
     tool("promtool", "check", "rules", ALERTS)
-    (metric,) = re.findall(r"\bup\b|kvlane_\w+", RULES[name]["expr"])
-    assert metric in {"up", *(each.name for each in CATALOGUE)}
+    metric, *others = re.findall(r"\bup\b|kvlane_\w+", RULES[name]["expr"])
+    assert {metric, *others} <= {"up", *(each.name for each in CATALOGUE)}
     pairs = zip(("healthy", "sick"), SERIES.get(name, ("5+0x30", "5+1x30")), strict=True)
     series = [
         {"series": f'{metric}{{job="kvlane",instance="{who}"}}', "values": v.strip()}
         for who, v in pairs
     ]
+    for other, who in product(others, ("healthy", "sick")):
+        labels = f'job="kvlane",instance="{who}",condition="certificate_expires"'
+        series.append({"series": f"{other}{{{labels}}}", "values": "1+0x30"})
+    only = f',alertname="{name}"' if others else ""  # a condition has an alert of its own
     firing = {
-        "expr": 'count by (instance, alertname) (ALERTS{alertstate="firing"})',
+        "expr": f'count by (instance, alertname) (ALERTS{{alertstate="firing"{only}}})',
         "eval_time": "25m",
         "exp_samples": [{"labels": f'{{instance="sick",alertname="{name}"}}', "value": 1}],
     }

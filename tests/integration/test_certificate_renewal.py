@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from prometheus_client.parser import text_string_to_metric_families
 
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
 from kvlane.key_file import add_key
 from tests.support.agent_process import AgentProcess
 from tests.support.certificates import SERVER, authority, contents, key_usage, leaf, write_directory
-from tests.support.secured_agent import PATIENCE_S
+from tests.support.secured_agent import PATIENCE_S, until
 
 MIDDLE = authority(authority(), name="middle")
 GOOD = contents([MIDDLE], leaf(MIDDLE))
@@ -59,3 +61,30 @@ def test_an_unusable_renewal_is_named_and_the_old_files_serve_on(tmp_path: Path)
             assert other.join([ours.view().address])
         log = first.end()[2]
     assert [cause for cause in renewals if cause not in log] == []
+
+
+def expiry_of(agent: AgentProcess) -> float:
+    with closing(HTTPConnection(agent.metrics, timeout=PATIENCE_S)) as connection:
+        connection.request("GET", "/metrics")
+        page = text_string_to_metric_families(connection.getresponse().read().decode())
+    (found,) = (each for each in page if each.name == "kvlane_certificate_expiry_timestamp_seconds")
+    return found.samples[0].value
+
+
+def test_conditions_and_the_metric_follow_the_files(tmp_path: Path) -> None:
+    host = write_directory(tmp_path / "host", GOOD)
+    ending = authority(MIDDLE, name="ending", days=(-300, 3))
+
+    def conditions() -> dict[str, str]:
+        found = stats_of(agent, host).conditions
+        return {name: found[name] for name in found if name.startswith("certificate")}
+
+    files = contents([MIDDLE], leaf(ending), ending)
+    with member(tmp_path, "agent", files, "--metrics=127.0.0.1:0") as agent:
+        write_directory(tmp_path / "agent", contents([MIDDLE], leaf(ending)))
+        until(lambda: "add the intermediates" in conditions().get("certificate_refused", ""))
+        assert "'CN=ending' expires at" in conditions()["certificate_expires"]
+        assert expiry_of(agent) == ending.certificate.not_valid_after_utc.timestamp()
+        write_directory(tmp_path / "agent", GOOD)
+        until(lambda: not conditions())
+        assert expiry_of(agent) == MIDDLE.certificate.not_valid_after_utc.timestamp()

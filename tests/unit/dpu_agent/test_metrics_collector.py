@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields, replace
+from datetime import datetime, timezone
 from itertools import pairwise
 
 import numpy as np
@@ -68,7 +69,13 @@ def test_names_are_as_prometheus_wants_them() -> None:
 
 
 def test_every_metric_is_there_and_nothing_else() -> None:
-    page = page_for(replace(BUSY, cluster=dict.fromkeys(FIGURES, 1)))
+    page = page_for(
+        replace(
+            BUSY,
+            cluster=dict.fromkeys(FIGURES, 1),
+            certificate_expires=datetime.fromtimestamp(9, timezone.utc),
+        )
+    )
     wanted = {family(metric.name): metric.kind.value for metric in CATALOGUE}
     assert page.kinds == wanted
     assert {family(re.sub(r"_(bucket|sum|count)$", "", name)) for name, _ in page.samples} == {

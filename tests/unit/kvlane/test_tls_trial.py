@@ -181,6 +181,39 @@ def test_lost_addresses_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixtu
     assert "does not name 127.0.0.1" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("leaf_days", "root_days", "told"),
+    [
+        ((-300, 31), (-999, 999), ""),
+        ((-300, 29), (-999, 999), "the certificate expires at"),
+        ((-0.02, 0.02), (-999, 999), ""),
+        ((-0.04, 0.01), (-999, 999), "the certificate expires at"),
+        ((-0.02, 0.02), (-999, 29), "the authority 'CN=root' expires at"),
+        ((-1, 365), (-999, 29), "the authority 'CN=root' expires at"),
+    ],
+)
+def test_a_near_end_anywhere_in_the_chain_is_named(
+    tmp_path: Path, leaf_days: Any, root_days: Any, told: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    middle = authority(root := authority(name="root", days=root_days), days=(-1, 999))
+    chain = leaf(middle, days=leaf_days), middle
+    files = TlsDirectory(write_directory(tmp_path, contents([root], *chain))).files
+    assert files.expires == min(each.certificate.not_valid_after_utc for each in (*chain, root))
+    assert files.near_end().rsplit(" ", 2)[0] == told
+    assert told in caplog.text if told else not caplog.text
+
+
+def test_an_expired_authority_issues_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = authority(name="old", days=PAST)
+    write_directory(tmp_path / "authority", contents([old], old))
+    with pytest.raises(ConfigError, match=r"authority/cert\.pem has expired"):
+        tls.make_certificates(tmp_path, [], ["ann"])
+    TlsDirectory(write_directory(tmp_path, contents([old, ROOT], leaf(ROOT))), of_agent=True)
+    assert "'CN=old' has expired" in caplog.text
+
+
 def test_a_handshake_goes_on_while_a_trial_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
