@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +18,8 @@ from kvlane.saved_files import UnreadableFileError, open_text
 MAX_PROBLEMS = 100
 _MAX_UNSIGNED_LINES = 500_000
 """More lines than one write of the agent has."""
+_MAX_KEY_LINES = 100
+_KEY_START = re.compile(r"\s*-----BEGIN [A-Z ]*KEY-----")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,17 +62,56 @@ def verify_log(
     """Check the files of one log, which may be named in any order.
 
     The log must begin at ``first_record`` or earlier, contain ``heads``, and be closed unless
-    ``is_live``. An unreadable file raises ``ConfigError``.
+    ``is_live``. Keys and heads among the files are passed over with a warning. An unreadable file,
+    or files of several chains, raise ``ConfigError``.
     """
-    check = _ChainCheck(key, heads, first_record, str(paths[0]))
-    can_sort = len(paths) > 1 and all(path.is_file() for path in paths)
-    for path in sorted(paths, key=_first_number) if can_sort else paths:
-        for line in _read_lines(path):
-            check.take(line)
-            if check.has_seen_enough():
-                return check.verdict()
-    check.finish(is_live=is_live)
-    return check.verdict()
+    others = {path: kind for path in paths if path.is_file() and (kind := _other_kind(path))}
+    logs = [path for path in dict.fromkeys(paths) if path not in others]
+    if not logs:
+        raise ConfigError(f"{paths[0]} is {others[paths[0]]}; name the log and its rotated files")
+    if len(logs) > 1 and all(path.is_file() for path in logs):
+        logs = _in_order(logs, key)
+    check = _ChainCheck(key, heads, first_record, str(logs[0]))
+    for line in chain.from_iterable(map(_read_lines, logs)):
+        check.take(line)
+        if check.has_seen_enough():
+            break
+    else:
+        check.finish(is_live=is_live)
+    verdict = check.verdict()
+    verdict.warnings += (
+        AuditFinding("no_log", 0, str(path), 1, f"the file is {kind}, and is passed over")
+        for path, kind in others.items()
+    )
+    return verdict
+
+
+def _other_kind(path: Path) -> str:
+    """Name what a pattern such as audit* finds beside a log; empty for all else."""
+    lines = [line.record for line in islice(_read_lines(path), _MAX_KEY_LINES)]
+    if len(lines) == 1 and lines[0] and lines[0]["kind"] in ("seal", "close"):
+        return "a saved head"  # a log's file begins with start or continue
+    if 0 < len(lines) < _MAX_KEY_LINES and not any(lines):
+        with open_text(path, errors="replace") as text:
+            if _KEY_START.match(text.read(MAX_LINE_CHARS)):
+                return "a key"
+    return ""
+
+
+def _in_order(paths: Sequence[Path], key: Ed25519PublicKey) -> list[Path]:
+    """Sort a log's files, or raise ``ConfigError`` if the agent has begun two at one place."""
+    firsts = {path: next((x.record for x in _read_lines(path) if x.record), None) for path in paths}
+    signed = {path: each for path, each in firsts.items() if each and is_signed_by(each, key)}
+    begun: dict[int, Path] = {}
+    for path, first in sorted(signed.items(), key=lambda pair: pair[1]["time"]):
+        older = begun.setdefault(first["seq"], path)
+        if signed[older]["hash"] != first["hash"]:
+            raise ConfigError(
+                f"{older} and {path} are of two chains: at {first['time']} an agent began anew at "
+                f"record {first['seq']}, as it does when its file was moved away while it was "
+                f"stopped; check the files from before and from after that time apart"
+            )
+    return sorted(paths, key=lambda path: (firsts[path] or {"seq": float("inf")})["seq"])
 
 
 def read_head(path: Path, key: Ed25519PublicKey) -> Record:
@@ -100,10 +142,6 @@ def _read_lines(path: Path) -> Iterator[_AuditLine]:
         raise ConfigError(
             f"{path}: the file cannot be read ({error.strerror}); check its name and permissions"
         ) from None
-
-
-def _first_number(path: Path) -> float:
-    return next((line.record["seq"] for line in _read_lines(path) if line.record), float("inf"))
 
 
 def _span(first: int, last: int) -> str:

@@ -62,7 +62,8 @@ def verify(
     if save_head and save_head.exists():
         heads.append(read_head(save_head, key))
     kept = max(heads, key=lambda record: record["seq"], default=None)
-    verdict = verify_log(files, key, heads=heads, first_record=first_record, is_live=live)
+    logs = [file for file in files if file not in (head, save_head)] or files
+    verdict = verify_log(logs, key, heads=heads, first_record=first_record, is_live=live)
     if save_head and verdict.head and not verdict.problems:
         _save(verdict.head, save_head)
     if as_json:

@@ -284,6 +284,32 @@ def test_the_agent_follows_a_rename() -> None:
     assert warnings() == []
 
 
+def test_keys_and_heads_among_the_files_are_passed_over() -> None:
+    write_run()
+    assert found("--save-head=head") == []
+    write_run()
+    result = run("verify", *map(str, Path().iterdir()), str(LOG), "--public-key=key.pub")
+    assert result.exit_code == 0
+    for told in "key:1: warning: the file is a key", "key.pub:1: warning", "is a saved head":
+        assert told in result.output
+    with pytest.raises(ConfigError, match="key is a key; name the log"):
+        run("verify", "key", "--public-key=key.pub")
+    LOG.write_text(Path("key.pub").read_text() + LOG.read_text())
+    assert found()[0] == ("changed", 1)
+
+
+@pytest.mark.parametrize("rotate_bytes", [0, 1])
+def test_the_files_of_two_chains_are_named(rotate_bytes: int) -> None:
+    log = open_log(interval_ms=1, rotate_bytes=rotate_bytes)
+    record_and_wait(log)
+    log.close()
+    LOG.rename("archived")
+    write_run()
+    with pytest.raises(ConfigError, match=r"archived and audit\.log are of two chains"):
+        found("archived")
+    assert found() == []
+
+
 def test_unusable_files_are_refused_and_left_alone() -> None:
     log, key = open_log(), Path("key").read_bytes()
     with pytest.raises(ConfigError, match="another agent"):
