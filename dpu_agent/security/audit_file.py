@@ -17,14 +17,19 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
 from dpu_agent.offload.key_files import sync_directory
 from dpu_agent.security import audit_records as records
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.audit_records import Record
 from kvlane.errors import ConfigError
+from kvlane.saved_files import UnreadableFileError, open_text
 
 _DIGITS = 16
+_NEWEST_FILES = 3
+_PACKED = (".gz", ".zst", ".xz", ".bz2")
 _log = logging.getLogger(__name__)
 
 
@@ -100,18 +105,7 @@ class AuditFile:
         self._path.rename(name)
 
     def _resume(self, now_ns: int) -> None:
-        signed, torn_lines = _last_signed(self._path)
-        start = os.pread(self._descriptor, len(records.LINE_START), 0)
-        # A power failure can leave zeros in place of the first write.
-        if signed is None and not records.LINE_START.startswith(start.split(b"\n")[0].strip(b"\0")):
-            raise ConfigError(f"{self._path} is no audit log; set audit.file to a new file")
-        signed = signed or self._end_of_rotated()
-        if signed and not records.is_signed_by(signed, self._key.public_key()):
-            raise ConfigError(
-                f"{self._path}: record {signed['seq']} is not signed by audit.signing_key_file; "
-                f"restore the log's key, or set audit.file to a new name to begin a new log"
-            )
-        self._last = signed or records.ORIGIN
+        self._last, torn_lines = end_of_chain(self._path, self._key.public_key())
         size = os.fstat(self._descriptor).st_size
         if size and os.pread(self._descriptor, 1, size - 1) != b"\n":
             self._pending += b"\n"
@@ -119,11 +113,46 @@ class AuditFile:
         fields = {"format": records.FORMAT, "was_closed": was_closed, "torn_lines": torn_lines}
         self.add("start", now_ns, fields)
 
-    def _end_of_rotated(self) -> Record | None:
-        """Find the chain's end after a crash in the middle of a rotation."""
-        pattern = re.compile(rf"{re.escape(self._path.name)}\.\d{{{_DIGITS}}}")
-        rotated = [path for path in self._path.parent.iterdir() if pattern.fullmatch(path.name)]
-        return _last_signed(max(rotated))[0] if rotated else None
+
+def end_of_chain(path: Path, key: Ed25519PublicKey) -> tuple[Record, int]:
+    """Return the record that a start follows, and the number of lines behind it. This only reads.
+
+    Raises ``ConfigError`` for a file that is not this key's log, or ``OSError``.
+    """
+    signed, torn_lines = _last_signed(path) if path.exists() else (None, 0)
+    if signed is None and torn_lines:
+        with path.open("rb") as file:
+            start = file.readline(len(records.LINE_START))
+        # A power failure can leave zeros in place of the first write.
+        if not records.LINE_START.startswith(start.strip(b"\0\n")):
+            raise ConfigError(f"{path} is no audit log; set audit.file to a new file")
+    if signed is None:
+        signed, behind = _end_of_rotated(path, key)
+        torn_lines += behind
+    if signed and not records.is_signed_by(signed, key):
+        raise ConfigError(
+            f"{path}: record {signed['seq']} is not signed by audit.signing_key_file; "
+            f"restore the log's key, or set audit.file to a new name to begin a new log"
+        )
+    return signed or records.ORIGIN, torn_lines
+
+
+def _end_of_rotated(path: Path, key: Ed25519PublicKey) -> tuple[Record | None, int]:
+    """Find the chain's end in a file that the agent or another program has renamed."""
+    name = re.escape(path.name)
+    rotated = {
+        each for each in path.parent.iterdir() if re.match(rf"{name}[._-](\d|old)", each.name)
+    }
+    own = {each for each in rotated if re.fullmatch(rf"{name}\.\d{{{_DIGITS}}}", each.name)}
+    ends = [_last_signed(max(own))] if own else []
+    others = sorted(filter(Path.is_file, rotated - own), key=os.path.getmtime)
+    for each in others[-_NEWEST_FILES:]:
+        with suppress(OSError, UnreadableFileError):  # an archive must not keep the agent down
+            end = _last_signed_of_packed(each) if each.suffix in _PACKED else _last_signed(each)
+            if end[0] and records.is_signed_by(end[0], key):
+                ends.append(end)
+    found = ((signed, behind) for signed, behind in ends if signed)
+    return max(found, key=lambda end: end[0]["time"], default=(None, 0))
 
 
 def _open_locked(path: Path) -> int:
@@ -153,3 +182,16 @@ def _last_signed(path: Path) -> tuple[Record | None, int]:
             behind += bool(line.strip())
             end = start - 1
     return None, behind
+
+
+def _last_signed_of_packed(path: Path) -> tuple[Record | None, int]:
+    """Do the same for a compressed file, which can only be read from its start."""
+    signed, behind = None, 0
+    with open_text(path, errors="replace") as text:
+        for line in iter(lambda: text.readline(records.MAX_LINE_CHARS), ""):
+            record = records.parse_record(line) if '"signature"' in line else None
+            if record and "signature" in record:
+                signed, behind = record, 0
+            else:
+                behind += bool(line.strip())
+    return signed, behind

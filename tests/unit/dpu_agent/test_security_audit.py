@@ -284,6 +284,29 @@ def test_the_agent_follows_a_rename() -> None:
     assert warnings() == []
 
 
+@pytest.mark.parametrize("suffix", [".1", "-20270101", ".old", ".1.gz"])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_the_chain_continues_after_a_rotation_while_stopped(suffix: str, has_crashed: bool) -> None:
+    log = open_log(interval_ms=1, rotate_bytes=1)  # the agent's own rotated files are older
+    record_and_wait(log)
+    log.close()
+    write_run()
+    content = b"".join(LOG.read_bytes().splitlines(keepends=True)[: -1 if has_crashed else None])
+    Path(f"{LOG}{suffix}").write_bytes(gzip.compress(content) if "gz" in suffix else content)
+    LOG.unlink()
+    write_run()
+    assert warnings() == (["not_closed", "torn"] if has_crashed else [])
+
+
+def test_a_rotated_file_of_another_key_or_a_broken_archive_is_not_continued() -> None:
+    write_run()
+    LOG.rename("audit.log.1")
+    Path("audit.log.2.gz").write_bytes(gzip.compress(b"{}" * 99)[:20])
+    run("keygen", "other")
+    open_log(signing_key_file="other").close()
+    assert records()[0]["seq"] == 1
+
+
 def test_keys_and_heads_among_the_files_are_passed_over() -> None:
     write_run()
     assert found("--save-head=head") == []
