@@ -52,8 +52,8 @@ class NeededKeys:
                 f"offload.key_directory and offload.master_key_file again, or empty the directories"
             )
 
-    def begin(self, directory: KeyDirectory) -> None:
-        """Prepare the key directory, or raise ``StorageError`` if it lacks needed keys."""
+    def require_all(self, directory: KeyDirectory) -> None:
+        """Raise ``StorageError`` if the key directory lacks needed keys. This only reads."""
         if self._has_blocks and not directory.is_prepared():
             raise StorageError(
                 f"{self._directories} may hold encrypted blocks, but {directory.path} has no keys; "
@@ -63,6 +63,10 @@ class NeededKeys:
         for namespace in sorted(self.ids):
             if cause := self._lack(directory, namespace):
                 raise StorageError(_with_remedy(cause))
+
+    def begin(self, directory: KeyDirectory) -> None:
+        """Prepare the key directory, or raise ``StorageError`` if it lacks needed keys."""
+        self.require_all(directory)
         directory.prepare()
         # The blocks may be from other members, or older than the list.
         present = directory.tenants() if self._has_blocks else []

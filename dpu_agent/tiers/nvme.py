@@ -166,7 +166,7 @@ class NvmeTier:
         size, compresses = above.block_bytes, config.compression != "none"
         if compresses:
             require_zstandard(f"nvme.compression is {config.compression}")
-        log_config = _log_config(config, size)
+        log_config = log_config_of(config, size)
         self._segments = log = SegmentLog.open(log_config)
         with ExitStack() as undo:
             undo.callback(self._segments.close)
@@ -285,7 +285,8 @@ class NvmeTier:
         self._segments.close()
 
 
-def _log_config(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
+def log_config_of(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
+    """Return the settings of the tier's log, or raise ``ConfigError``."""
     paths = tuple(Path(part) for part in config.directories.split(":") if part)
     return SegmentLogConfig(
         directories=paths,

@@ -29,7 +29,9 @@ _UDP_OPTIONS = {"UDP_SEGMENT": 103, "UDP_GRO": 104}
 
 def examine(machine: ExaminedMachine) -> list[Finding]:
     """Run all checks."""
-    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache
+    from emulator.diagnosis.start import check_start  # it imports most of the agent
+
+    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache, check_start
     return [finding for check in checks for finding in check(machine)]
 
 
