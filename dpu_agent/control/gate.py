@@ -37,6 +37,7 @@ _FOR_ALL_KNOWN = {
     "/grpc.health.v1.Health/Watch",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/opi_api.lifecycle.v1.HeartbeatService/Ping",
     "/opi_api.lifecycle.v1alpha1.HeartbeatService/Ping",
 }
 """Every other method, a future one too, needs ``administer``."""

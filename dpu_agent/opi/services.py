@@ -1,6 +1,6 @@
 """OPI's four services; the ``.proto`` files in ``kvlane.opi`` say what each method does."""
 
-# The names and arguments of the methods are those of the generated base classes.
+# The names and arguments of the methods are those of the services.
 # ruff: noqa: N802, ARG002
 
 from __future__ import annotations
@@ -9,19 +9,18 @@ import asyncio
 import socket
 import time
 from functools import partial
-from types import ModuleType
+from operator import methodcaller
 
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
+from google.protobuf.message_factory import GetMessageClass
 
 from dpu_agent.control.server import AddService
 from dpu_agent.control.service import Context
 from dpu_agent.interface import AgentCore
 from dpu_agent.opi.inventory import read_inventory
 from kvlane.config import parse_endpoint
-from kvlane.opi.v1 import inventory_pb2, inventory_pb2_grpc, lifecycle_pb2, lifecycle_pb2_grpc
-
-_MODULES = {inventory_pb2: inventory_pb2_grpc, lifecycle_pb2: lifecycle_pb2_grpc}
+from kvlane.opi.v1 import inventory_pb2, lifecycle_pb2, lifecycle_v1_pb2
 
 
 class OpiServices:
@@ -35,13 +34,23 @@ class OpiServices:
     def additions(self) -> list[AddService]:
         """Return a function for each service, which adds it to a server."""
         return [
-            partial(self._add, service, stubs)
-            for messages, stubs in _MODULES.items()
+            partial(self._add, service)
+            for messages in (inventory_pb2, lifecycle_pb2, lifecycle_v1_pb2)
             for service in messages.DESCRIPTOR.services_by_name.values()
         ]
 
-    def _add(self, service: ServiceDescriptor, stubs: ModuleType, server: object, _: object) -> str:
-        getattr(stubs, f"add_{service.name}Servicer_to_server")(self, server)
+    def _add(self, service: ServiceDescriptor, server: grpc.aio.Server, _: object) -> str:
+        """Both versions of the lifecycle share their methods, since their bytes are equal."""
+        methods = {
+            method.name: grpc.unary_unary_rpc_method_handler(
+                getattr(self, method.name),
+                GetMessageClass(method.input_type).FromString,
+                methodcaller("SerializeToString"),
+            )
+            for method in service.methods
+        }
+        handler = grpc.method_handlers_generic_handler(service.full_name, methods)
+        server.add_generic_rpc_handlers([handler])
         return str(service.full_name)
 
     async def GetInventory(self, request: object, context: Context) -> inventory_pb2.Inventory:

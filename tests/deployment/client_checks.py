@@ -13,8 +13,6 @@ from tests.deployment.tools import TOOLS_PYTHON, tool
 from tests.support.agent_process import AgentProcess
 from tests.support.secured_agent import SecuredAgent
 
-LIFECYCLE = "opi_api.lifecycle.v1alpha1"
-
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
@@ -32,22 +30,23 @@ def test_pydpu_reads_the_inventory(address: str) -> None:
 def test_grpcurl_lists_and_describes_every_method(address: str) -> None:
     grpcurl = "grpcurl", "-plaintext", address
     services = tool(*grpcurl, "list").split()
-    assert len(services) == 7
+    assert len(services) == 10
     for service in services:
         for method in tool(*grpcurl, "list", service).split():
             assert "is a method" in tool(*grpcurl, "describe", method)
 
 
-def test_grpcurl_drives_the_lifecycle(address: str) -> None:
+@pytest.mark.parametrize("lifecycle", ["opi_api.lifecycle.v1alpha1", "opi_api.lifecycle.v1"])
+def test_grpcurl_drives_the_lifecycle(address: str, lifecycle: str) -> None:
     """pydpu has no client for these services."""
     grpcurl = "grpcurl", "-plaintext", address
     assert (
-        "{ip}:{port}".format(**json.loads(tool(*grpcurl, f"{LIFECYCLE}.LifeCycleService/Init")))
+        "{ip}:{port}".format(**json.loads(tool(*grpcurl, f"{lifecycle}.LifeCycleService/Init")))
         == address
     )
-    assert json.loads(tool(*grpcurl, f"{LIFECYCLE}.HeartbeatService/Ping"))["healthy"]
-    assert '"Healthy"' in tool(*grpcurl, f"{LIFECYCLE}.DeviceService/GetDevices")
-    assert "Unimplemented" in tool(*grpcurl, f"{LIFECYCLE}.DeviceService/SetNumVfs", fails=True)
+    assert json.loads(tool(*grpcurl, f"{lifecycle}.HeartbeatService/Ping"))["healthy"]
+    assert '"Healthy"' in tool(*grpcurl, f"{lifecycle}.DeviceService/GetDevices")
+    assert "Unimplemented" in tool(*grpcurl, f"{lifecycle}.DeviceService/SetNumVfs", fails=True)
 
 
 def test_only_an_administrator_reads_the_inventory_over_tls(tmp_path: Path) -> None:
