@@ -1,4 +1,4 @@
-# The chart as a service of NVIDIA DPF. Name your own chart repository, image and interface.
+# The chart as a service of NVIDIA DPF 26.8. Name your own chart repository, image and interface.
 apiVersion: svc.dpu.nvidia.com/v1alpha1
 kind: DPUService
 metadata:
@@ -6,7 +6,10 @@ metadata:
   namespace: dpf-operator-system
 spec:
   serviceID: kvlane
-  # A DPUServiceInterface that gives the pod a scalable function with an IP address.
+  security:
+    privileged: false
+  # A DPUServiceInterface that gives the pod a scalable function with an IP address. Its DPUServiceNAD
+  # needs `resourceType: sf` and `chainedCNIs: [{type: rdma}]`, or the pod has no RDMA device.
   interfaces: [kvlane-data]
   helmChart:
     source:

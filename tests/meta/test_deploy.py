@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import pytest
+import yaml
 
 from dpu_agent.config import AgentConfig, DeviceConfig
 from emulator.command_line.agent import CannotStartError
@@ -157,3 +158,15 @@ def test_image_copies_everything_that_the_build_reads() -> None:
 def test_control_commands(words: list[str]) -> None:
     with pytest.raises(AssertionError):
         check_command(words)
+
+
+def test_the_files_for_dpf_have_what_its_named_release_demands() -> None:
+    text = (DEPLOY / "kubernetes/dpu-service.yaml").read_text()
+    (release,) = re.findall(r"DPF \d+\.\d+", text)
+    assert f"**NVIDIA {release}**" in (ROOT / "docs/bluefield.md").read_text()
+    is_privileged = (
+        "privileged: true" in (DEPLOY / "helm/kvlane/templates/daemonset.yaml").read_text()
+    )
+    assert yaml.safe_load(text)["spec"]["security"] == {"privileged": is_privileged}
+    chart = yaml.safe_load((DEPLOY / "helm/kvlane/Chart.yaml").read_text())
+    assert re.fullmatch(r">= \d+\.\d+", chart["annotations"]["dpu.nvidia.com/doca-version"])

@@ -5,3 +5,6 @@ version: 0.1.0
 appVersion: 0.1.0
 # gRPC probes are on by default since this release.
 kubeVersion: ">=1.24.0-0"
+annotations:
+  # The oldest DOCA that DPF 26.8 installs. The agent itself uses no DOCA library.
+  dpu.nvidia.com/doca-version: ">= 3.2"
