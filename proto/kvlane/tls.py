@@ -113,7 +113,7 @@ class TlsDirectory:
         """The last files that failed a handshake, the time for another trial, and the cause."""
         self._slow_look: threading.Thread | None = None
         self._saved = self._read()
-        self.files = self._checked(self._saved, must_be_listed=of_agent)
+        self.files = self._checked(self._saved, must_be_listed=of_member)
         """The files in use."""
         self.problem = ""
         """The reason why the files on disk are not the ones in use; empty if they are."""
@@ -199,10 +199,8 @@ class TlsDirectory:
         pems = pem_of(*path_first(path, trusted)), pem_of(*path_first(path, sent)), pem_of(key)
         files = TlsFiles(*pems, identity, expires, addresses, tuple(path), is_listed)
         self._require_handshakes(files)
-        if not is_listed:  # an agent may know an authority for hosts that the host does not list
-            _log.warning(
-                "unless the agent lists its issuer, it will refuse this host: %s", stranger
-            )
+        if not is_listed:  # agents and hosts may have authorities of their own
+            _log.warning("unless the other end lists its issuer, it will refuse: %s", stranger)
         for each in trusted:
             if each.not_valid_after_utc < now:
                 where, name = self.path / CA_FILE, _authority_name(each)

@@ -143,17 +143,21 @@ def test_a_renewal_needs_a_listed_issuer(tmp_path: Path, issuer: Issued, of_agen
     assert "add the intermediates to cert.pem, or the authority to ca.pem" in directory.problem
 
 
-def test_only_a_host_starts_with_an_issuer_that_it_does_not_list(
+def test_only_a_member_must_list_its_own_issuer(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for_hosts = authority()
     host = TlsDirectory(write_directory(tmp_path, contents([ROOT], leaf(for_hosts))))
-    assert "unless the agent lists its issuer" in caplog.text
+    assert "unless the other end lists its issuer" in caplog.text
     write_directory(tmp_path, renewed := contents([ROOT], leaf(for_hosts)))
     assert pem_in(host.current()) == renewed
     assert grpc_connects(contents([ROOT, for_hosts], leaf(ROOT)), renewed)
+    agent = TlsDirectory(
+        write_directory(tmp_path, contents([for_hosts], leaf(ROOT))), of_agent=True
+    )
+    assert grpc_connects(pem_in(agent.files), renewed)
     with pytest.raises(ConfigError, match=r"not in ca\.pem"):
-        TlsDirectory(tmp_path, of_agent=True)
+        TlsDirectory(tmp_path, of_agent=True, of_member=True)
 
 
 @pytest.mark.parametrize(
