@@ -20,10 +20,9 @@ from tests.support.ports import free_port
 
 PROGRAM = Path(sys.executable).with_name("lmcache")
 CHUNK_TOKENS = 256
-LAYERS, HEADS, HEAD_SIZE = 4, 2, 64
-OBJECT_BYTES = 2 * LAYERS * HEADS * HEAD_SIZE * CHUNK_TOKENS * 2
-"""Keys and values of one chunk in float16."""
-REQUESTS = 4
+LAYERS, HEADS, HEAD_SIZE = 32, 8, 128
+"""Those of Llama 3.1 8B, for which the manual sizes its examples."""
+REQUESTS = 2
 CHUNKS_PER_REQUEST = 2
 _LIMIT_S = 120
 _QUIET = {"LMCACHE_TRACK_USAGE": "false", "LMCACHE_DISABLE_BANNER": "1"}
@@ -33,20 +32,13 @@ _CHECKSUM = re.compile(r"\[seq (\d+)/(?:cold|warm)\] CHECKSUM: (\w+)")
 class LmcacheServer:
     """``lmcache server`` over an agent, with an empty memory of its own."""
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, command: list[str]) -> None:
+        """Add free ports, and what a machine without a GPU needs, to the manual's command."""
         self._port, self._http_port = free_port(), free_port()
-        adapter = {
-            "type": "plugin",
-            "module_path": "host_driver.integrations.lmcache",
-            "class_name": "KvlaneL2Adapter",
-            "adapter_params": {"target": target, "driver": {"device_options": {"link": "pcie"}}},
-        }
         self._command = [
-            *(PROGRAM, "server", "--host=127.0.0.1", f"--port={self._port}"),
+            *(*command, "--host=127.0.0.1", f"--port={self._port}"),
             *("--http-host=127.0.0.1", f"--http-port={self._http_port}"),
-            *("--l1-size-gb=0.25", "--eviction-policy=LRU", "--max-workers=1"),
-            *(f"--chunk-size={CHUNK_TOKENS}", "--supported-transfer-mode=engine_driven"),
-            *("--disable-observability", "--l2-adapter", json.dumps(adapter)),
+            *("--supported-transfer-mode=engine_driven", "--disable-observability"),
         ]
 
     def __enter__(self) -> LmcacheServer:

@@ -1,26 +1,21 @@
-"""LMCache's real server, started again: what it had in memory comes back from the agent."""
+"""LMCache's server as the manual prints it, started again: its objects come back from the agent."""
 
 from __future__ import annotations
 
-from tests.engines.lmcache.servers import (
-    CHUNKS_PER_REQUEST,
-    OBJECT_BYTES,
-    REQUESTS,
-    LmcacheServer,
-)
-from tests.support.agent_process import AgentProcess
+from tests.engines.lmcache.servers import CHUNKS_PER_REQUEST, REQUESTS, LmcacheServer
+from tests.engines.manual import aimed_at, printed, printed_agent
 
 OBJECTS = CHUNKS_PER_REQUEST * REQUESTS
 
 
 def test_a_new_server_has_what_the_last_one_stored() -> None:
-    options = (f"--capacity={64 * OBJECT_BYTES}", f"--block-bytes={OBJECT_BYTES}")
-    with AgentProcess("--link=pcie", *options) as agent:
-        with LmcacheServer(agent.control) as server:
+    emulate, serve = printed("docs/engines.md", "--l2-adapter")
+    with printed_agent(emulate) as target:
+        with LmcacheServer(aimed_at(target, serve)) as server:
             first = server.run_client()
             assert len(first) == REQUESTS
             server.await_stored(OBJECTS)
-        with LmcacheServer(agent.control) as server:
+        with LmcacheServer(aimed_at(target, serve)) as server:
             assert server.run_client() == first
             status = server.adapter_status()
             assert status["loaded"] >= OBJECTS
