@@ -108,7 +108,7 @@ class SendRequests:
             # A pyverbs whose requests free their list has made the element's pointer null.
             request.sg_list = element
 
-    __del__ = close  # runs before pyverbs' destructors, also if nobody closes the device
+    __del__ = close  # runs before pyverbs' destructors, also for a device that stays open
 
 
 def post_receives(binding: Binding, qp: Any, rows: Sequence[Row], tickets: Sequence[int]) -> None:

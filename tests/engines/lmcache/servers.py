@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 PROGRAM = Path(sys.executable).with_name("lmcache")
 CHUNK_TOKENS = 256
 LAYERS, HEADS, HEAD_SIZE = 32, 8, 128
-"""Those of Llama 3.1 8B, for which the manual sizes its examples."""
+"""The manual sizes its examples for Llama 3.1 8B, which has this shape."""
 REQUESTS = 2
 CHUNKS_PER_REQUEST = 2
 _LIMIT_S = 120
