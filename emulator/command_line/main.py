@@ -32,7 +32,7 @@ SUBCOMMANDS = {
     "audit": "Make the key of an audit log, and check a log.",
     "config": "Show the agent's settings with their documentation.",
     "emulate": "Run an agent on an emulated SmartNIC.",
-    "run": "Run any RDMA program on emulated devices.",
+    "run": "Run an RDMA program on emulated devices.",
     "compile": "Compile all kernels now, for an image or CI.",
     "bench": "Measure this machine's data path.",
 }

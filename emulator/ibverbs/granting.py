@@ -1,4 +1,4 @@
-"""What a program gets for the sizes and attributes that it asks for.
+"""The sizes and attributes that a program is granted.
 
 Linux soft-RoCE rounds sizes up and takes values beyond a field's width, and programs rely on both.
 """

@@ -45,7 +45,7 @@ bool kv_server_is_gone(struct kv_channel *channel);
 int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char *name,
                   int event_fd);
 
-/* Have the server print why `call` fails, unless `*is_told`. Set errno to `error`, and return it. */
+/* Have the server print why `call` fails, unless `*is_told`. Set errno, and return `error`. */
 __attribute__((cold, format(printf, 4, 5))) int kv_refuse(bool *is_told, const char *call,
                                                           int error, const char *reason, ...);
 

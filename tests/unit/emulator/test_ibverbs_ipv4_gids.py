@@ -1,4 +1,4 @@
-"""The IPv4 names of virtual GIDs, and the warnings about GIDs that nobody reaches."""
+"""The IPv4 names of virtual GIDs, and the warnings about unreachable GIDs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-/* Operations of a context that fail with EOPNOTSUPP. Without them, verbs.h would fail in silence. */
+/* Operations of a context that fail with EOPNOTSUPP. Without them, verbs.h gives no reason. */
 #include "objects.h"
 
 #define XRC "XRC; use RC queue pairs"

@@ -106,7 +106,8 @@ int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *dat
     if (!carries_payload(work->opcode) || work->num_sge)
         return REFUSE("post_send", EINVAL, "only a SEND or WRITE without other data can be inline");
     if (nbytes > (size_t)(qp->cap.max_inline_data - work->length))
-        return REFUSE("post_send", EINVAL, "%zu bytes are inline; raise max_inline_data, which is %u",
+        return REFUSE("post_send", EINVAL,
+                      "%zu bytes are inline; raise max_inline_data, which is %u",
                       (size_t)work->length + nbytes, qp->cap.max_inline_data);
     if (nbytes)
         memcpy(entry->inlined + work->length, data, nbytes);
@@ -249,7 +250,7 @@ static int post_receives(struct kv_context *context, struct kv_work_queue *queue
         for (; wr; wr = wr->next) {
             bool fits = wr->num_sge >= 0 && wr->num_sge <= queue->max_sge;
             error = fits ? make_room(context, queue, 1)
-                         : REFUSE("post_recv", EINVAL, "num_sge is %d; raise the queue's limit of %d",
+                         : REFUSE("post_recv", EINVAL, "num_sge is %d; raise its limit of %d",
                                   wr->num_sge, queue->max_sge);
             if (error)
                 break;

@@ -130,7 +130,7 @@ ssize_t _ibv_query_gid_table(struct ibv_context *context, struct ibv_gid_entry *
     int error = 0;
 
     if (room < count)
-        error = REFUSE("query_gid_table", EINVAL, "the port has %zu GIDs; make room for all", count);
+        error = REFUSE("query_gid_table", EINVAL, "there are %zu GIDs; make room for all", count);
     for (size_t i = 0; i < count && !error; i++)
         error = _ibv_query_gid_ex(context, PORT, i, (void *)out + i * nbytes, flags, nbytes);
     return error ? -error : (ssize_t)count;
