@@ -108,6 +108,8 @@ class Agent:
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += [self._unmatched.causes, self._offload.causes]
         self.conditions.sources.append(self.guard.troubles)
+        self.count_members: Callable[[], dict[str, int]] = dict
+        """Counts the members of the agent's cluster by state."""
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
@@ -316,6 +318,7 @@ class Agent:
             commands=dict(commands),
             device_counters=dict(counters),
             conditions=self.conditions.present,
+            members=self.count_members(),
         )
 
     def _security_counts(self) -> dict[str, int]:

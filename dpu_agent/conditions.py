@@ -29,6 +29,13 @@ REMEDIES = {
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
+    "cluster_unreachable": "start a seed, or check cluster.seeds and the network",
+    "cluster_refused": "give all members the same cluster.key_file and the same TLS authority",
+    "cluster_address_shared": "give each member its own address in cluster.advertise",
+    "cluster_port_blocked": "check firewalls, cluster.advertise and both ends' NIC settings",
+    "cluster_settings_differ": "give all members the same values",
+    "cluster_settings_stale": "correct the key file, or the document in etcd",
+    "etcd_failed": "the last shared settings stay in force; check etcd and cluster.etcd",
 }
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20

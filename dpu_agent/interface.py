@@ -102,6 +102,7 @@ class AgentStats:
     traffic: NamespaceTraffic | None = None
     """Traffic of all namespaces together; None from a core that does not count."""
     conditions: dict[str, str] = field(default_factory=dict)
+    members: dict[str, int] = field(default_factory=dict)
 
 
 class AgentCore(Protocol):

@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import functools
 import logging
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, cast
 
-from dpu_agent.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets
+from dpu_agent.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets, reason_of
+from dpu_agent.cluster.troubles import ADDRESS_SHARED, REFUSED, Troubles
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.node import Node, Way
@@ -18,12 +20,15 @@ from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.config import parse_endpoint
-from kvlane.errors import ConfigError, ProtocolError
+from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError
 
 TCP_TIMEOUT_S = 10.0
 _BURST_DATAGRAMS = 64
 _LARGEST_DATAGRAM_BYTES = 65536
 _WARN_EVERY_S = 30.0
+_PINGS = 10
+_CALLER_LASTS_S = 15.0
+"""The trouble with an agent that calls this one ends when it has not called for so long."""
 _log = logging.getLogger(__name__)
 _parsed = functools.lru_cache(maxsize=4096)(parse_endpoint)
 
@@ -52,6 +57,10 @@ class Edge:
         self._transfers: dict[int, asyncio.Task[None]] = {}
         self._warn_at_s: dict[str, float] = {}
         self._server: asyncio.Server | None = None
+        self._pings: dict[int, asyncio.Event] = {}
+        self.troubles = Troubles()
+        self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
+        """Is told the answer of each exchange, and None for a failed exchange or transfer."""
 
     @property
     def call_timeout_s(self) -> float:
@@ -139,18 +148,49 @@ class Edge:
         """Exchange all members with another agent; False when it does not answer."""
         try:
             asked = self.ask(address, self.node.all_members())
-            self.node.merge(await asyncio.wait_for(asked, TCP_TIMEOUT_S), time.monotonic_ns())
+            answer = await asyncio.wait_for(asked, TCP_TIMEOUT_S)
         except PEER_ERRORS as error:
+            self.on_contact(address, None)
             if not self.node.roster.peers:
                 self.warn(
                     "no member answers at %s (%s); check cluster.seeds and cluster.key_file, "
                     "and that all members or none have TLS",
                     address,
-                    type(error).__name__,
+                    reason_of(error),
                 )
             return False
+        self.on_contact(address, answer)
+        if self.is_twin(answer):
+            return False
+        self.node.merge(answer, time.monotonic_ns())
         self.flush()
         return True
+
+    async def ping(self, address: str, timeout_s: float) -> bool:
+        """Whether datagrams pass to a numeric address and back; a few may be lost.
+
+        It asks for no keys: a ping's answer has rumors, which would join members that refuse TCP.
+        """
+        number = self.node.mail.new_number()
+        answered = self._pings[number] = asyncio.Event()
+        try:
+            for _ in range(_PINGS):
+                self.node.mail.send(address, Packet(holds=b"", number=number))
+                self.flush()
+                with contextlib.suppress(asyncio.TimeoutError):
+                    return await asyncio.wait_for(answered.wait(), timeout_s / _PINGS)
+            return False
+        finally:
+            del self._pings[number]
+
+    def is_twin(self, packet: Packet) -> bool:
+        """Whether a packet is from another agent that has this member's address."""
+        return packet.sender == self.node.mail.address and packet.boot != self.node.mail.boot
+
+    def note_twin(self, who: str, lasts_s: float = _CALLER_LASTS_S) -> None:
+        """Record that another agent has this member's address."""
+        cause = f"{who} also advertises {self.node.mail.address}"
+        self.troubles.note(ADDRESS_SHARED, who, cause, lasts_s)
 
     def _tick(self) -> None:
         self._timer_at = NEVER
@@ -167,20 +207,31 @@ class Edge:
             except OSError:
                 break
             try:
-                self.node.receive(datagram, time.monotonic_ns())
+                packet = self.node.receive(datagram, time.monotonic_ns())
             except ProtocolError as error:
                 self._refuse(sender, error)
+            else:
+                if self._pings and packet.number in self._pings and packet.HasField("found"):
+                    self._pings[packet.number].set()
         self.flush()
 
-    def _refuse(self, sender: object, error: ProtocolError) -> None:
+    def _refuse(self, sender: Any, error: ProtocolError) -> None:
         self.node.mail.counts["refused_messages_total"] += 1
         self.warn("a message from %s is refused: %s", sender, error)
+        self._note_stranger(sender, error)
+
+    def _note_stranger(self, sender: Any, error: Exception) -> None:
+        """A member that is alone and refuses its callers may be the one with the wrong files."""
+        if sender and not self.node.roster.peers:
+            cause = f"this member is alone, and refuses {sender[0]} ({reason_of(error)})"
+            self.troubles.note(REFUSED, "", cause, _CALLER_LASTS_S)
 
     async def _settle(self, request: MemberRequest) -> None:
         answer = None
         try:
             answer = await asyncio.wait_for(self._transfer(request), self.call_timeout_s)
         except PEER_ERRORS as error:
+            self.on_contact(request.peer.address, None)
             self.warn(
                 "%s has failed a transfer (%r), which costs hits", request.peer.address, error
             )
@@ -200,16 +251,20 @@ class Edge:
         try:
             self._start_serving(*await secure(writer, True))
         except PEER_ERRORS as error:
-            self.warn("the TLS connection from %s is refused: %r", sender, error)
+            self.warn("the TLS connection from %s is refused: %s", sender, reason_of(error))
+            if isinstance(error, ssl.SSLError | PermissionDeniedError):  # not a probe of the port
+                self._note_stranger(sender, error)
 
     def _start_serving(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         channel = Channel(self.node.mail, reader, writer)
         serving = self.spawn(self._serve(channel, writer.get_extra_info("peername")))
         serving.add_done_callback(lambda _: channel.close())
 
-    async def _serve(self, channel: Channel, sender: object) -> None:
+    async def _serve(self, channel: Channel, sender: Any) -> None:
         try:
             packet = await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
+            if self.is_twin(packet):
+                self.note_twin(f"an agent that calls from {sender[0] if sender else 'elsewhere'}")
             handler = self.handlers.get(packet.WhichOneof("body"))
             if handler is not None and packet.receiver in (0, self.node.mail.boot):
                 await handler(packet, channel)
@@ -221,6 +276,7 @@ class Edge:
             _log.debug("the connection from %s has ended: %r", sender, error)
 
     async def _on_push_pull(self, packet: Packet, channel: Channel) -> None:
-        self.node.merge(packet, time.monotonic_ns())
+        if not self.is_twin(packet):
+            self.node.merge(packet, time.monotonic_ns())
         channel.send(self.node.all_members())
         self.flush()

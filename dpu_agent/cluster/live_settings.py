@@ -16,6 +16,7 @@ from pathlib import Path
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.config import ClusterConfig
 from dpu_agent.cluster.edge import Edge
+from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.tenants import Tenants
 from kvlane.cluster.settings import SharedSettings
 from kvlane.config import load_text, parse_endpoint
@@ -60,7 +61,9 @@ class LiveSettings:
             try:
                 self._secrets = await asyncio.to_thread(read_keys, Path(self._config.key_file))
             except ConfigError as error:
-                self._edge.warn("the last keys stay in use: %s", error)
+                self._note_stale("keys", "the last keys stay in use: %s", error)
+            else:
+                self._edge.troubles.end(SETTINGS_STALE, "keys")
             self._choose_key()
 
     async def follow_etcd(self) -> None:
@@ -71,6 +74,7 @@ class LiveSettings:
             except Exception as error:  # aetcd has no common error with gRPC
                 self.has_etcd = False
                 self._edge.warn("etcd at %s fails (%r), so settings cannot change", address, error)
+                self._edge.troubles.note(ETCD_FAILED, "", f"etcd at {address} fails ({error})")
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _follow_server(self, address: str) -> None:
@@ -83,11 +87,13 @@ class LiveSettings:
             while True:
                 found = await client.get(self._config.etcd_key.encode())
                 self.has_etcd = True
+                self._edge.troubles.end(ETCD_FAILED, "")
                 self._take(*((found.mod_revision, found.value) if found else (0, b"")))
                 await asyncio.sleep(_LOOK_EVERY_S)
 
     def _take(self, revision: int, document: bytes) -> None:
         if revision == self.revision:
+            self._edge.troubles.end(SETTINGS_STALE, "etcd")
             return
         try:
             read = load_text(
@@ -95,7 +101,7 @@ class LiveSettings:
             )
             self._apply(read if revision else self._config.shared)
         except ConfigError as error:
-            self._edge.warn("the last settings stay in use: %s", error)
+            self._note_stale("etcd", "the last settings stay in use: %s", error)
         else:
             self.revision = revision
             _log.info("the shared settings of revision %d are in use", revision)
@@ -103,7 +109,10 @@ class LiveSettings:
     def _apply(self, settings: SharedSettings) -> None:
         shares = {name: quota.share for name, quota in settings.quotas.items()}
         self._tenants.set_shares(shares, self._stores)
-        self._edge.node.configure(settings, time.monotonic_ns())
+        node, now = self._edge.node, time.monotonic_ns()
+        node.configure(settings, now)
+        if (sums := settings.sums()) != list(node.roster.me.member.shared_sums):
+            node.roster.announce(now, shared_sums=sums)
         self._choose_key()
         self._edge.flush()
 
@@ -111,4 +120,10 @@ class LiveSettings:
         node = self._edge.node
         node.mail.ring.change(self._secrets, wanted := node.settings.key_epoch)
         if wanted and wanted not in self._secrets:
-            self._edge.warn("%s has no key of epoch %d; add it", self._config.key_file, wanted)
+            self._note_stale("epoch", "%s has no key of epoch %d", self._config.key_file, wanted)
+        else:
+            self._edge.troubles.end(SETTINGS_STALE, "epoch")
+
+    def _note_stale(self, subject: str, message: str, *arguments: object) -> None:
+        self._edge.warn(message, *arguments)
+        self._edge.troubles.note(SETTINGS_STALE, subject, message % arguments)

@@ -14,6 +14,7 @@ from random import Random, SystemRandom
 import numpy as np
 
 from dpu_agent.agent import Agent
+from dpu_agent.cluster.checkup import Checkup
 from dpu_agent.cluster.commands import Commands
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import DEPTH, Fetcher
@@ -23,6 +24,7 @@ from dpu_agent.cluster.known_members import KnownMembers
 from dpu_agent.cluster.live_settings import LiveSettings
 from dpu_agent.cluster.opening import Resources, fetched_into
 from dpu_agent.cluster.own_blocks import OwnBlocks
+from dpu_agent.cluster.path_check import PathCheck
 from dpu_agent.cluster.routes import Routes
 from dpu_agent.cluster.sender import Sender
 from dpu_agent.cluster.sockets import Secure, endpoint_text
@@ -41,7 +43,7 @@ from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
 from kvlane.cluster.node import Node
 from kvlane.cluster.requests import MemberRequest
-from kvlane.cluster.roster import DEAD, STATE_NAMES, Rumor
+from kvlane.cluster.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Member, Packet
 from kvlane.errors import CapacityError, ConfigError
@@ -106,6 +108,10 @@ class ClusterMember:
         self._handover = Handover(self.edge, self.own, self._fetcher, sources, agent.purge)
         most_keys = int(self._routes.board.record["most_keys"])
         self._commands = Commands(self.edge, self.own, self._holder, most_keys)
+        path = PathCheck(self._lane, protects=protects)
+        self._checkup = Checkup(self.edge, path, cluster.seeds, TIMINGS[cluster.network])
+        agent.conditions.sources.append(self._checkup.causes)
+        agent.count_members = self._count_members
         self._publishing = asyncio.Lock()
         self._looked_at = time.monotonic_ns()
 
@@ -143,6 +149,7 @@ class ClusterMember:
         for work in (
             self._keep_publishing,
             self._routes.follow,
+            self._checkup.keep_checking,
             self._settings.follow_key_file,
             self._settings.follow_etcd,
         ):
@@ -190,11 +197,10 @@ class ClusterMember:
         """Counters and gauges, by the names in ``dpu_agent.metrics.cluster_catalogue``."""
         node, now = self.node, time.monotonic_ns()
         is_behind = self.own.has_changed or self._publishing.locked()
-        states = Counter(member.state for member in node.roster.members.values())
         return {
             **dict.fromkeys(FIGURES, 0),
             **(node.mail.counts + self._want_counts()),
-            **{f"{name}_members": states[state] for state, name in STATE_NAMES.items()},
+            **{f"{name}_members": count for name, count in self._count_members().items()},
             "awareness": node.roster.awareness,
             "held_blocks": len(node.publisher.held),
             "directory_entries": len(node.directory.table),
@@ -209,6 +215,10 @@ class ClusterMember:
             "settings_revision": self._settings.revision,
             "etcd_up": int(self._settings.has_etcd),
         }
+
+    def _count_members(self) -> dict[str, int]:
+        states = Counter(member.state for member in self.node.roster.members.values())
+        return {name: states[state] for state, name in STATE_NAMES.items()}
 
     def _want_counts(self) -> Counter[str]:
         board = self._routes.board.record
@@ -250,6 +260,8 @@ class ClusterMember:
         self._known.changed.set()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
+        if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
+            self._checkup.doubt(new.address)
         if new.member.block_bytes > self.own.store.block_bytes:
             self.edge.warn(
                 "%r has larger slots than this agent, which cannot fetch its long blocks; give all "

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import secrets
 import socket
+import ssl
 import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -15,7 +17,7 @@ from kvlane.cluster.limits import MAX_MESSAGE_BYTES
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.config import parse_endpoint
-from kvlane.errors import ConfigError, KvlaneError, ProtocolError
+from kvlane.errors import ConfigError, KvlaneError, PermissionDeniedError, ProtocolError
 
 PEER_ERRORS = (OSError, EOFError, UnicodeError, asyncio.TimeoutError, KvlaneError)
 """All that another member, or the way to it, can cause."""
@@ -30,6 +32,37 @@ _FREE_PORT_TRIES = 20
 def endpoint_text(host: str, port: int) -> str:
     """``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+async def resolve(address: str, own_address: str) -> tuple[str, int]:
+    """Host and port of any one address of a name, in the family of this member's own."""
+    host, port = parse_endpoint(address)
+    family = socket.AF_INET6 if own_address.startswith("[") else socket.AF_INET
+    try:
+        socket.inet_pton(family, host)
+    except OSError:
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, family=family)
+        host = str(secrets.choice(found)[4][0])
+    return host, port
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether a connection was made, and one end has not accepted the other."""
+    ended = EOFError | ConnectionResetError | BrokenPipeError
+    return isinstance(error, ended | ssl.SSLError | PermissionDeniedError | ProtocolError)
+
+
+def reason_of(error: BaseException) -> str:
+    """One of the ``PEER_ERRORS`` in a few words."""
+    if isinstance(error, ssl.SSLError):
+        return f"TLS: {getattr(error, 'verify_message', None) or error.reason or error}"
+    if isinstance(error, EOFError | ConnectionResetError | BrokenPipeError):
+        return "closed without an answer"
+    if isinstance(error, asyncio.TimeoutError):
+        return "no answer in time"
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
+    return str(error).partition("; ")[0] or type(error).__name__
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,14 +121,7 @@ class Channel:
     @classmethod
     async def connect(cls, mail: Mail, address: str, secure: Secure | None = None) -> Channel:
         """Connect to a member, or to any one address of a name."""
-        host, port = parse_endpoint(address)
-        family = socket.AF_INET6 if mail.address.startswith("[") else socket.AF_INET
-        try:
-            socket.inet_pton(family, host)
-        except OSError:
-            found = await asyncio.get_running_loop().getaddrinfo(host, port, family=family)
-            host = str(secrets.choice(found)[4][0])
-        streams = await asyncio.open_connection(host, port)
+        streams = await asyncio.open_connection(*await resolve(address, mail.address))
         return cls(mail, *(await secure(streams[1], False) if secure else streams))
 
     def send(self, packet: Packet) -> None:

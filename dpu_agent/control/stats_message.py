@@ -30,6 +30,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         device_counters=stats.device_counters,
         device=device,
         conditions=stats.conditions,
+        members=stats.members,
         kvlane_version=installed_release(),
         namespaces_left_out=len(stats.namespaces) - len(namespaces),
         traffic=_traffic_message(stats.traffic),

@@ -68,6 +68,8 @@ class AgentReport:
     traffic: Mapping[str, Value]
     """Traffic of all namespaces; the sum of the listed ones where the agent sends no total."""
     conditions: Mapping[str, str] = field(default_factory=dict)
+    members: Mapping[str, int] = field(default_factory=dict)
+    """The members of the agent's cluster by state; empty without a cluster."""
 
     @classmethod
     def of(
@@ -105,6 +107,7 @@ class AgentReport:
             namespaces=namespaces,
             traffic=_fields_of(stats.traffic) if stats.HasField("traffic") else _sum(namespaces),
             conditions=dict(sorted(stats.conditions.items())),
+            members=dict(sorted(stats.members.items())),
         )
 
     @property
@@ -132,6 +135,7 @@ class AgentReport:
         parts: dict[str, Mapping[str, Value]] = {
             "agent": self.agent,
             "conditions": self.conditions,
+            "members of the cluster": self.members,
             "store": self.store,
             "commands": self.commands,
             "device counters": self.device_counters,

@@ -36,6 +36,7 @@ _STATUS = {
     "refused, awareness {awareness}",
 }
 _COLUMNS = ("address", "state", "control", "zone", "capacity_blocks")
+_INNER_FIELDS = ("accuser", "shared_sums")
 
 
 @click.group()
@@ -66,15 +67,17 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     source = "the agent's file"
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
+    with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        conditions = dict(sorted(client.stats().conditions.items()))
     rows = [
         ("agent", view.address),
+        *(("condition", f"{name}: {text}") for name, text in conditions.items()),
         *((name, line.format(**figures)) for name, line in _STATUS.items()),
         ("settings", f"from {source}"),
         ("keys", f"{figures['keys']}, sealing with epoch {figures['key_epoch']}"),
     ]
-    _show(
-        {"address": view.address, **figures, "settings": json.loads(view.settings)}, as_json, rows
-    )
+    facts = {"address": view.address, **figures, "settings": json.loads(view.settings)}
+    _show(facts | {"conditions": conditions}, as_json, rows)
 
 
 @_command
@@ -89,7 +92,7 @@ def members(target: str, tls_directory: str, as_json: bool) -> None:
 
 
 def _facts_of(member: Member) -> dict[str, Any]:
-    names = (field.name for field in Member.DESCRIPTOR.fields if field.name != "accuser")
+    names = (field.name for field in Member.DESCRIPTOR.fields if field.name not in _INNER_FIELDS)
     facts = {name: getattr(member, name) for name in names}
     return facts | {"state": STATE_NAMES[member.state], "boot": f"{member.boot:016x}"}
 
@@ -113,7 +116,8 @@ def join(seeds: tuple[str, ...], target: str, tls_directory: str, as_json: bool)
         parse_endpoint(seed)
     if not (reached := ClusterClient(target, tls_directory=tls_directory).join(seeds)):
         raise AgentUnreachableError(
-            "no seed has answered; name the cluster.listen of an agent with the same keys"
+            "no seed has answered; name the cluster.listen of another agent with the same keys, "
+            "and see the conditions in kvlane status"
         )
     _show({"reached": reached}, as_json)
 

@@ -113,6 +113,8 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each row."""
     yield "state", _state(report.agent)
     yield from (("condition", f"{name}: {text}") for name, text in report.conditions.items())
+    if report.members:
+        yield "cluster", _cluster(report.members)
     yield from _security(report.agent["features"])
     rate, found, keys = report.lookups.hit_rate, report.lookups.found, report.lookups.keys
     counts = f"{found:,} of {keys:,} blocks looked up"
@@ -121,13 +123,24 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield from _lower_tiers(report.device_counters)
     stored, retrieved = _moved(report.traffic)
     yield "moved", f"{stored} stored, {retrieved} retrieved"
-    yield "trouble", _listed(report.trouble) or "none"
+    yield (
+        "trouble",
+        ", ".join(filter(None, [*report.conditions, _listed(report.trouble)])) or "none",
+    )
     if report.mended:
         yield "sent again", _listed(report.mended)
     release = report.agent["kvlane_version"]
     named = f"kvlane {release}, " if release else ""
     yield "agent", f"{named}control API {report.agent['version']}"
     yield "NIC", str(report.agent["device"])
+
+
+def _cluster(members: Mapping[str, int]) -> str:
+    present = members.get("alive", 0) + members.get("suspect", 0)
+    others = (
+        f"{count:,} {state}" for state, count in members.items() if count and state != "alive"
+    )
+    return "; ".join([f"{present:,} members" if present > 1 else "this member is alone", *others])
 
 
 def _security(features: Value) -> Iterator[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ import host_driver
 from emulator.cluster.local import LocalAgent, LocalCluster
 from emulator.command_line.main import main
 from host_driver import DriverConfig, SyncDpu
+from host_driver.control import ControlClient
 from host_driver.replay.payload import fill, verify
 from kvlane.errors import AgentUnreachableError
 
@@ -82,6 +84,21 @@ def retrieved(dpu: SyncDpu, keys: np.ndarray) -> list[bool]:
     came = dpu.retrieve(keys, blocks := np.zeros((len(keys), BLOCK_BYTES), np.uint8)).ok
     assert not came.any() or verify(blocks[came], keys[came]) == 0
     return came.tolist()
+
+
+def conditions_of(agent: LocalAgent) -> dict[str, str]:
+    """The conditions that concern the cluster; a busy machine may cause others."""
+    with closing(ControlClient(agent.control, 60_000)) as client:
+        found = client.stats().conditions
+    return {name: text for name, text in found.items() if name.startswith(("cluster_", "etcd_"))}
+
+
+def wait_for_cause(agent: LocalAgent, name: str, words: str) -> None:
+    """Wait for a condition whose text has these words."""
+    deadline_s = time.monotonic() + 120
+    while words not in (found := conditions_of(agent)).get(name, ""):
+        assert time.monotonic() < deadline_s, found
+        time.sleep(0.2)
 
 
 def command(agent: LocalAgent, *words: str, exit_code: int = 0) -> Any:

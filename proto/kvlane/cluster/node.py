@@ -90,8 +90,8 @@ class Node:
             if now >= part.due_at:
                 part.tick(now)
 
-    def receive(self, datagram: bytes, now: int) -> None:
-        """Take in a datagram; ``ProtocolError`` when no member has sent it."""
+    def receive(self, datagram: bytes, now: int) -> Packet:
+        """Take in a datagram and return its packet; ``ProtocolError`` if no member has sent it."""
         packet = self.mail.open(datagram)
         self.roster.hear(packet.rumors, now)
         if self.roster.changes:
@@ -105,6 +105,7 @@ class Node:
             # One of the two has missed the other's start or return.
             self._introduce_at = now + SECOND
             self.mail.exchanges.append(packet.sender)
+        return packet
 
     def take_datagrams(self, now: int) -> list[tuple[str, bytes]]:
         """The datagrams for other members; those to this one are delivered here."""

@@ -6,6 +6,7 @@ The rules are those of SWIM (Das, Gupta and Motivala, 2002), section 4.2.
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -50,7 +51,10 @@ class Rumor:
         """The same with other values; fields of a later version stay."""
         member = Member.FromString(self.raw)
         for name, value in fields.items():
-            setattr(member, name, value)
+            if isinstance(value, list):
+                getattr(member, name)[:] = value
+            else:
+                setattr(member, name, value)
         return rumor_of(member)
 
 
@@ -97,6 +101,8 @@ class Roster:
         """Each change as (old, new), until the node takes the list."""
         self.unsent: dict[str, list[Any]] = {}
         """[transmissions so far, rumor's bytes] by the member's address."""
+        self.overruled: Counter[int] = Counter()
+        """How often a rumor of another boot number has claimed this member's address."""
         self.verdict_at = NEVER
         self._suspicions: dict[str, _Suspicion] = {}
         self._timing = timing
@@ -132,6 +138,7 @@ class Roster:
             self._replace(known, rumor, now)
         elif known.state != LEFT:
             self.note_health(int(rumor.boot == known.boot))
+            self.overruled[rumor.boot] += rumor.boot != known.boot
             self.announce(now, incarnation=rumor.member.incarnation + 1)
 
     def announce(self, now: int, **fields: Any) -> None:

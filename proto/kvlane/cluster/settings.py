@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import json
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
 
 from kvlane.config import BYTES, setting
 from kvlane.errors import ConfigError
@@ -61,3 +63,17 @@ class SharedSettings:
         """``ConfigError`` for shares beyond the whole."""
         if (whole := round(sum(quota.share for quota in self.quotas.values()), 9)) > 1:
             raise ConfigError(f"quotas: the shares are {whole:g} together; lower them to 1 at most")
+
+    def sums(self) -> list[int]:
+        """A CRC-32 of each setting, for other members to compare. So add settings at the end."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        values["quotas"] = sorted((name, quota.share) for name, quota in self.quotas.items())
+        return [zlib.crc32(json.dumps(value).encode()) for value in values.values()]
+
+
+def differing_names(ours: Sequence[int], theirs: Sequence[int]) -> list[str]:
+    """The settings whose ``sums`` differ, among those that both members have summed."""
+    if ours == theirs:
+        return []
+    rows = zip(fields(SharedSettings), ours, theirs, strict=False)
+    return [each.name for each, one, other in rows if one != other]

@@ -297,7 +297,7 @@ class NamespaceStats(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., sessions: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ...) -> None: ...
 
 class GetStatsResponse(_message.Message):
-    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions")
+    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members")
     class CommandsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -319,6 +319,13 @@ class GetStatsResponse(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class MembersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
@@ -332,6 +339,7 @@ class GetStatsResponse(_message.Message):
     NAMESPACES_LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     CONDITIONS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     boot_id: bytes
     uptime_ms: int
     sessions: int
@@ -345,7 +353,8 @@ class GetStatsResponse(_message.Message):
     namespaces_left_out: int
     traffic: NamespaceTraffic
     conditions: _containers.ScalarMap[str, str]
-    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    members: _containers.ScalarMap[str, int]
+    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()
