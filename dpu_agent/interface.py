@@ -77,6 +77,8 @@ class NamespaceTraffic:
     keys_found: int
     stored_bytes: int
     retrieved_bytes: int
+    keys_requested: int = 0
+    keys_retrieved: int = 0
 
 
 class NamespaceStats(NamedTuple):

@@ -16,6 +16,7 @@ from dpu_agent.data import _terms_kernels as terms
 from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data import _transfer_kernels as transfers
 from dpu_agent.data import _want_kernels as wants
+from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._isolation_kernels import isolate
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
@@ -244,13 +245,15 @@ def _merge(command: Any, reported: int) -> None:
 def _look_up(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> None:
     keys = capsules.keys_of(command)
     if command.opcode == Opcode.MATCH.value:
-        end = tiers.match(serving, connection, keys, now)
+        end = here = tiers.match(serving, connection, keys, now)
         if reported != 0:
             depths = tiers.depths_of(serving, keys, Depth.HOT.value)
             theirs = bytes_at(reported, len(keys))
             while end < len(keys) and (depths[end] != NOWHERE or theirs[end] == _OK):
                 end += 1
         command.matched = end
+        count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
+        count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)
         return
     depths = tiers.depths_of(serving, keys, Depth.HOT.value)
     tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
@@ -258,6 +261,12 @@ def _look_up(serving: Serving, connection: Any, command: Any, reported: int, now
     for i in range(len(keys)):
         statuses[i] = _OK if depths[i] != NOWHERE else _NOT_FOUND
     _merge(command, reported)
+    elsewhere = nowhere = 0
+    for i in range(len(keys)):
+        elsewhere += statuses[i] == _OK and depths[i] == NOWHERE
+        nowhere += statuses[i] != _OK
+    count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)
+    count_for_tenant(connection, TenantWord.EXIST_KEYS.value + NOWHERE, nowhere)
 
 
 @kernel

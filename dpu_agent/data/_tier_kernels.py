@@ -102,7 +102,7 @@ def found_prefix(depths: Any) -> int:
 
 @kernel
 def count_depths(connection: Any, first_word: int, depths: Any) -> int:
-    """Count keys by tier for the session's tenant; return how many are in lower tiers."""
+    """Count the keys of each tier for the session's tenant; return how many are in lower tiers."""
     hot = warm = cold = 0
     for i in range(len(depths)):
         hot += depths[i] == _HOT
@@ -111,7 +111,6 @@ def count_depths(connection: Any, first_word: int, depths: Any) -> int:
     count_for_tenant(connection, first_word + _HOT, hot)
     count_for_tenant(connection, first_word + _WARM, warm)
     count_for_tenant(connection, first_word + _COLD, cold)
-    count_for_tenant(connection, first_word + NOWHERE, len(depths) - hot - warm - cold)
     return warm + cold
 
 
@@ -129,7 +128,6 @@ def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
         end = found_prefix(depths)
         lower = count_depths(connection, word, depths[:end])
         matched += end
-    count_for_tenant(connection, word + NOWHERE, len(keys) - matched)
     if server.notices == Notices.ALL.value or (lower > 0 and server.notices != Notices.NONE.value):
         _note_chain(server, keys, lower > 0)
     return matched

@@ -60,6 +60,17 @@ class TenantWord(IntEnum):
     MATCH_KEYS = EXIST_KEYS + FOUND_WORDS
     STORED_BYTES = MATCH_KEYS + FOUND_WORDS
     RETRIEVED_BYTES = STORED_BYTES + 1
+    EXIST_ELSEWHERE = RETRIEVED_BYTES + 1
+    """Keys that only another member of the cluster had; they do not count as ``NOWHERE``."""
+    MATCH_ELSEWHERE = EXIST_ELSEWHERE + 1
+    """Keys by which other members have lengthened the prefix."""
+
+
+ELSEWHERE = {
+    TenantWord.EXIST_KEYS: TenantWord.EXIST_ELSEWHERE,
+    TenantWord.MATCH_KEYS: TenantWord.MATCH_ELSEWHERE,
+}
+"""A RETRIEVE has no such word, because it finds fetched blocks in the top tier."""
 
 
 TENANT_WORDS = 16

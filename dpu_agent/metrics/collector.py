@@ -23,6 +23,7 @@ from dpu_agent.metrics.figures import (
 )
 from dpu_agent.metrics.page import Page
 from kvlane.release import installed_release
+from kvlane.tier_sizes import REMOTE
 
 HBM, MEMORY, NVME = "hbm", "memory", "nvme"
 
@@ -196,6 +197,11 @@ def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) 
         row = figures.data.tenants[number].tolist()
         for operation, first in _LOOKUPS.items():
             found = row[first : first + counting.FOUND_WORDS]
+            if figures.cluster is not None and first in counting.ELSEWHERE:
+                elsewhere, labels = row[counting.ELSEWHERE[first]], (namespace, operation, REMOTE)
+                page.add("kvlane_lookup_hits_total", elsewhere, *labels)
+                page.add("kvlane_lookup_misses_total", found[counting.NOWHERE], *labels)
+                found[counting.NOWHERE] += elsewhere
             _add_lookups(page, found, namespace, operation, tiers)
         for direction, word in _HOST_BYTES.items():
             page.add("kvlane_host_bytes_total", row[word], namespace, direction)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dpu_agent.data.counting import (
+    ELSEWHERE,
     FOUND_WORDS,
     MAX_TENANTS,
     NOWHERE,
@@ -51,15 +52,18 @@ class TenantRows:
 
 
 def traffic_of(words: Words) -> NamespaceTraffic:
-    """Sum a tenant's row over all tiers."""
+    """Sum a tenant's row over all tiers, and over the other members of a cluster."""
     looked_up = found = 0
-    for first in (TenantWord.MATCH_KEYS, TenantWord.EXIST_KEYS):
-        keys = words[first : first + FOUND_WORDS].tolist()
-        looked_up += sum(keys)
-        found += sum(keys[:NOWHERE])
+    for first, word in ELSEWHERE.items():
+        keys, elsewhere = words[first : first + FOUND_WORDS].tolist(), int(words[word])
+        looked_up += sum(keys) + elsewhere
+        found += sum(keys[:NOWHERE]) + elsewhere
+    requested = words[TenantWord.RETRIEVE_KEYS :][:FOUND_WORDS].tolist()
     return NamespaceTraffic(
         keys_looked_up=looked_up,
         keys_found=found,
         stored_bytes=int(words[TenantWord.STORED_BYTES]),
         retrieved_bytes=int(words[TenantWord.RETRIEVED_BYTES]),
+        keys_requested=sum(requested),
+        keys_retrieved=sum(requested[:NOWHERE]),
     )

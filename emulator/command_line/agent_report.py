@@ -49,6 +49,13 @@ class LookupCounts:
     keys: int
     found: int
 
+    @classmethod
+    def of(cls, traffic: Mapping[str, Value]) -> LookupCounts:
+        """Key counts of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
+        if asked := number(traffic, "keys_looked_up"):
+            return cls(asked, number(traffic, "keys_found"))
+        return cls(number(traffic, "keys_requested"), number(traffic, "keys_retrieved"))
+
     @property
     def hit_rate(self) -> float | None:
         """The share that was found; None before the first key."""
@@ -112,11 +119,10 @@ class AgentReport:
 
     @property
     def lookups(self) -> LookupCounts:
-        """Key counts of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
-        asked = number(self.traffic, "keys_looked_up")
-        if asked:
-            return LookupCounts(asked, number(self.traffic, "keys_found"))
-        hits = number(self.store, "hits")
+        """The key counts of all hosts."""
+        if (counts := LookupCounts.of(self.traffic)).keys or self.members:
+            return counts
+        hits = number(self.store, "hits")  # an older agent counts RETRIEVE only there
         return LookupCounts(hits + number(self.store, "misses"), hits)
 
     @property

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from emulator.command_line import options
-from emulator.command_line.agent_report import AgentReport, Value, number
+from emulator.command_line.agent_report import AgentReport, LookupCounts, Value, number
 from host_driver.control import ControlClient
 from kvlane.config import load_file, parse_endpoint
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
@@ -212,8 +212,8 @@ def _traffic(namespace: Mapping[str, Value]) -> tuple[str, ...]:
     sessions = f"{number(namespace, 'sessions'):,}"
     if "keys_looked_up" not in namespace:
         return sessions, "", "", ""
-    keys, found = number(namespace, "keys_looked_up"), number(namespace, "keys_found")
-    return sessions, f"{found / keys:.1%}" if keys else "-", *_moved(namespace)
+    rate = LookupCounts.of(namespace).hit_rate
+    return sessions, "-" if rate is None else f"{rate:.1%}", *_moved(namespace)
 
 
 def _moved(traffic: Mapping[str, Value]) -> tuple[str, str]:

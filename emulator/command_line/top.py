@@ -17,13 +17,13 @@ from rich.table import Table
 from rich.text import Text
 
 from emulator.command_line import options
-from emulator.command_line.agent_report import AgentReport, Value, number
+from emulator.command_line.agent_report import AgentReport, LookupCounts, Value, number
 from emulator.command_line.status import access_to, fetch_report, overview
 from kvlane.errors import KvlaneError
 from kvlane.report.terminal import cell, figures_table, terminal_text
 from kvlane.report.units import bytes_text
 
-_TRAFFIC = ("keys_looked_up", "keys_found", "stored_bytes", "retrieved_bytes")
+_BYTES = ("stored_bytes", "retrieved_bytes")
 _SINCE_START = ("hit rate", "moved", "agent")
 """The rows of ``kvlane status`` that this view leaves out."""
 
@@ -87,15 +87,19 @@ def view(before: AgentReport, now: AgentReport) -> RenderableType:
         "", ["namespace"], titles, box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False
     )
     earlier = {str(each["name"]): each for each in before.namespaces}
-    rows = [
-        ([_rise(earlier.get(str(each["name"]), {}), each, name) for name in _TRAFFIC], each)
-        for each in now.namespaces
-    ]
+    rows = [(_rises(earlier.get(str(each["name"]), {}), each), each) for each in now.namespaces]
     for (keys, found, *moved), each in sorted(rows, key=lambda row: sum(row[0]), reverse=True):
         lookups = f"{keys / seconds:,.0f}", f"{found / keys:.1%}" if keys else "-"
         speeds = (bytes_text(int(nbytes / seconds)) for nbytes in moved)
         table.add_row(cell(str(each["name"])), str(each["sessions"]), *lookups, *speeds)
     return Group(head, Text(), table)
+
+
+def _rises(before: Mapping[str, Value], now: Mapping[str, Value]) -> list[int]:
+    """A namespace's keys, hits, and bytes stored and retrieved between two reports."""
+    risen = {name: _rise(before, now, name) for name in now}
+    lookups = LookupCounts.of(risen)
+    return [lookups.keys, lookups.found, *(number(risen, name) for name in _BYTES)]
 
 
 def _rise(before: Mapping[str, Value], now: Mapping[str, Value], name: str) -> int:
