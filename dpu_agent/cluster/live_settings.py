@@ -44,6 +44,7 @@ class LiveSettings:
         self._secrets = read_keys(Path(config.key_file))
         self.revision = 0
         """etcd's revision of the settings in effect; 0 for those of the agent's file."""
+        self._document = b""
         self.has_etcd = False
         self._apply(config.shared)
 
@@ -92,7 +93,8 @@ class LiveSettings:
                 await asyncio.sleep(_LOOK_EVERY_S)
 
     def _take(self, revision: int, document: bytes) -> None:
-        if revision == self.revision:
+        # A rebuilt or restored etcd gives old revisions to new documents.
+        if (revision, document) == (self.revision, self._document):
             self._edge.troubles.end(SETTINGS_STALE, "etcd")
             return
         try:
@@ -103,7 +105,7 @@ class LiveSettings:
         except ConfigError as error:
             self._note_stale("etcd", "the last settings stay in use: %s", error)
         else:
-            self.revision = revision
+            self.revision, self._document = revision, document
             _log.info("the shared settings of revision %d are in use", revision)
 
     def _apply(self, settings: SharedSettings) -> None:
