@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from kvlane.cluster.limits import MAX_ADDRESS_BYTES
@@ -13,6 +14,22 @@ from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SESSIONS
 
 ANY_ADDRESS = ("0.0.0.0", "::")
+
+
+def _check_user(name: str) -> None:
+    if ":" in name:  # as in etcdctl's --user NAME:PASSWORD
+        raise ConfigError("the name has a colon; put the password into etcd_password_file")
+
+
+def _check_etcd(address: str) -> None:
+    """The error does not quote the address, which may hold a password."""
+    with suppress(ConfigError):
+        if "@" not in parse_endpoint(address)[0]:
+            return
+    raise ConfigError(
+        "an address is not an endpoint; write host:port, and give TLS and a password by "
+        "etcd_tls_directory, etcd_user and etcd_password_file"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +76,7 @@ class ClusterConfig:
         (),
         "host:port of etcd's servers, which keep the shared settings; empty: this file does.",
         rule="It needs the extra kvlane[etcd].",
-        check=parse_endpoint,
+        check=_check_etcd,
     )
     etcd_key: str = setting("/kvlane/settings", "The key of the shared settings, in YAML.")
     handover_ms: int = setting(
@@ -70,9 +87,24 @@ class ClusterConfig:
         maximum=3_600_000,
     )
     shared: SharedSettings = SharedSettings()  # noqa: RUF009 - it is frozen
+    etcd_tls_directory: str = setting(
+        "",
+        "Directory with ca.pem, the authority of etcd's certificate; empty: no TLS to etcd.",
+        rule="Add cert.pem and key.pem if etcd asks its clients for a certificate.",
+    )
+    etcd_user: str = setting(
+        "", "The user who reads etcd_key; empty: etcd needs no password.", check=_check_user
+    )
+    etcd_password_file: str = setting(
+        "", "File with that user's password.", rule="Without TLS the password travels in plain."
+    )
 
     def validate(self) -> None:
         """``ConfigError`` for settings that cannot work together."""
+        if bool(self.etcd_user) != bool(self.etcd_password_file):
+            raise ConfigError("etcd_user and etcd_password_file belong together; set both")
+        if not self.etcd and (self.etcd_user or self.etcd_tls_directory):
+            raise ConfigError("etcd is empty, so its user and TLS have no effect; name its servers")
         if not self.listen:
             if self.seeds or self.etcd:
                 raise ConfigError("listen is empty, so seeds and etcd have no effect; set it")

@@ -10,28 +10,22 @@ import itertools
 import logging
 import time
 from collections.abc import Sequence
-from importlib.util import find_spec
+from contextlib import aclosing
 from pathlib import Path
 
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.config import ClusterConfig
 from dpu_agent.cluster.edge import Edge
+from dpu_agent.cluster.etcd import poll
 from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.tenants import Tenants
 from kvlane.cluster.settings import SharedSettings
-from kvlane.config import load_text, parse_endpoint
-from kvlane.errors import ConfigError
+from kvlane.config import load_text
+from kvlane.errors import ConfigError, KvlaneError
 from kvlane.key_file import read_keys
 
 _LOOK_EVERY_S = 1.0
-_ETCD_TIMEOUT_S = 2
 _log = logging.getLogger(__name__)
-
-
-def require_etcd_client(config: ClusterConfig) -> None:
-    """``ConfigError`` when etcd is named and its client is not installed."""
-    if config.etcd and find_spec("aetcd") is None:
-        raise ConfigError("cluster.etcd is set, and aetcd is missing; pip install 'kvlane[etcd]'")
 
 
 class LiveSettings:
@@ -71,26 +65,16 @@ class LiveSettings:
         """Read the settings from one server until it fails, then from the next."""
         for address in itertools.cycle(self._config.etcd):
             try:
-                await self._follow_server(address)
-            except Exception as error:  # aetcd has no common error with gRPC
+                async with aclosing(poll(self._config, address, _LOOK_EVERY_S)) as documents:
+                    async for revision, document in documents:
+                        self.has_etcd = True
+                        self._edge.troubles.end(ETCD_FAILED, "")
+                        self._take(revision, document)
+            except KvlaneError as error:
                 self.has_etcd = False
-                self._edge.warn("etcd at %s fails (%r), so settings cannot change", address, error)
+                self._edge.warn("etcd at %s fails (%s), so settings cannot change", address, error)
                 self._edge.troubles.note(ETCD_FAILED, "", f"etcd at {address} fails ({error})")
             await asyncio.sleep(_LOOK_EVERY_S)
-
-    async def _follow_server(self, address: str) -> None:
-        """Poll: a linearizable read fails on a server without quorum, where a watch is silent."""
-        import aetcd
-
-        host, port = address.rpartition(":")[0], parse_endpoint(address)[1]
-        direct = {"grpc.enable_http_proxy": 0}
-        async with aetcd.Client(host, port, timeout=_ETCD_TIMEOUT_S, options=direct) as client:
-            while True:
-                found = await client.get(self._config.etcd_key.encode())
-                self.has_etcd = True
-                self._edge.troubles.end(ETCD_FAILED, "")
-                self._take(*((found.mod_revision, found.value) if found else (0, b"")))
-                await asyncio.sleep(_LOOK_EVERY_S)
 
     def _take(self, revision: int, document: bytes) -> None:
         # A rebuilt or restored etcd gives old revisions to new documents.

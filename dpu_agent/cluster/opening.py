@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from dpu_agent.cluster.live_settings import require_etcd_client
+from dpu_agent.cluster.etcd import require_etcd_client
 from dpu_agent.cluster.sockets import Sockets, bind, endpoint_text
 from dpu_agent.config import AgentConfig
 from dpu_agent.data.blocks import Blocks

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from dpu_agent.cluster import sockets
-from dpu_agent.cluster.live_settings import require_etcd_client
+from dpu_agent.cluster.etcd import require_etcd_client
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service

@@ -5,19 +5,29 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
+import pytest
 from aetcd import rpc
+from click.testing import CliRunner
 
-from tests.support.clusters import PATIENT, cluster_of, command
+from dpu_agent.cluster.config import ClusterConfig
+from dpu_agent.cluster.etcd import require_etcd_client
+from emulator.command_line.main import main
+from kvlane.config import load_mapping
+from kvlane.errors import ConfigError
+from kvlane.tls import make_certificates
+from tests.support.clusters import PATIENT, cluster_of, command, conditions_of, wait_for_cause
 from tests.support.driver_calls import wait_until
 from tests.support.ports import free_port
 from tests.support.requirements import lacking
 
 KEY, PATIENCE = b"/kvlane/settings", {"timeout": 60, "wait_for_ready": True}
+PASSWORD = "c0rrect hörse"
 
 
 @contextmanager
@@ -61,3 +71,69 @@ def test_a_rebuilt_etcd_is_followed_at_the_same_revision(tmp_path: Path) -> None
             wait_until(lambda: settings() == (2, 3))
         with etcd(tmp_path / "new", f"http://{address}"):
             wait_until(lambda: settings() == (2, 4))
+
+
+def require_passwords(channel: grpc.Channel) -> None:
+    auth = rpc.AuthStub(channel)
+    auth.UserAdd(rpc.AuthUserAddRequest(name="root", password=PASSWORD), **PATIENCE)
+    auth.RoleAdd(rpc.AuthRoleAddRequest(name="root"), **PATIENCE)
+    auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"), **PATIENCE)
+    auth.AuthEnable(rpc.AuthEnableRequest(), **PATIENCE)
+
+
+def test_etcd_with_tls_and_a_password_is_followed_and_the_password_stays_secret(
+    tmp_path: Path,
+) -> None:
+    make_certificates(tmp_path, ["127.0.0.1"], ["client"])
+    address, server, secret = f"127.0.0.1:{free_port()}", tmp_path / "agent", tmp_path / "secret"
+    secret.write_text(f"{PASSWORD} but wrong\n")
+    tls = f"--cert-file={server}/cert.pem", f"--key-file={server}/key.pem", "--client-cert-auth"
+    tls += (f"--trusted-ca-file={server}/ca.pem", "--bcrypt-cost=4")
+    settings = {"etcd": address, "etcd_user": "root", "etcd_password_file": str(secret)}
+    settings["etcd_tls_directory"] = str(tmp_path / "client")
+    with etcd(tmp_path / "data", f"https://{address}", options=tls) as channel:
+        put(channel, replicas=3)
+        require_passwords(channel)
+        with cluster_of(1, *(f"--set=cluster.{n}={v}" for n, v in settings.items())) as cluster:
+            (agent,) = cluster.agents
+            wait_for_cause(agent, "etcd_failed", "invalid user ID or password")
+            secret.write_text(f"{PASSWORD}\r\n", "utf-8-sig")
+            wait_until(lambda: not conditions_of(agent))
+            assert command(agent, "status", "--json")["settings"]["replicas"] == 3
+
+            settings |= {"listen": "127.0.0.1:0", "key_file": str(cluster.key_file)}
+            (path := tmp_path / "agent.yaml").write_text(json.dumps({"cluster": settings}))
+            shown = CliRunner().invoke(main, ["config", "show", "--config", str(path)]).output
+            words = [agent.control, f"--config={path}", f"--log={agent.log}"]
+            CliRunner().invoke(main, ["support-bundle", *words, f"--output={tmp_path}/all.zip"])
+            with zipfile.ZipFile(tmp_path / "all.zip") as bundle:
+                parts = [bundle.read(name).decode() for name in bundle.namelist()]
+            assert "etcd_user: root" in shown
+            assert not [
+                text for text in (shown, agent.log.read_text(), *parts) if "c0rrect" in text
+            ]
+
+
+@pytest.mark.parametrize(
+    ("settings", "told"),
+    [
+        ({"etcd": "root:c0rrect@etcd:2379"}, "write host:port"),
+        ({"etcd": "c0rrect@etcd:2379"}, "write host:port"),
+        ({"etcd_user": "root:c0rrect"}, "put the password into etcd_password_file"),
+        ({"etcd_user": "root"}, "set both"),
+        ({"etcd_user": "root", "etcd_password_file": "c0rrect"}, "cannot be read"),
+        ({"etcd_user": "root", "etcd_password_file": "ca.pem"}, "write only the password"),
+        ({"etcd_tls_directory": "."}, "ca.pem cannot be used"),
+        ({"etcd_tls_directory": "absent"}, "ca.pem cannot be read"),
+        ({"etcd": [], "etcd_tls_directory": "."}, "name its servers"),
+    ],
+)
+def test_unusable_access_is_refused_without_showing_a_password(
+    settings: dict, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("ca.pem").write_text("c0rrect\nc0rrect\n")
+    usual = {"listen": "127.0.0.1:0", "key_file": "keys", "etcd": "127.0.0.1:2379"}
+    with pytest.raises(ConfigError, match=told) as caught:
+        require_etcd_client(load_mapping(ClusterConfig, usual | settings))
+    assert "c0rrect" not in str(caught.value)

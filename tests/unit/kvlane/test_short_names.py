@@ -24,6 +24,8 @@ from kvlane.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
 
 PRIVATE = {**PRIVATE_PRESET, "control.listen": "127.0.0.1:0"}
 KEYS = {"offload.master_key_file": "master", "offload.key_directory": "keys"}
+ETCD = {"cluster.listen": "127.0.0.1:7", "cluster.key_file": "keys", "cluster.etcd": "127.0.0.1:7"}
+ETCD_ACCESS = {f"cluster.etcd_{name}": "a" for name in ("tls_directory", "user", "password_file")}
 EXAMPLES: dict[str, dict[str, Any]] = {
     "tenants": {"tenants.a": {"share": 0.5}},
     "hbm.capacity_bytes": {"hbm.capacity_bytes": "2MiB"},
@@ -40,6 +42,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "audit.file": {"audit.file": "log", "audit.signing_key_file": "key"},
     "fairness.tenants": {"fairness.tenants.a": {"weight": 2}},
     **dict.fromkeys(KEYS, KEYS),
+    **dict.fromkeys(ETCD_ACCESS, ETCD | ETCD_ACCESS),
     "device.options.channels": {"device.options.channels": 2, "device.options.link": "pcie"},
     "device.options.interface": {"device.options.interface": "lo", "device.options.link": "raw"},
     "device.options.faults": {"device.options.faults": "drop=0.01,dup=0.02"},
