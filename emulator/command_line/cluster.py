@@ -45,8 +45,9 @@ def cluster() -> None:
 
 
 def _command(function: Callable[..., None]) -> click.Command:
-    """Register a subcommand with the options --target, --tls-directory and --json."""
-    target = click.option("--target", default=DEFAULT_TARGET, help="An agent's control plane.")
+    """Register a subcommand with TARGET, --target, --tls-directory and --json."""
+    # Every argument of join is a seed, and a seed looks like a target.
+    target = options.target(DEFAULT_TARGET, has_argument=function.__name__ != "join")
     return cluster.command()(target(options.tls_directory(options.as_json(function))))
 
 

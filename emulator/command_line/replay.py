@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import sys
 import time
@@ -44,6 +45,7 @@ from kvlane.tier_sizes import DRAM, parse_policies, parse_tiers
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
 
 VIRTUAL = "--virtual"
+_AGENT = re.compile(rf"{SCHEME}.*|[^-/][^/]*:[0-9]{{1,5}}")
 _FREE_PORT = "127.0.0.1:0"
 
 EXIT_WRONG_BYTES = 1
@@ -207,13 +209,29 @@ class ReplayCommand(RunCommand):
     def make_context(self, info_name: str | None, args: list[str], *rest: Any, **extra: Any) -> Any:
         """Parse the arguments with the command that they select."""
         if VIRTUAL not in args:
-            return super().make_context(info_name, args, *rest, **extra)
+            return super().make_context(info_name, self._with_target_option(args), *rest, **extra)
         others = [argument for argument in args if argument != VIRTUAL]
         return virtual_replay.make_context(f"{info_name} {VIRTUAL}", others, *rest, **extra)
 
+    def _with_target_option(self, args: list[str]) -> list[str]:
+        """Turn an argument that is an agent's address, and no file, into ``--target``."""
+        valued = [
+            each for each in self.params if isinstance(each, click.Option) and not each.is_flag
+        ]
+        takes_value = {name for each in valued for name in each.opts}
+        words = [
+            f"--target={word}"
+            if before not in takes_value and _AGENT.fullmatch(word) and not os.path.lexists(word)
+            else word
+            for before, word in zip(["", *args], args, strict=False)
+        ]
+        if words != args and sum(word.partition("=")[0] == "--target" for word in words) > 1:
+            raise click.UsageError("TARGET and --target name two agents; give one of them")
+        return words
+
 
 @click.command(cls=ReplayCommand)
-@click.argument("trace", required=False, type=TRACE_FILE)
+@click.argument("trace", required=False, type=TRACE_FILE, metavar="[TRACE] [TARGET]")
 @click.option(VIRTUAL, is_flag=True, expose_value=False, help="Simulate; see --virtual --help.")
 @click.option(
     "--real",

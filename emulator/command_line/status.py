@@ -72,7 +72,7 @@ def fetch_report(target: str, tls_directory: str) -> AgentReport:
 
 
 @click.command()
-@click.argument("target", required=False)
+@options.target()
 @options.config
 @click.option("--all", "everything", is_flag=True, help="Print every figure and namespace.")
 @options.tls_directory

@@ -26,7 +26,7 @@ _SCRAPE_TIMEOUT_S = 10
 
 
 @click.command("support-bundle")
-@click.argument("target", required=False)
+@options.target()
 @options.config
 @options.tls_directory
 @click.option("--log", type=options.FILE, help="The agent's log, instead of systemd's journal.")

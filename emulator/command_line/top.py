@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import math
+import os
+import select
 import sys
+import termios
 import time
-from collections.abc import Iterator, Mapping
+import tty
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import click
 from rich import box
@@ -23,13 +29,14 @@ from kvlane.errors import KvlaneError
 from kvlane.report.terminal import cell, figures_table, terminal_text
 from kvlane.report.units import bytes_text
 
+_STDIN = 0
 _BYTES = ("stored_bytes", "retrieved_bytes")
 _SINCE_START = ("hit rate", "moved", "agent")
 """The rows of ``kvlane status`` that this view leaves out."""
 
 
 @click.command()
-@click.argument("target", required=False)
+@options.target()
 @options.config
 @options.tls_directory
 @click.option(
@@ -43,26 +50,67 @@ _SINCE_START = ("hit rate", "moved", "agent")
 def top(
     target: str | None, path: Path | None, tls_directory: str, interval_s: float, count: int | None
 ) -> None:
-    """Watch the agent at TARGET until Ctrl-C. TARGET is as for `kvlane status`."""
+    """Watch the agent at TARGET until q or Ctrl-C. TARGET is as for `kvlane status`."""
     if math.isnan(interval_s):  # it passes every range
         raise click.BadParameter("write a number of seconds", param_hint="--interval")
     access = access_to(target, path, tls_directory)
-    shown = islice(views(access, fetch_report(*access), interval_s), count)
+    first = fetch_report(*access)
     if count or not sys.stdout.isatty():
-        for each in shown:
+        for each in islice(views(access, first, interval_s), count):
             click.echo(terminal_text(each))
         return
-    with Live(screen=True, auto_refresh=False) as live:
-        for each in shown:
+    with _keyboard() as pause, Live(screen=True, auto_refresh=False) as live:
+        for each in views(access, first, interval_s, pause):
             live.update(each, refresh=True)
 
 
+@contextmanager
+def _keyboard() -> Iterator[Callable[[float], object]]:
+    """Give a pause that the key q ends; a plain one without a terminal of our own to read."""
+    with ExitStack() as undo:
+        pause: Callable[[float], object] = time.sleep
+        with suppress(OSError, termios.error):
+            if not _is_in_background():
+                undo.callback(_restore, termios.tcgetattr(_STDIN))
+                tty.setcbreak(_STDIN, termios.TCSANOW)
+                pause = _wait_for_q
+        yield pause
+
+
+def _is_in_background() -> bool:
+    try:
+        return os.tcgetpgrp(_STDIN) != os.getpgrp()
+    except OSError:  # job control does not apply to this input
+        return False
+
+
+def _restore(modes: list[Any]) -> None:
+    with suppress(termios.error):  # the terminal may be gone
+        termios.tcsetattr(_STDIN, termios.TCSAFLUSH, modes)
+
+
+def _wait_for_q(seconds: float) -> bool:
+    """Return True when q is pressed, or the terminal is closed, within some seconds."""
+    end_s = time.monotonic() + seconds
+    while (left_s := end_s - time.monotonic()) > 0:
+        if select.select([_STDIN], [], [], left_s)[0]:
+            with suppress(OSError):
+                # Function keys send sequences such as ESC O Q.
+                typed = os.read(_STDIN, 64).partition(b"\x1b")
+                if any(typed) and b"q" not in typed[0].lower():
+                    continue
+            return True
+    return False
+
+
 def views(
-    access: tuple[str, str], before: AgentReport, interval_s: float
+    access: tuple[str, str],
+    before: AgentReport,
+    interval_s: float,
+    pause: Callable[[float], object] | None = None,
 ) -> Iterator[RenderableType]:
-    """Yield a view after each interval, also while the agent is away."""
-    while True:
-        time.sleep(interval_s)
+    """Yield a view after each interval, also while the agent is away, until a pause is true."""
+    while not (pause or time.sleep)(interval_s):
         try:
             now = fetch_report(*access)
         except KvlaneError as error:
