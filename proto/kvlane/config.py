@@ -217,7 +217,10 @@ def load_mapping(cls: type[T], mapping: Mapping[str, object], where: str = "agen
     wrong key. A dataclass may check combinations of fields in a method ``validate``, which raises a
     ``ConfigError`` whose text starts with a field's name.
     """
-    return _build(cls, mapping, where, "")
+    try:
+        return _build(cls, mapping, where, "")
+    except _UnknownKeyError as error:
+        raise ConfigError(f"{where}: {_unknown_key(cls, *error.args)}") from None
 
 
 def render(instance: object, details: Mapping[str, object] | None = None) -> str:
@@ -234,7 +237,7 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
     values: dict[str, object] = {}
     for name, value in mapping.items():
         if name not in known:
-            raise ConfigError(f"{where}: {_unknown_key(name, list(known), path)}")
+            raise _UnknownKeyError(str(name), list(known), path)
         values[name] = _convert(value, known[name], hints[name], where, path)
     instance = cls(**values)
     if validate := getattr(instance, "validate", None):
@@ -245,12 +248,34 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
     return instance
 
 
-def _unknown_key(name: object, known: list[str], path: str) -> str:
-    nearest = difflib.get_close_matches(str(name), known, n=1, cutoff=0.0)
-    return (
-        f"{path}{name} is an unknown key; the nearest known one is {path}{nearest[0]} "
-        f"(known here: {', '.join(known)})"
-    )
+class _UnknownKeyError(Exception):
+    """Carries a name, the known ones beside it and their path up to the root of the settings."""
+
+
+def _unknown_key(root: Any, name: str, known: list[str], path: str) -> str:
+    """Suggest a neighbour that is spelt alike, or the same name in another section."""
+    everywhere = list(_dotted_names(root, ""))
+    for cutoff, section in (0.8, None), (0.8, path), (1.0, ""), (0.5, None):
+        if section is None:
+            others = [path + each for each in known]
+        else:
+            others = [each for each in everywhere if each.startswith(section)]
+        last_parts = [each.rpartition(".")[2] for each in others]
+        if nearest := difflib.get_close_matches(name, last_parts, n=1, cutoff=cutoff):
+            meant = " or ".join(each for each in others if each.rpartition(".")[2] == nearest[0])
+            advice = f"the nearest known one is {meant}"
+            break
+    else:
+        advice = "remove it"
+    return f"{path}{name} is an unknown key; {advice} (known here: {', '.join(known)})"
+
+
+def _dotted_names(section: Any, path: str) -> Iterator[str]:
+    hints = get_type_hints(section)
+    for field in dataclasses.fields(section):
+        yield path + field.name
+        if dataclasses.is_dataclass(hints[field.name]):
+            yield from _dotted_names(hints[field.name], f"{path}{field.name}.")
 
 
 def _convert(
@@ -273,7 +298,8 @@ def _convert(
             return tuple(_scalar(e, str, Setting.of(field)) for e in _listed(value))
         return _scalar(value, hint, Setting.of(field))
     except ConfigError as error:
-        raise ConfigError(f"{where}: {name}: {error}") from error
+        cause = str(error).removeprefix(f"{field.name}: ")  # a check may name its field too
+        raise ConfigError(f"{where}: {name}: {cause}") from error
 
 
 def _listed(value: object) -> list[object]:
