@@ -98,7 +98,9 @@ class Checkup:
 
     async def _check(self, address: str) -> None:
         member = self._roster.members.get(self._members_at.get(address, address))
-        finding = None if member and member.state == LEFT else await self._examine(address)
+        # Incarnation 0 is no farewell, but this agent's own note from before its start.
+        has_left = member and member.state == LEFT and member.member.incarnation
+        finding = None if has_left else await self._examine(address)
         del self._doubted[address]
         for name in _OF_AN_ADDRESS:
             if finding is not None and finding[0] == name:

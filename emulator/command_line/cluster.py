@@ -95,7 +95,8 @@ def members(target: str, tls_directory: str, as_json: bool) -> None:
 def _facts_of(member: Member) -> dict[str, Any]:
     names = (field.name for field in Member.DESCRIPTOR.fields if field.name not in _INNER_FIELDS)
     facts = {name: getattr(member, name) for name in names}
-    return facts | {"state": STATE_NAMES[member.state], "boot": f"{member.boot:016x}"}
+    ids = {"boot": f"{member.boot:016x}", "files_id": f"{member.files_id:016x}"}
+    return facts | ids | {"state": STATE_NAMES[member.state]}
 
 
 @_command
