@@ -22,7 +22,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/tes
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -93,6 +93,9 @@ systemd: setup ## Test the systemd unit in a virtual machine (root); ARGS=...
 store-soak: setup ## Test forked and spawned hosts, then compare stored bytes for an hour
 	$(BIN)/python -m tests.soak.processes
 	$(BIN)/python -m tests.soak.stored_bytes $(ARGS)
+
+model-soak: setup ## Compare real agents with a dictionary in ten long stories; ARGS='--seed n'
+	$(BIN)/python -m tests.soak.model $(ARGS)
 
 offload-soak: setup ## Compare 100,000 offload jobs with the libraries; kill and cancel others
 	$(BIN)/python -m tests.soak.offload $(ARGS)

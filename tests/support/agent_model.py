@@ -1,0 +1,330 @@
+"""Real agents beside a plain dictionary of what they have acknowledged.
+
+A ``Story`` plays seeded steps through the public API, and checks these claims:
+
+- A block is right or missing.
+- An acknowledged persistent block is there, unless its data key is destroyed. The files have room.
+- A block whose deletion was confirmed stays deleted.
+- No file holds plain bytes of a tenant that encrypts.
+
+A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+
+import host_driver
+from emulator.cluster.local import LocalAgent, LocalCluster
+from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
+from host_driver.cluster import ClusterClient
+from tests.support.clusters import shared
+from tests.support.driver_calls import wait_until
+from tests.support.pipelines import AES, KeyPlace
+
+SLOTS, SLOT_BYTES, KEYS_OF_A_HOST, MOST_MEMBERS = 32, 8192, 40, 3
+CALLS = ("store", "store_persistent", "store_persistent", "store_again", "retrieve", "retrieve")
+CALLS += ("delete",)
+UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
+CALLS_BETWEEN = 40
+SECRET = b"a secret of a tenant that encrypts"
+_READS = 3
+"""A read may miss a block that is being moved, or that another member sends too late."""
+
+
+@dataclass(frozen=True)
+class Host:
+    """One way of using the agents. ``tenant`` names the data keys, if its blocks are encrypted."""
+
+    namespace: str
+    pipeline: str = ""
+    tenant: str = ""
+
+
+HOSTS = (
+    Host("plain"),
+    Host("packed", "zstd,crc32c"),
+    Host("team-a/vllm Qwen/Qwen3-8B rank 0", tenant="team-a"),  # the agents' settings encrypt
+    Host("team-b", AES, "team-b"),
+)
+
+
+@dataclass(eq=False)
+class Member:
+    """One machine, which keeps its folder over restarts."""
+
+    folder: Path
+    has_hbm: bool
+    agent: LocalAgent | None = None
+    sessions: dict[Host, SyncDpu] = field(default_factory=dict)
+
+    def dpu(self, host: Host) -> SyncDpu:
+        if host not in self.sessions:
+            config = DriverConfig(pipeline=host.pipeline, staging_bytes=1 << 20)
+            self.sessions[host] = host_driver.connect_sync(
+                self.agent.control, namespace=Namespace(name=host.namespace), config=config
+            )
+        return self.sessions[host]
+
+    def end(self, *, cleanly: bool) -> None:
+        while self.sessions:
+            self.sessions.popitem()[1].close()
+        if cleanly:
+            self.agent.process.terminate()
+            assert self.agent.process.wait() == 0
+        self.agent.kill()
+        self.agent = None
+
+
+@dataclass
+class Entry:
+    """All that the agents have acknowledged for one key."""
+
+    right: set[bytes] = field(default_factory=set)
+    """The blocks that a read may return; each member has a first writer of its own."""
+    kept: dict[Member, set[bytes]] = field(default_factory=dict)
+    """The members that have promised to keep it, each with the blocks that it may have."""
+    is_handed_over: bool = False
+    """A drain has promised that some member keeps it."""
+
+
+class Story:
+    """One seed's steps. A broken claim raises ``AssertionError``."""
+
+    def __init__(self, seed: int, folder: Path) -> None:
+        self.told: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
+        self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
+        self._members: list[Member] = []
+        self._keys = KeyPlace(folder)
+        self._cluster = LocalCluster(
+            f"--block-bytes={SLOT_BYTES}",
+            f"--capacity={SLOTS * SLOT_BYTES}",
+            f"--set=offload.pipelines={{team-a: {AES}}}",
+            "--set=cluster.network=local",
+            shared(answer_timeout_ms=300, call_timeout_ms=5000),
+            *self._keys.agent_options,
+            parent_folder=folder,
+        )
+
+    def play(self, rounds: int) -> None:
+        """Play each upheaval once in each round, with calls between them."""
+        with closing(self._cluster):
+            try:
+                self._members += [self._new_member(), self._new_member()]
+                self._start_all()
+                for number in range(rounds):
+                    upheavals = self._rng.sample(UPHEAVALS, len(UPHEAVALS))
+                    if number == 0:  # a second STORE takes another way once a key is destroyed
+                        upheavals.sort(key="destroy_keys".__eq__)
+                    for upheaval in upheavals:
+                        self._calls(CALLS_BETWEEN)
+                        self._step(upheaval)
+                self._calls(CALLS_BETWEEN)
+                self._step("cut_power")
+            except AssertionError as error:
+                raise AssertionError("\n".join([*self.told[-30:], str(error)])) from error
+            finally:
+                for member in self._running():
+                    member.end(cleanly=False)
+            logs = "".join(agent.log.read_text() for agent in self._cluster.agents)
+            assert "Traceback" not in logs, logs
+
+    # Calls
+
+    def store(self, *, persistent: bool = False, again: bool = False) -> None:
+        member, host, numbers = self._choose(
+            lambda entry, member: member in entry.kept if again else not entry.right
+        )
+        entries = [self._entries[host, number] for number in numbers]
+        blocks = [self._block(host, entry) for entry in entries]
+        stored = member.dpu(host).store(_keys(host, numbers), blocks, persistent=persistent)
+        for entry, block, status in zip(entries, blocks, stored.statuses, strict=True):
+            self.counts[f"stored {KeyStatus(status).name}"] += 1
+            if status == KeyStatus.EXISTS:
+                assert entry.right, "STORE answers EXISTS for a block that no host can read"
+                if persistent:
+                    entry.kept.setdefault(member, set(entry.right))
+            elif status in (KeyStatus.OK, KeyStatus.NOT_PERSISTENT):
+                entry.right.add(block)
+                if member in entry.kept or (persistent and status == KeyStatus.OK):
+                    entry.kept[member] = {block}
+
+    def store_persistent(self) -> None:
+        self.store(persistent=True)
+
+    def store_again(self) -> None:
+        self.store(persistent=self._rng.random() < 0.7, again=True)
+
+    def retrieve(self) -> None:
+        member, host, numbers = self._choose()
+        for number, block in zip(numbers, self._read(member, host, numbers), strict=True):
+            if block is None and member in self._entries[host, number].kept:
+                self._require(host, number, [member])
+
+    def delete(self) -> None:
+        member, host, numbers = self._choose(most=2)
+        statuses = member.dpu(host).delete(_keys(host, numbers))
+        for number, status in zip(numbers, statuses, strict=True):
+            self.counts[f"deleted {KeyStatus(status).name}"] += 1
+            right = self._entries[host, number].right if status == KeyStatus.ABORTED else set()
+            self._entries[host, number] = Entry(right)
+
+    # Upheavals
+
+    def kill(self, *, cleanly: bool = False) -> None:
+        self._rng.choice(self._members).end(cleanly=cleanly)
+        if self._running():
+            self._calls(CALLS_BETWEEN // 4, "delete", "delete")
+        self._restart()
+
+    def stop(self) -> None:
+        self.kill(cleanly=True)
+
+    def cut_power(self) -> None:
+        for member in self._running():
+            member.end(cleanly=False)
+        self._restart()
+
+    def join(self) -> None:
+        if len(self._members) == MOST_MEMBERS:
+            self.drain()
+        self._members.append(self._new_member())
+        self._start_all()
+
+    def drain(self) -> None:
+        """Take a machine away for good, and let its heirs crash."""
+        if len(self._members) == 1:
+            self.join()
+        self._members.remove(giver := self._rng.choice(self._members))
+        wait_until(lambda: not ClusterClient(giver.agent.control).hand_over()[1])
+        address = giver.agent.address
+        giver.end(cleanly=True)
+        self._check_files()
+        shutil.rmtree(giver.folder)
+        self._cluster.settle()
+        ClusterClient(self._members[0].agent.control).forget(address)
+        for entry in self._entries.values():
+            entry.is_handed_over |= entry.kept.pop(giver, None) is not None
+        notes = [member.folder / "members.json" for member in self._members]
+        wait_until(
+            lambda: all(len(json.loads(n.read_text())["members"]) == len(notes) - 1 for n in notes)
+        )
+        self.cut_power()
+
+    def rotate_keys(self) -> None:
+        self._keys.run("rotate", "--all")
+
+    def destroy_keys(self) -> None:
+        self._check_files()
+        host = self._rng.choice([each for each in HOSTS if each.tenant])
+        self._keys.run("rotate", host.tenant)  # a tenant without keys has none to destroy
+        self._keys.run("destroy", host.tenant, "--yes")
+        for number in range(KEYS_OF_A_HOST):
+            self._entries[host, number] = Entry()
+
+    # Claims
+
+    def _read(self, member: Member, host: Host, numbers: list[int]) -> list[bytes | None]:
+        buffers = [bytearray(SLOT_BYTES) for _ in numbers]
+        came = member.dpu(host).retrieve(_keys(host, numbers), buffers)
+        blocks = []
+        for number, buffer, ok, length in zip(numbers, buffers, came.ok, came.lengths, strict=True):
+            blocks.append(block := bytes(buffer[:length]) if ok else None)
+            self.counts["hits" if ok else "misses"] += 1
+            entry, name = self._entries[host, number], f"block {number} of {host.namespace}"
+            if ok:
+                assert entry.right, f"{name} is back after its deletion or its key's destruction"
+                assert block in entry.kept.get(member, entry.right), f"{name} has wrong bytes"
+                if member in entry.kept:
+                    entry.kept[member] = {block}
+        return blocks
+
+    def _require(self, host: Host, number: int, members: list[Member]) -> None:
+        found = any(self._read(member, host, [number])[0] for member in members * _READS)
+        assert found, f"the persistent block {number} of {host.namespace} is lost"
+
+    def _check_blocks(self) -> None:
+        """Ask for every block that must be there or must be gone; all members are running."""
+        for (host, number), entry in list(self._entries.items()):
+            for member in entry.kept:
+                self._require(host, number, [member])
+            if entry.is_handed_over:
+                self._require(host, number, self._members)
+            if not entry.right:
+                self._read(self._members[0], host, [number])
+
+    def _check_files(self) -> None:
+        for path in self._folder.rglob("segment-*"):
+            assert SECRET not in path.read_bytes(), f"{path.name} holds plain bytes of a tenant"
+
+    # Means
+
+    def _step(self, name: str) -> None:
+        self.told.append(name)
+        self.counts[name] += 1
+        getattr(self, name)()
+
+    def _calls(self, count: int, *more: str) -> None:
+        for name in (*more, *self._rng.choices(CALLS, k=count)):
+            self._step(name)
+
+    def _choose(
+        self, prefers: Callable[[Entry, Member], bool] = lambda *_: True, most: int = 4
+    ) -> tuple[Member, Host, list[int]]:
+        member, host = self._rng.choice(self._running()), self._rng.choice(HOSTS)
+        numbers = self._rng.sample(range(KEYS_OF_A_HOST), KEYS_OF_A_HOST)
+        numbers.sort(key=lambda n: not prefers(self._entries.get((host, n), Entry()), member))
+        numbers = numbers[: self._rng.randint(1, most)]
+        self.told[-1] += f" {numbers} of {host.namespace} at {member.folder.name}"
+        return member, host, numbers
+
+    def _block(self, host: Host, entry: Entry) -> bytes:
+        """Mostly new bytes, since engines do not compute equal ones twice; else known ones."""
+        new = self._rng.randbytes(self._rng.choice((100, 4096, 7000)))
+        if self._rng.random() < 0.3 and entry.right:
+            return min(entry.right)
+        return SECRET + new if host.tenant else new
+
+    def _running(self) -> list[Member]:
+        return [member for member in self._members if member.agent is not None]
+
+    def _new_member(self) -> Member:
+        number = next(self._numbers)
+        (folder := self._folder / f"member-{number}").mkdir()
+        return Member(folder, has_hbm=number % 2 == 1)
+
+    def _options(self, member: Member) -> Iterator[str]:
+        yield from (f"--nvme={member.folder}", "--nvme-capacity=32MiB", "--nvme-segment=2MiB")
+        if member.has_hbm:
+            yield f"--set=hbm.capacity_bytes={SLOTS * SLOT_BYTES}"
+
+    def _start_all(self) -> None:
+        """Start the members that do not run, each at a new address."""
+        waiting = [member for member in self._members if member.agent is None]
+        agents = self._cluster.add_together([list(self._options(each)) for each in waiting])
+        for member, agent in zip(waiting, agents, strict=True):
+            member.agent = agent
+        self._cluster.settle()
+        for dpu in (member.dpu(HOSTS[0]) for member in self._members):  # all are there again
+            wait_until(lambda dpu=dpu: dpu.delete([dpu.root_key])[0] != KeyStatus.ABORTED)
+
+    def _restart(self) -> None:
+        self._check_files()
+        self._start_all()
+        self._calls(0, *["store_again"] * 4)  # now, while the blocks are only in the files
+        self._check_blocks()
+
+
+def _keys(host: Host, numbers: list[int]) -> list[bytes]:
+    return [hashlib.sha256(f"{host.namespace} {number}".encode()).digest() for number in numbers]
