@@ -1,4 +1,4 @@
-"""Assign rows of counters to tenants. A session's tenant is the name of its namespace.
+"""Assign rows of counters to tenants. Each namespace counts as a tenant of its own.
 
 The first tenants keep their own rows until the agent stops, so no counter falls or changes its
 name. Later tenants share one row, so new names cannot make the agent grow.
