@@ -25,7 +25,8 @@ REMEDIES = {
     "certificate_expires": "renew it, because no new host or member connects after its end",
     "certificate_refused": "the former certificate stays in use until the files work",
     "reload_refused": "the former settings stay in force until a reload succeeds",
-    "member_away": "start the member, or empty its directories and run `kvlane cluster forget`",
+    "member_away": "start the member, or see its status if it runs; `kvlane cluster forget` is "
+    "for one whose files are gone for good",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",

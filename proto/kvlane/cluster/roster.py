@@ -171,6 +171,16 @@ class Roster:
             self._confirm(new)
         self.unsent[address] = [0, new.raw]
         self.changes.append((old, new))
+        if old is not None and old.boot != new.boot:
+            self._keep_files_away(old, new, now)
+
+    def _keep_files_away(self, old: Rumor, new: Rumor, now: int) -> None:
+        """List a member's files under a name of their own, if it has restarted without them."""
+        files_id = old.member.files_id
+        if files_id and new.member.HasField("files_id") and new.member.files_id != files_id:
+            name = f"{old.address}/{old.boot:016x}"
+            files = Member(address=name, boot=files_id, state=LEFT, files_id=files_id)
+            self.apply(rumor_of(files), now)
 
     def _confirm(self, rumor: Rumor) -> None:
         """Shorten a suspicion for each independent accuser, and pass the first few on."""

@@ -200,6 +200,21 @@ def test_a_delete_is_aborted_until_a_member_that_is_away_is_written_off(
     assert set(call(world, newcomer, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
 
 
+@pytest.mark.parametrize("other_files", [0, 8])
+def test_files_stay_away_while_their_member_runs_without_them(other_files: int) -> None:
+    world = World(0)
+    asker, _ = world.start_settled(2)
+    for files_id, status in (7, "NOT_FOUND"), (other_files, "ABORTED"), (7, "NOT_FOUND"):
+        restarted = world.start(2, files_id=files_id)
+        world.network.run(10 * SECOND)
+        if files_id == 7 and (away := asker.node.roster.away()):  # the other files are away now
+            asker.node.write_off(*away, asker.now)
+            asker.flush()
+            world.network.run(5 * SECOND)
+        for machine in asker, restarted:
+            assert set(call(world, machine, Opcode.DELETE).values()) == {KeyStatus[status]}
+
+
 def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
     world = World(0)
     first = world.start(0)
