@@ -25,6 +25,7 @@ from dpu_agent.cluster.live_settings import LiveSettings
 from dpu_agent.cluster.opening import Resources, fetched_into
 from dpu_agent.cluster.own_blocks import OwnBlocks
 from dpu_agent.cluster.path_check import PathCheck
+from dpu_agent.cluster.purges import Purges
 from dpu_agent.cluster.routes import Routes
 from dpu_agent.cluster.sender import Sender
 from dpu_agent.cluster.sockets import Secure, endpoint_text
@@ -39,6 +40,7 @@ from dpu_agent.runtime.worker import DataWorker
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
 from dpu_agent.tenants import Tenants
+from kvlane.capsule import KeyArray
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
 from kvlane.cluster.node import Node
@@ -67,7 +69,7 @@ def _secure_of(guard: Guard) -> Secure | None:
 
 
 class ClusterMember:
-    """Lives on the agent's loop; only ``figures_from_thread`` is for other threads."""
+    """Lives on the agent's loop; the methods for other threads say so."""
 
     def __init__(
         self,
@@ -106,6 +108,7 @@ class ClusterMember:
         self._routes = Routes(self.node, WantBoard(most))
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
         self._handover = Handover(self.edge, self.own, self._fetcher, sources, agent.purge)
+        self._purges = Purges(self.edge, agent.purge)
         most_keys = int(self._routes.board.record["most_keys"])
         self._commands = Commands(self.edge, self.own, self._holder, most_keys)
         path = PathCheck(self._lane, protects=protects)
@@ -238,6 +241,10 @@ class ClusterMember:
         for worker, nic in ((lane.worker, lane.device), (self._sending, self._sending_nic)):
             counters.update(await asyncio.wrap_future(worker.call(nic.counters)))
         return counters
+
+    def purge_elsewhere(self, keys: KeyArray) -> None:
+        """Have all holders check blocks that were unreadable here; any thread may call."""
+        self._loop.call_soon_threadsafe(lambda: self.edge.spawn(self._purges.ask_holders(keys)))
 
     def _defer(self, command: DeferredCommand, execute: Execute) -> None:
         self._loop.call_soon_threadsafe(self._commands.take, command, execute)

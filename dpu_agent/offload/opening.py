@@ -14,6 +14,7 @@ from dpu_agent.offload.server import OffloadServer
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.work import Means
 from dpu_agent.tiers.lane_tier import LaneTier
+from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PIPELINE_SHRINK
 from kvlane.namespace import Namespace
@@ -29,6 +30,8 @@ class Offload:
         self._pipelines = Pipelines(config, nvme_directories)
         self.key_directory = self._pipelines.key_directory
         self.causes = self._pipelines.needed_keys.causes
+        self.on_unreadable: Callable[[KeyArray], None] = lambda _keys: None
+        """Is told, in a lane's thread, of the frames that a RETRIEVE has deleted as unreadable."""
         self._threads, self._lane_numbers = config.threads, itertools.count()
 
     def new_server(
@@ -39,7 +42,9 @@ class Offload:
     ) -> OffloadServer:
         """Make the offload server of one lane."""
         largest = MAX_PIPELINE_SHRINK * blocks.store.block_bytes
-        means = Means(self.accelerators, SlotBytes(blocks, lower), largest, Counter())
+        slots = SlotBytes(blocks, lower)
+        slots.on_deleted = lambda keys: self.on_unreadable(keys)
+        means = Means(self.accelerators, slots, largest, Counter())
         lane_number = next(self._lane_numbers)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)
 

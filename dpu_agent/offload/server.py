@@ -190,10 +190,12 @@ class OffloadServer:
             self._finish(batch.work)
 
     def _finish(self, work: Work) -> None:
-        command, unreadable, work.unreadable = work.command, work.unreadable, []
+        command, slots = work.command, self._means.slots
+        unreadable = [at for at in work.unreadable if slots.is_published(command.slots[at])]
+        work.unreadable = []
         if unreadable:
             again = partial(self._call_in_lane, partial(self._finish, work))
-            self._means.slots.delete(command.keys[unreadable], again)
+            slots.delete(command.keys[unreadable], again)
         elif command.session_id in self.pipelines:
             command.finish()
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.lane_tier import LaneTier
@@ -26,6 +27,11 @@ class SlotBytes:
         self.view = self._arena.buffer.data if self._copy is None else None
         """All slots, unless they lie in device memory."""
         self.block_bytes = blocks.store.block_bytes
+        self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
+
+    def is_published(self, slot: int) -> bool:
+        """Return False for a pinned block that was deleted, whose key may have a new block."""
+        return bool(states(self._store.arrays.table[slot : slot + 1])[0] == SlotState.PUBLISHED)
 
     def length(self, slot: int) -> int:
         """Return the size of a slot's block."""
@@ -51,6 +57,7 @@ class SlotBytes:
 
     def delete(self, keys: KeyArray, done: Callable[[], None]) -> None:
         """Delete blocks from all tiers, and then call ``done`` in some thread."""
+        self.on_deleted(keys)
         self._store.delete(keys)
         if self._lower is None:
             done()

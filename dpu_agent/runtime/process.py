@@ -321,6 +321,7 @@ async def _listen(
 
         member = opened.new_member(agent)
         undo.push_async_callback(member.stop)
+        opened.offload.on_unreadable = member.purge_elsewhere
         services.append(partial(add_service, member))
 
     def figures() -> AgentFigures:

@@ -12,9 +12,9 @@ from host_driver import KeyStatus, Namespace, SyncDpu
 from kvlane.capsule import CommandFlags, Opcode
 from tests.support.agent_process import AgentProcess
 from tests.support.capsule_host import key_array
-from tests.support.clusters import keys_of
+from tests.support.clusters import cluster_of, keys_of
 from tests.support.cold_blocks import COLD_BLOCKS, cold_rig
-from tests.support.driver_calls import payload
+from tests.support.driver_calls import payload, wait_until
 from tests.support.pipelines import AES, KeyPlace
 
 SLOTS, SLOT_BYTES, BLOCK_BYTES, COUNT = 64, 8192, 4096, 6
@@ -101,3 +101,18 @@ def test_a_copy_whose_read_has_failed_is_neither_a_rival_nor_persistent(
     (response,) = sender.responses()
     status = KeyStatus.NOT_PERSISTENT if marks.all() else KeyStatus.EXISTS
     assert response.results["status"].tolist() == [status]
+
+
+def test_a_members_frames_of_a_destroyed_key_hide_no_new_block(tmp_path: Path) -> None:
+    keys = KeyPlace(tmp_path)
+    options = (*keys.agent_options, f"--set=offload.pipelines={{a: {AES}}}")
+    with cluster_of(1, *options) as cluster:
+        near = [cluster.add("--set=cluster.zone=near") for _ in range(2)]  # these ask each other
+        writer, stale, reader = (host(each, "a") for each in (cluster.agents[0], *near))
+        with writer, stale, reader:
+            assert stale.store(KEYS, OLD).ok.all()
+            keys.run("destroy", "a", "--yes")
+            assert writer.store(KEYS, NEW).ok.all()
+            cluster.settle()
+            wait_until(lambda: reader.retrieve(KEYS, np.zeros_like(NEW)).ok.all())
+            assert np.array_equal(read(reader), NEW)

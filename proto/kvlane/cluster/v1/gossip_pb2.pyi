@@ -56,7 +56,7 @@ class Member(_message.Message):
     def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer")
+    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     RUMORS_FIELD_NUMBER: _ClassVar[int]
@@ -80,6 +80,7 @@ class Packet(_message.Message):
     FETCH_FIELD_NUMBER: _ClassVar[int]
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     OFFER_FIELD_NUMBER: _ClassVar[int]
+    PURGE_FIELD_NUMBER: _ClassVar[int]
     sender: str
     boot: int
     rumors: _containers.RepeatedScalarFieldContainer[bytes]
@@ -103,7 +104,8 @@ class Packet(_message.Message):
     fetch: bytes
     remove: bytes
     offer: Offer
-    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ...) -> None: ...
+    purge: bytes
+    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ...) -> None: ...
 
 class Changes(_message.Message):
     __slots__ = ("run", "sequence", "records")
