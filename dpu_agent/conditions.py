@@ -28,6 +28,7 @@ REMEDIES = {
     "member_away": "start the member, or see its status if it runs; `kvlane cluster forget` is "
     "for one whose files are gone for good",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
+    "keys_refused": "give this agent the present master key, or check the key service",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
     "cluster_unreachable": "start a seed, or check cluster.seeds and the network",

@@ -29,7 +29,7 @@ class Offload:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = Pipelines(config, nvme_directories)
         self.key_directory = self._pipelines.key_directory
-        self.causes = self._pipelines.needed_keys.causes
+        self.causes = self._pipelines.causes
         self.on_unreadable: Callable[[KeyArray], None] = lambda _keys: None
         """Is told, in a lane's thread, of the frames that a RETRIEVE has deleted as unreadable."""
         self._threads, self._lane_numbers = config.threads, itertools.count()

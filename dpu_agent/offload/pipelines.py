@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 _STRENGTH = {"aes-256-gcm": 1, "sha256": 1}
 _DEFAULT_GROUP = 128
+_REFUSAL_SHOWN_S = 300.0
 _NO_KEYS = "this agent has no keys; set its offload.key_directory and offload.master_key_file"
 _log = logging.getLogger(__name__)
 
@@ -188,6 +190,8 @@ class Pipelines:
     def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
         self._config, self.needed_keys = config, NeededKeys(nvme_directories)
         self._ciphers: TenantCiphers | None = None
+        self._refusal = 0.0, ""
+        """The end of the condition, and its cause."""
         if config.key_directory:
             # An agent without keys does not pay for importing the library.
             from dpu_agent.offload import key_ciphers
@@ -216,10 +220,24 @@ class Pipelines:
             if ENCRYPT in chosen:
                 if cipher is None:
                     raise ConfigError(f"the pipeline encrypts, but {_NO_KEYS}")
-                cipher.prepare(chosen[ENCRYPT])
+                self._prepare(cipher, chosen[ENCRYPT])
         except (CodecError, StorageError) as error:
             raise ConfigError(f"the pipeline of {tenant!r} is unusable: {error}") from error
         return pipeline
+
+    def _prepare(self, cipher: TenantCipher, algorithm: str) -> None:
+        try:
+            cipher.prepare(algorithm)
+        except (ConfigError, StorageError) as error:
+            self._refusal = time.monotonic() + _REFUSAL_SHOWN_S, str(error).partition("; ")[0]
+            raise
+        self._refusal = 0.0, ""
+
+    def causes(self) -> dict[str, str]:
+        """Return the conditions of the keys."""
+        until_s, cause = self._refusal
+        refused = {"keys_refused": cause} if time.monotonic() < until_s else {}
+        return self.needed_keys.causes() or refused
 
 
 def _merged(*texts: str) -> dict[str, str]:

@@ -18,10 +18,12 @@ from click.testing import CliRunner
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import KeyService, MasterKeyFile
+from dpu_agent.offload.pipelines import Pipelines
 from emulator.command_line.main import main
 from kvlane.cluster.key_ring import key_line
 from kvlane.errors import CodecError, ConfigError, StorageError
-from tests.support.pipelines import BLOCK, KeyPlace, decoded, encoded
+from kvlane.namespace import Namespace
+from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 
 PLAIN = BLOCK.tobytes()
 
@@ -64,6 +66,18 @@ def test_members_with_their_own_master_file_work_in_each_step(place: KeyPlace) -
     for keys in former.tenants():
         with pytest.raises(ConfigError, match="copy the new file here"):
             former.unwrap(keys, *keys.wrapped)
+
+
+def test_a_stale_master_key_is_a_condition(place: KeyPlace) -> None:
+    stale = shutil.copy(place.master, f"{place.master}.stale")
+    member = Pipelines(OffloadConfig(**place.settings | {"master_key_file": stale}))
+    place.run("rotate-master")
+    with pytest.raises(ConfigError):
+        member.for_session(Namespace(name="a"), AES)
+    assert "master key" in member.causes()["keys_refused"]
+    shutil.copy(place.master, stale)
+    member.for_session(Namespace(name="a"), AES)
+    assert member.causes() == {}
 
 
 def test_key_files_of_version_1_open_and_outlast_a_rotation(place: KeyPlace) -> None:
