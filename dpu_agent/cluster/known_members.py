@@ -74,5 +74,5 @@ def _read(path: Path) -> list[bytes]:
     except (OSError, ValueError, LookupError, TypeError):
         pass
     raise StorageError(
-        f"{path} is unreadable, damaged or of a newer release; delete it when all members run"
+        f"{path} is unreadable, damaged or of a newer release; delete it while all others run"
     )

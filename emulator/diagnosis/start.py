@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dpu_agent.cluster import sockets
 from dpu_agent.cluster.etcd import require_etcd_client
+from dpu_agent.cluster.known_members import KnownMembers
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
@@ -78,6 +79,9 @@ def _security(config: AgentConfig) -> Iterator[_Check]:
 def _certificate(config: AgentConfig) -> Finding:
     is_member = bool(config.cluster.listen)
     files = TlsDirectory(config.security.tls_directory, of_agent=True, of_member=is_member).files
+    if not files.is_listed:
+        found = "ca.pem does not list the issuer of cert.pem"
+        return Finding(WARNING, "TLS", found, "add it, unless only the hosts' ca.pem is to list it")
     end, names = files.near_end(), ", ".join(files.addresses)
     return judged(not end, WARNING, "TLS", end or f"for {names} until {files.expires}", "renew it")
 
@@ -127,6 +131,7 @@ def _cluster(config: AgentConfig) -> Iterator[_Check]:
     if (cluster := config.cluster).listen:
         shares = {name: quota.share for name, quota in cluster.shared.quotas.items()}
         yield "cluster keys", partial(read_keys, Path(cluster.key_file))
+        yield "members", partial(KnownMembers, config)
         yield "etcd", partial(require_etcd_client, cluster)
         yield "quotas", partial(Tenants(config.tenants).set_shares, shares, ())
         yield "cluster NIC", partial(_cluster_nic, config)

@@ -54,6 +54,7 @@ def _used_files() -> None:
         Path(name).mkdir()
     make_certificates("tls", ["127.0.0.1"], ["ann"])
     Path("policy.yaml").write_text(POLICY)
+    Path("log/members.json").write_text("[")
     for name in "audit.key", "other.key":
         make_key_pair(Path(name))
     add_key(Path("cluster.keys"))
@@ -97,6 +98,7 @@ def test_all_missing_files_are_named_at_once() -> None:
         ("offload.key_directory=policy.yaml/keys", "keys", "no writable folder"),
         ("offload.key_directory=empty", "stored keys", "has no keys"),
         ("state.directory=policy.yaml", "state", "no writable folder"),
+        ("state.directory=log", "members", "members.json is"),
         ("nvme.directories=a:empty", "nvme log", "only 1 are here"),
         ("nvme.segment_bytes=8MiB", "nvme log", "made with segment_bytes 4194304"),
         ("nvme.capacity_bytes=4MiB", "nvme log", "segment_bytes"),
