@@ -35,20 +35,16 @@ from dpu_agent.interface import (
 from dpu_agent.lane import Lane
 from dpu_agent.metrics.figures import (
     AgentFigures,
-    DataFigures,
-    NvmeFigures,
     StoreFigures,
-    TierBelowFigures,
 )
 from dpu_agent.metrics.tenants import TenantRows, traffic_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
+from dpu_agent.part_figures import figures_of_lanes, figures_of_lower, figures_of_nvme
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.sessions import HostSession, SessionTable
 from dpu_agent.tenant_names import UnmatchedEntries
 from dpu_agent.tiers.lower_tiers import LowerTiers
-from dpu_agent.tiers.memory_below import MemoryBelow
-from dpu_agent.tiers.nvme import NvmeTier
 from kvlane.capsule import KeyArray
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
 from kvlane.namespace import Namespace
@@ -106,15 +102,17 @@ class Agent:
         self._without_descriptors = 0
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
         self._unmatched = UnmatchedEntries()
-        self.conditions.sources += [self._unmatched.causes, self._offload.causes]
-        self.conditions.sources.append(self.guard.troubles)
+        self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.count_members: Callable[[], dict[str, int]] = dict
         """Counts the members of the agent's cluster by state."""
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
-        if lower is not None:
+        self._start_parts(ports, spin_us)
+
+    def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
+        if (lower := self._lower) is not None:
             lower.start(self.report_worker_death)
         try:
             for blocks in ports:
@@ -347,14 +345,14 @@ class Agent:
             sessions=len(self._table),
             draining=self._table.draining,
             tenants=self._tenants.names(),
-            data=_figures_of(self._lanes),
+            data=figures_of_lanes(self._lanes),
             offload=self._offload_counts(),
             security=self._security_counts(),
             conditions=tuple(self.conditions.present),
             certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
             reached=StoreFigures.of(self._store),
-            memory=_figures_of_lower(memory) if memory is not None else None,
-            nvme=_figures_of_nvme(nvme) if nvme is not None else None,
+            memory=figures_of_lower(memory) if memory is not None else None,
+            nvme=figures_of_nvme(nvme) if nvme is not None else None,
         )
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
@@ -475,32 +473,6 @@ class Agent:
 
 async def _in_worker(lane: Lane, function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(lane.worker.call(function))
-
-
-def _figures_of(lanes: Sequence[Lane]) -> DataFigures:
-    """The sums of all lanes' counters."""
-    commands: Counter[str] = Counter()
-    nic_counters: Counter[str] = Counter()
-    for lane in lanes:
-        commands.update(lane.server.executed)
-        nic_counters.update(lane.nic_counters())
-    return DataFigures(
-        commands=commands,
-        latencies=np.sum([lane.server.counts.latencies for lane in lanes], axis=0),
-        tenants=np.sum([lane.server.counts.tenants for lane in lanes], axis=0),
-        in_flight=sum(lane.server.in_flight for lane in lanes),
-        unread=sum(lane.server.unread for lane in lanes),
-        nic_counters=nic_counters,
-    )
-
-
-def _figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:
-    return TierBelowFigures(StoreFigures.of(tier.store), tier.moves, tier.guesses)
-
-
-def _figures_of_nvme(tier: NvmeTier) -> NvmeFigures:
-    below = _figures_of_lower(tier)
-    return NvmeFigures(below, tier.compression, tier.usage(), tier.evicted_persistent)
 
 
 def _counts_of(lane: Lane) -> tuple[dict[str, int], dict[str, int]]:

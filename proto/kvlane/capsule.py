@@ -109,7 +109,7 @@ class KeyStatus(IntEnum):
     BAD_TAG = 9
     """OFFLOAD: decryption found a wrong tag; the target is unchanged or zeroed."""
     BAD_DATA = 10
-    """OFFLOAD: the source is damaged, or has the wrong shape for a step."""
+    """A job's source is damaged, or it or a stored block has the wrong shape for a step."""
     UNSUPPORTED = 11
     """OFFLOAD: the steps are invalid, or the agent lacks one, or a buffer exceeds its limit."""
 

@@ -43,7 +43,7 @@ DEFAULT_CONTROL_PORT = 50057
 ROCE_V2_UDP_PORT = 4791
 
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 1
+CONTROL_MINOR = 2
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

@@ -263,7 +263,7 @@ def test_memory_below_is_no_place_where_a_block_survives() -> None:
     (awaited,) = rig.colder.awaited
     rig.resume(awaited)
     statuses = only_response(host).results["status"].tolist()
-    assert statuses == [KeyStatus.NOT_PERSISTENT, KeyStatus.OK]
+    assert statuses == [KeyStatus.NOT_PERSISTENT, KeyStatus.EXISTS]  # the files have other bytes
 
 
 def test_a_delete_finds_what_lies_in_memory_below() -> None:

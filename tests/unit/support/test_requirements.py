@@ -97,6 +97,7 @@ def test_continuous_integration_requires_all() -> None:
 OTHER_REASONS = {
     "tests/support/requirements.py": "is where tests are skipped",
     "tests/support/tshark.py": "asks whether all is required",
+    "tests/unit/kvlane/test_descriptors.py": "conda-forge's Python lacks the names to compare",
     "tests/unit/host_driver/test_cli.py": "without an installed distribution there is no version",
     "tests/meta/test_policy_docs.py": "interpreted, so many accesses take hours",
     "tests/support/conversation_trace.py": "Mooncake's trace cannot be installed",
