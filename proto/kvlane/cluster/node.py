@@ -147,7 +147,11 @@ class Node:
             known = "is running" if address in self.roster.members else "is unknown"
             away = ", ".join(self.roster.away()) or "none"
             raise ConfigError(f"member {address!r} {known}; name one that is away ({away})")
-        self.roster.write_off(address, now)
+        roster = self.roster
+        files_id = roster.members[address].member.files_id
+        for each in list(roster.gone):  # its files may still be listed at an earlier address
+            if each == address or (files_id and roster.members[each].member.files_id == files_id):
+                roster.write_off(each, now)
         self._take_changes(now)
 
     def reaches_all(self) -> bool:

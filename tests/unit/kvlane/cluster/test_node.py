@@ -215,6 +215,16 @@ def test_files_stay_away_while_their_member_runs_without_them(other_files: int) 
             assert set(call(world, machine, Opcode.DELETE).values()) == {KeyStatus[status]}
 
 
+def test_a_write_off_covers_the_earlier_addresses_of_the_same_files() -> None:
+    world = World(0)
+    asker, _ = world.start_settled(2)
+    left = [world.start(n, files_id=7).node.roster.me.but(state=LEFT) for n in (2, 3)]
+    asker.node.roster.hear([each.raw for each in left], asker.now)
+    assert len(asker.node.roster.away()) == 2
+    asker.node.write_off(left[1].address, asker.now)
+    assert not asker.node.roster.away()
+
+
 def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
     world = World(0)
     first = world.start(0)
