@@ -1,4 +1,4 @@
-"""Every metric of the agent: name, kind, labels and meaning. docs/monitoring.md lists them."""
+"""Every metric of the agent: name, kind, labels and meaning; see docs/reference/metrics.md."""
 
 from __future__ import annotations
 

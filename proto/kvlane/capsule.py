@@ -2,7 +2,7 @@
 
 A command is one SEND from host to agent, a response one SEND back. All numbers are
 little-endian, as in NVMe, whose Key Value command set lends the opcodes. The layout is
-drawn byte by byte in docs/protocol.md; the dtypes below are its single source.
+drawn byte by byte in docs/internals/protocol.md; the dtypes below are its single source.
 
     command  = header (64) | key (32) x key_count | descriptor (24) x descriptor_count
     response = header (64) | results, by opcode (see ``results_nbytes``)

@@ -11,7 +11,7 @@ from tests.c_programs.running import INSTALL, ProgramRun, both_directions, versi
 from tests.c_programs.table import ROWS, ProgramRow
 from tests.support.repository import ROOT
 
-PAGE = ROOT / "docs" / "rdma-programs-tested.md"
+PAGE = ROOT / "docs/reference/rdma-programs-tested.md"
 _BEGIN, _END = "<!-- make c-programs writes from here -->", "<!-- to here -->"
 _HEADS = ("program", "version", "client on A", "client on B", "MB received", "packets dropped")
 
@@ -50,7 +50,7 @@ def _write_page(results: list[list[str]]) -> None:
 
 @click.command()
 @click.option("--only", default="", metavar="NAME", help="Run the rows whose name contains NAME.")
-@click.option("--write-docs", is_flag=True, help=f"Write the results into docs/{PAGE.name}.")
+@click.option("--write-docs", is_flag=True, help=f"Write the results into {PAGE.name}.")
 def main(only: str, write_docs: bool) -> None:
     """Run each program in both directions. The exit code is 1 after an unexpected result."""
     rows = [row for row in ROWS if only.lower() in row.name.lower()]

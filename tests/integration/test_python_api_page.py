@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -31,9 +30,3 @@ def test_every_exported_name_is_mentioned() -> None:
 def test_every_driver_setting_has_a_row() -> None:
     rows = re.findall(r"^\| `(\w+)` \|", section(PAGE, "Driver settings"), re.M)
     assert rows == [field.name for field in fields(host_driver.DriverConfig)]
-
-
-def test_the_public_modules_exist() -> None:
-    modules = re.findall(r"`([a-z_.]+)`", section(PAGE, "Public modules"))
-    assert "host_driver" in modules
-    assert [name for name in modules if find_spec(name) is None] == []

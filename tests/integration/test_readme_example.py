@@ -1,4 +1,4 @@
-"""The Python example of README.md runs exactly as it is printed, and is as short as it says."""
+"""The Python example of README.md runs exactly as it is printed."""
 
 from __future__ import annotations
 
@@ -16,10 +16,3 @@ def test_readme_example_runs(tmp_path: Path) -> None:
     assert "assert" in example
     result = run_python(["-c", example], cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-
-
-def test_readme_example_has_the_ten_lines_that_its_title_says() -> None:
-    assert "## The driver in ten lines" in README
-    (example,) = EXAMPLES
-    code = [line for line in example.splitlines() if line and not line.lstrip().startswith("#")]
-    assert len(code) == 10

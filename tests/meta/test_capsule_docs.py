@@ -1,4 +1,4 @@
-"""docs/protocol.md says what kvlane.capsule does: offsets, sizes, numbers and both examples."""
+"""docs/internals/protocol.md says what kvlane.capsule does: offsets, sizes, numbers, examples."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from kvlane import capsule, limits
 from tests.support.capsule_vectors import RESPONSE_HEX, STORE_HEX
 from tests.support.repository import ROOT
 
-DOCUMENT = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
 
 
 def section(title: str) -> str:
     """The text between a heading and the next one."""
     found = re.search(rf"^#+ {re.escape(title)}\n(.*?)(?=^#+ |\Z)", DOCUMENT, re.M | re.S)
-    assert found is not None, f"docs/protocol.md has no section {title!r}"
+    assert found is not None, f"docs/internals/protocol.md has no section {title!r}"
     return found[1]
 
 
@@ -100,7 +100,7 @@ def test_limits_are_the_documented_ones() -> None:
 def example(name: str) -> str:
     """The hex digits of a dump, whose addresses must count up by 16."""
     found = re.search(rf"^```hexdump {name}\n(.*?)^```", DOCUMENT, re.M | re.S)
-    assert found is not None, f"docs/protocol.md has no hex dump {name!r}"
+    assert found is not None, f"docs/internals/protocol.md has no hex dump {name!r}"
     digits = ""
     for number, line in enumerate(found[1].splitlines()):
         address, dump = line[:4], line[6:53]

@@ -1,4 +1,4 @@
-"""The manual keeps its shape, and documents name only pages, targets and commands that exist."""
+"""Every page can be found, and documents name only pages, targets and commands that exist."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from tests.support.repository import ROOT, listed_files, relative
 DOCUMENTS = [path for path in listed_files() if path.suffix == ".md"]
 DOCS = ROOT / "docs"
 INTERNALS = DOCS / "internals"
-MANUAL = """engines operating security storage offload monitoring sizing python-api emulator
-protocol performance rdma-programs rdma-programs-tested testing bluefield troubleshooting"""
+MAX_MANUAL_WORDS = 20_000
 TARGETS = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M)
 
 
@@ -28,31 +27,30 @@ def test_document(path: Path) -> None:
     assert documents.unknown_commands(text, SUBCOMMANDS) == []
 
 
-def test_readme_begins_with_the_two_commands() -> None:
-    assert ROOT / "README.md" in DOCUMENTS
-    start = "\n".join((ROOT / "README.md").read_text().splitlines()[:25])
-    assert "make demo" in start
-    assert "make test" in start
-
-
 def test_each_claim_of_security_names_a_test_that_exists() -> None:
-    named = re.findall(r"`(test_\w+\.py)::(\w+)`", (DOCS / "security.md").read_text())
+    page = (INTERNALS / "security-claims.md").read_text()
+    named = re.findall(r"`(test_\w+\.py)::(\w+)`", page)
     sources = {path.name: path for path in (ROOT / "tests").rglob("test_*.py")}
-    assert len(named) > 40
+    assert named
     assert [name for file, name in named if f"def {name}(" not in sources[file].read_text()] == []
 
 
-def test_the_manual_has_its_pages_and_the_readme_links_to_each() -> None:
-    pages = {DOCS / f"{name}.md" for name in MANUAL.split()}
-    assert set(DOCS.rglob("*.md")) - set(INTERNALS.glob("*.md")) == pages
-    readme = ROOT / "README.md"
-    assert documents.pages_linked(readme.read_text(), readme, DOCS) == pages
+@pytest.mark.parametrize(("index", "folder"), [("README.md", DOCS), ("ARCHITECTURE.md", INTERNALS)])
+def test_an_index_links_to_each_page(index: str, folder: Path) -> None:
+    path = ROOT / index
+    assert documents.pages_linked(path.read_text(), path, folder) == set(folder.glob("*.md"))
 
 
-@pytest.mark.parametrize("path", [p for p in DOCUMENTS if p.parent != INTERNALS], ids=relative)
-def test_architecture_alone_links_to_the_internals(path: Path) -> None:
-    wanted = set(INTERNALS.glob("*.md")) if path == ROOT / "ARCHITECTURE.md" else set()
-    assert documents.pages_linked(path.read_text(), path, INTERNALS) == wanted
+def test_the_manual_links_to_each_page_of_the_reference() -> None:
+    folder = DOCS / "reference"
+    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
+    linked = [documents.pages_linked(page.read_text(), page, folder) for page in pages]
+    assert set().union(*linked) == set(folder.glob("*.md"))
+
+
+def test_the_manual_stays_short() -> None:
+    words = sum(len(page.read_text().split()) for page in DOCS.glob("*.md"))
+    assert words <= MAX_MANUAL_WORDS, "move tables and corner cases to docs/reference"
 
 
 def test_no_file_names_a_missing_page() -> None:

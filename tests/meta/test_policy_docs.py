@@ -15,7 +15,7 @@ from tests.support.conversation_trace import conversation_trace
 from tests.support.documents import section
 from tests.support.repository import ROOT
 
-LIST = section((ROOT / "docs/storage.md").read_text(), "Eviction policies")
+LIST = section((ROOT / "docs/reference/storage.md").read_text(), "All eviction policies")
 RATES = section((ROOT / "docs/sizing.md").read_text(), "Comparing policies")
 CAPACITIES_BLOCKS = [1_000, 3_000, 10_000, 30_000, 50_000]
 

@@ -3,7 +3,7 @@
 A row is a group, or one element of every channel. A peak is the largest finite magnitude, in the
 tensor's own type; the scale maps it to the largest code. FP8 rounds that scale up to a power of
 two, which keeps the relative error and lets most vectors do without float arithmetic.
-docs/offload.md has the format and its errors.
+docs/internals/formats.md has the format, and docs/reference/offload.md its errors.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
 ``timestamp`` is in milliseconds, lengths are in tokens. ``hash_ids`` names the blocks of
 the prompt in order; since each name stands for the block and all before it, equal names
-are equal prefixes. Other fields are passed over. docs/sizing.md lists what else is read.
+are equal prefixes. Other fields are passed over. docs/reference/sizing.md has other formats.
 
 Requests are taken in the file's order; a timestamp that goes back (shards merged by hand have
 such) is no error.

@@ -1,4 +1,4 @@
-"""docs/emulator.md lists the counters that exist."""
+"""docs/reference/emulator.md lists the counters that exist."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _ROW = re.compile(r"^\| `(\w+)` \| (.+?) \| (.+?) \| (.+?) \|$", re.M)
 
 
 def test_every_counter_is_described_once_and_no_other() -> None:
-    rows = _ROW.findall((ROOT / "docs/emulator.md").read_text())
+    rows = _ROW.findall((ROOT / "docs/reference/emulator.md").read_text())
     assert sorted(name for name, *_ in rows) == sorted(COUNTER_NAMES)
 
 
 def test_a_counter_that_mlx5_has_bears_its_name_except_where_one_is_split() -> None:
-    rows = _ROW.findall((ROOT / "docs/emulator.md").read_text())
+    rows = _ROW.findall((ROOT / "docs/reference/emulator.md").read_text())
     named = {name: mlx5 for name, _, mlx5, _ in rows if mlx5.startswith("`")}
     other = {name for name, mlx5 in named.items() if not mlx5.startswith(f"`{name}`")}
     split = {"rx_no_receive", "rnr_nak_sent"}

@@ -46,7 +46,7 @@ def as_array(data: bytes) -> Any:
 
 
 def packed_store() -> bytes:
-    """The golden command, packed by hand from the layout in docs/protocol.md."""
+    """The golden command, packed by hand from the layout in docs/internals/protocol.md."""
     header = struct.pack(
         "<4sBBHIBxHQIH34x", b"KVLC", 1, 0x01, 1, COMMAND_ID, PRIORITY, 2, SESSION, 176, 2
     )
@@ -56,7 +56,7 @@ def packed_store() -> bytes:
 
 
 def packed_response() -> bytes:
-    """The golden response, packed by hand from the layout in docs/protocol.md."""
+    """The golden response, packed by hand from the layout in docs/internals/protocol.md."""
     header = struct.pack(
         "<4sBBHIH2xQII16s16x", b"KVLR", 1, 0x01, 0, COMMAND_ID, 2, SESSION, 96, 1, BOOT_ID
     )

@@ -1,4 +1,4 @@
-"""Counters of a port from the kernel's files, by the names that docs/emulator.md has."""
+"""Counters of a port from the kernel's files, by the names that docs/reference/emulator.md has."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_soft_roce_gets_the_names_of_mlx5(tmp_path: Path) -> None:
 
 
 def test_the_names_are_those_of_the_page() -> None:
-    page = (ROOT / "docs/emulator.md").read_text()
+    page = (ROOT / "docs/reference/emulator.md").read_text()
     rows = re.findall(r"^\| `(\w+)` \|[^|]*\|([^|]*)\| `(\w+)` \|$", page, re.M)
     for name, mlx5, rxe in rows:
         told = re.match(r" `(\w+)`", mlx5)
