@@ -47,6 +47,7 @@ class Copier:
     figures: Figures
     deadline_s: float
     """No part of a transfer starts later than this after the transfer was queued."""
+    clock_s: Callable[[], float] = time.monotonic
 
     def keys(self, names: Iterable[bytes]) -> list[bytes]:
         """The keys of blocks of this rank."""
@@ -70,7 +71,7 @@ class Copier:
             loaded_blocks=loaded,
             loaded_bytes=loaded * self.cache.block_bytes,
             missing_blocks=missing,
-            load_seconds=time.monotonic() - begun,
+            load_seconds=self.clock_s() - begun,
         )
 
 

@@ -6,7 +6,6 @@ The whole step waits for each layer, so loads have a deadline. vLLM recomputes l
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -53,7 +52,7 @@ class LayerLoader:
     def begin(self, runs: Iterable[BlockRun], ready: Callable[[], None]) -> None:
         """Queue a step's loads, which start when ``ready`` returns."""
         listed = list(runs)
-        due = time.monotonic() + self._copier.deadline_s
+        due = self._copier.clock_s() + self._copier.deadline_s
         keys = self._copier.keys(name for run in listed for name in run.names)
         block_ids = np.array([each for run in listed for each in run.block_ids], np.int64)
         sums = np.zeros((2, len(keys)), np.uint32)
@@ -88,7 +87,7 @@ class LayerLoader:
                 self._news.wait_for(lambda: self._there > layer)
 
     def _load(self, wanted: _Wanted) -> None:
-        begun, there = time.monotonic(), np.zeros(0, np.intp)
+        begun, there = self._copier.clock_s(), np.zeros(0, np.intp)
         try:
             wanted.ready()
             there = self._fetch(wanted)
@@ -121,7 +120,7 @@ class LayerLoader:
         at_once = len(staging) // nbytes
         came = [chosen[:0]]
         for start in range(0, len(chosen), at_once):
-            if time.monotonic() > wanted.due:
+            if self._copier.clock_s() > wanted.due:
                 break
             part = chosen[start : start + at_once]
             rows = staging[: len(part) * nbytes].reshape(len(part), nbytes)

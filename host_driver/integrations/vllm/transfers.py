@@ -7,7 +7,6 @@ reused block would store wrong bytes, so a save stops reading as soon as vLLM re
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -30,7 +29,7 @@ class Loader:
 
     def begin(self, runs: Iterable[BlockRun], ready: Callable[[], None]) -> None:
         """Queue loads, which start when ``ready`` returns."""
-        due = time.monotonic() + self._copier.deadline_s
+        due = self._copier.clock_s() + self._copier.deadline_s
         for run in runs:
             self._worker.put((run, ready, due))
 
@@ -67,9 +66,9 @@ class Loader:
 
     def _fetch(self, run: BlockRun, due: float) -> int:
         """Load blocks up to the first miss, and return their count."""
-        copier, begun, loaded = self._copier, time.monotonic(), 0
+        copier, begun, loaded = self._copier, self._copier.clock_s(), 0
         keys = copier.keys(run.names)
-        while loaded < len(keys) and time.monotonic() < due:
+        while loaded < len(keys) and copier.clock_s() < due:
             part = keys[loaded : loaded + len(copier.staging)]
             rows = copier.staging[: len(part)]
             there = copier.retrieve(part, rows)
@@ -104,7 +103,7 @@ class Saver:
         """Queue a save, which starts when ``written`` returns."""
         if not self._copier.link.is_up:
             return
-        save = _Save(run, written, time.monotonic() + self._copier.deadline_s)
+        save = _Save(run, written, self._copier.clock_s() + self._copier.deadline_s)
         with self._reading:
             self._unread.setdefault(run.request_id, []).append(save)
         self._worker.put(save)
@@ -151,7 +150,7 @@ class Saver:
         for start in range(0, len(keys), len(copier.staging)):
             part = slice(start, start + len(copier.staging))
             rows = copier.staging[: len(keys[part])]
-            if not copier.link.is_up or time.monotonic() > save.due:
+            if not copier.link.is_up or copier.clock_s() > save.due:
                 break
             if not self._read(save, run.block_ids[part], rows):
                 break

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from tests.support.vllm_requests import FakeLink
 LAYERS, LAYER_BYTES = 4, 8
 NAMES = {f"layer {number}": number for number in range(LAYERS)}
 BLOCK_BYTES = LAYERS * LAYER_BYTES
+DEADLINE_S = 1.0
 ROOT = b"r" * 32
 
 
@@ -51,12 +51,14 @@ class LayeredLink(FakeLink):
 class Room:
     """Cache and agent; the staging holds one block, or a layer of four."""
 
-    def __init__(self, *, verifies: bool = False, deadline_s: float = 60) -> None:
+    def __init__(self, *, verifies: bool = False) -> None:
         self.cache, self.link = MemoryCache(BLOCK_BYTES, LAYERS), LayeredLink()
-        self.figures = Figures()
+        self.figures, self.now_s = Figures(), 0.0
         link: Any = self.link
         staging = np.zeros((1, BLOCK_BYTES), np.uint8)
-        copier = Copier(link, self.cache, ROOT, staging, self.figures, deadline_s)
+        copier = Copier(
+            link, self.cache, ROOT, staging, self.figures, DEADLINE_S, lambda: self.now_s
+        )
         self.loader = LayerLoader(copier, NAMES, verifies=verifies)
         self.blocks = np.random.default_rng(1).integers(0, 256, (6, BLOCK_BYTES), np.uint8)
         for number, block in enumerate(self.blocks):
@@ -206,12 +208,10 @@ def test_a_mistake_ends_the_step_and_the_next_one_does_well(room: Room) -> None:
     assert room.loader.take_missing() == set()
 
 
-def test_a_slow_agent_is_given_up() -> None:
+def test_a_slow_agent_is_given_up(room: Room) -> None:
     # 22: a waiting step delays all its requests.
-    room = Room(deadline_s=0.02)
-    room.link.before_part = lambda _: time.sleep(0.05)
+    room.link.before_part = lambda _: setattr(room, "now_s", room.now_s + 2 * DEADLINE_S)
     room.begin()
     assert room.loader.take_missing() == set(range(10, 16))
     # Not even the second half of the first layer, which is longer than the staging.
     assert room.link.offsets == [0]
-    room.loader.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -20,8 +19,10 @@ from kvlane.errors import ConfigError
 from tests.support.memory_cache import MemoryCache
 from tests.support.small_engine import nothing
 from tests.support.vllm_requests import FakeLink
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 8
+DEADLINE_S = 1.0
 ROOT = b"r" * 32
 
 
@@ -42,15 +43,15 @@ class StoringLink(FakeLink):
 class Room:
     """Cache, agent, and both ways between them; the staging holds two blocks."""
 
-    def __init__(self, deadline_s: float = 60) -> None:
-        self.deadline_s = deadline_s
+    def __init__(self) -> None:
+        self.now_s = 0.0
         self.cache, self.link, self.figures = MemoryCache(BLOCK_BYTES), StoringLink(), Figures()
         self.loader, self.saver = Loader(self._copier()), Saver(self._copier())
 
     def _copier(self) -> Copier:
         staging = np.zeros((2, BLOCK_BYTES), np.uint8)
         link: Any = self.link
-        return Copier(link, self.cache, ROOT, staging, self.figures, deadline_s=self.deadline_s)
+        return Copier(link, self.cache, ROOT, staging, self.figures, DEADLINE_S, lambda: self.now_s)
 
     def save(self, *block_ids: int, written: Callable[[], None] = lambda: None) -> BlockRun:
         run = BlockRun("a", [f"block {i}".encode() for i in block_ids], list(block_ids))
@@ -60,8 +61,8 @@ class Room:
     def load(self, run: BlockRun, *block_ids: int) -> set[int]:
         """Load blocks into others; returns those that are missing."""
         self.loader.begin([BlockRun("b", run.names, list(block_ids))], nothing)
-        while not (ended := self.loader.take_ended()):
-            pass
+        ended: set[str] = set()
+        wait_until(lambda: ended.update(self.loader.take_ended()) or ended)
         assert ended == {"b"}
         assert self.loader.take_ended() == set()
         return self.loader.take_missing()
@@ -77,8 +78,7 @@ def room() -> Iterator[Room]:
 
 def wait_until_read(saver: Saver) -> None:
     read = saver.take_read({"a"})
-    while not read:
-        read = saver.take_read(())
+    wait_until(lambda: read.update(saver.take_read(())) or read)
     assert read == {"a"}
     assert saver.take_read(()) == set()
 
@@ -121,21 +121,22 @@ def test_a_load_ends_after_a_mistake_and_the_next_one_does_well(
     assert room.load(run, 11, 12) == set()
 
 
-def test_loads_that_are_late_end_with_what_has_come() -> None:
+def test_loads_that_are_late_end_with_what_has_come(room: Room) -> None:
     # 22: each of those that waited for a slow agent waited anew.
-    room = Room(deadline_s=0.05)
     run = room.save(1, 2, 3, 4, 5)
     room.saver.close()
     retrieve, asked = room.link.retrieve, []
 
     def retrieve_slowly(keys: list[bytes], rows: NDArray[np.uint8]) -> Any:
         asked.append(len(keys))
-        time.sleep(2 * room.deadline_s)
+        room.now_s += 2 * DEADLINE_S
         return retrieve(keys, rows)
 
     room.link.retrieve = retrieve_slowly  # type: ignore[method-assign]
+    are_queued = threading.Event()
     for name in "bc":
-        room.loader.begin([BlockRun(name, run.names, [11, 12, 13, 14, 15])], nothing)
+        room.loader.begin([BlockRun(name, run.names, [11, 12, 13, 14, 15])], are_queued.wait)
+    are_queued.set()
     room.loader.close()
     assert room.loader.take_ended() == {"b", "c"}
     assert room.loader.take_missing() == {11, 12, 13, 14, 15}
