@@ -24,8 +24,9 @@ from host_driver.offload.capabilities import OffloadCapabilities
 from kvlane.codecs.run import run_steps
 from kvlane.errors import AuthenticationError, ConfigError, SessionError, VersionMismatchError
 from tests.soak.offload import agent_on, cancel_and_close, connect, kill_agent, kill_host
-from tests.support.driver_calls import PATIENCE_S, chain, frozen, payload, until
+from tests.support.driver_calls import chain, frozen, payload
 from tests.support.offload_jobs import compare_jobs
+from tests.support.waiting import PATIENCE_S, until
 
 KEY = bytes(range(32))
 Agents = dict[str, tuple[str, str]]
@@ -232,9 +233,9 @@ async def test_a_cancelled_call_that_waits_for_staging_is_never_sent() -> None:
             into = np.zeros((3, 1, 4), np.uint8)
             with frozen(agent.process.pid):
                 calls = [asyncio.create_task(dpu.checksum([bytes(3000)], row)) for row in into]
-                await asyncio.sleep(0.05)
+                await until(lambda: dpu._session.poller.open_operations == len(calls))
                 calls[1].cancel()
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(0)  # the call learns of it
             _, pending = await asyncio.wait(calls, timeout=20)
             assert not pending
             assert into.any(axis=(1, 2)).tolist() == [True, False, True]

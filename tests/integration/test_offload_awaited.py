@@ -21,8 +21,9 @@ from host_driver.offload.request import OffloadRequest
 from kvlane.errors import AuthenticationError, ConfigError, KvlaneError
 from tests.soak.offload import agent_on, connect
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import PATIENCE_S, frozen, payload, until, wait_until
+from tests.support.driver_calls import frozen, payload
 from tests.support.pipelines import KEY
+from tests.support.waiting import PATIENCE_S, until, wait_until
 
 NBYTES = 1 << 20
 Linked = tuple[AgentProcess, str]
@@ -51,6 +52,14 @@ async def registered(dpu: Dpu) -> tuple[np.ndarray, np.ndarray]:
 
 def forbid_the_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Session, "offload", lambda *_: pytest.fail("the general path was taken"))
+
+
+async def begin_encrypting(dpu: Dpu, sources: np.ndarray, targets: np.ndarray) -> asyncio.Task[Any]:
+    """Return the call when the caller thread has taken it to a frozen agent."""
+    poller = dpu._session.poller
+    call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
+    await until(lambda: dpu._session.jobs.caller.is_taken and poller.is_busy)
+    return call
 
 
 def require_sealed(sources: np.ndarray, targets: np.ndarray, key: bytes = KEY) -> None:
@@ -122,11 +131,10 @@ async def test_a_cancelled_call_ends_after_its_last_write(
     sources, targets = await registered(dpu)
     forbid_the_general_path(monkeypatch)
     with frozen(agent[0].process.pid):
-        call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
+        call = await begin_encrypting(dpu, sources, targets)
         for _ in range(3):
-            await asyncio.sleep(0.02)
             call.cancel()
-        await asyncio.sleep(0.02)
+            await asyncio.wait([call], timeout=0.02)
         assert not call.done()
     with pytest.raises(asyncio.CancelledError):
         await call
@@ -153,8 +161,7 @@ async def test_closing_ends_the_call_and_the_thread(agent: Linked, dpu: Dpu) -> 
     sources, targets = await registered(dpu)
     before = set(threading.enumerate())
     with frozen(agent[0].process.pid):
-        call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
-        await asyncio.sleep(0.05)
+        call = await begin_encrypting(dpu, sources, targets)
         (caller,) = (t for t in set(threading.enumerate()) - before if t.name == "kvlane-caller")
         await asyncio.to_thread(dpu._session.close, tell_agent=False)
         with pytest.raises(KvlaneError):
