@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,6 +20,7 @@ from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import ConfigError, DeadlineError, SessionError
 from kvlane.jit import JIT_ENABLED
 from tests.support.driver_calls import BLOCK, chain, freeze, frozen, payload, start_agent
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module", params=["pcie", "udp"])
@@ -48,14 +49,15 @@ def connect(
     return connect
 
 
-def python_calls(work: Callable[[], object]) -> list[str]:
-    names: list[str] = []
-    sys.setprofile(lambda frame, event, _: event == "call" and names.append(frame.f_code.co_name))
-    try:
-        work()
-    finally:
-        sys.setprofile(None)
-    return names
+def ends_directly(dpu: SyncDpu, call: Callable[[], object]) -> bool:
+    poller = dpu._session.poller
+    with (
+        patch.object(poller, "call_directly", wraps=poller.call_directly) as direct,
+        patch.object(poller, "finish_direct", wraps=poller.finish_direct) as finished,
+        patch.object(poller, "_accept", wraps=poller._accept) as accepted,
+    ):
+        call()
+    return direct.called and not (JIT_ENABLED and (finished.called or accepted.called))
 
 
 def test_a_small_call_makes_no_operation(connect: Callable[..., SyncDpu]) -> None:
@@ -69,9 +71,8 @@ def test_a_small_call_makes_no_operation(connect: Callable[..., SyncDpu]) -> Non
         lambda: dpu.exist(keys),
         lambda: dpu.delete(keys),
     ):
-        fewest = min((python_calls(call) for _ in range(50)), key=len)
-        assert "call_directly" in fewest
-        assert len(fewest) <= 15 or not JIT_ENABLED, fewest
+        # A call whose answer comes late is finished as an operation, so try again.
+        wait_until(lambda call=call: ends_directly(dpu, call))
 
 
 def test_both_paths_agree(connect: Callable[..., SyncDpu]) -> None:
