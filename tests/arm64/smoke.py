@@ -24,7 +24,8 @@ from kvlane.jit import shipped
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of
 from tests.support.ports import free_port
-from tests.support.secured_agent import SecuredAgent, until
+from tests.support.secured_agent import SecuredAgent
+from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")
 PATIENT = {"control_timeout_ms": 60_000, "verify_checksums": True}
@@ -110,7 +111,7 @@ def test_a_c_program_runs_on_emulated_devices() -> None:
         environment = devices.environment(os.environ)
         with subprocess.Popen(words, env=environment) as server:
             try:
-                until(lambda: subprocess.call([*words, "127.0.0.1"], env=environment) == 0)
+                wait_until(lambda: subprocess.call([*words, "127.0.0.1"], env=environment) == 0)
                 assert server.wait(60) == 0
             finally:
                 server.kill()

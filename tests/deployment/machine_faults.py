@@ -24,7 +24,7 @@ from kvlane.processors import control_groups
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of
 from tests.support.metrics_page import scrape
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 64 << 10
 SIZES = "--capacity=2MiB", "--block-bytes=64KiB", "--nvme-capacity=128MiB", "--nvme-segment=2MiB"
@@ -65,11 +65,11 @@ class Patient:
             assert verify(blocks, keys) == 0
 
     def await_condition(self, name: str) -> None:
-        until(lambda: name in self.dpu.stats().conditions)
+        wait_until(lambda: name in self.dpu.stats().conditions)
         assert scrape(self.agent.metrics).value("kvlane_condition", condition=name) == 1
 
     def assert_recovers(self) -> None:
-        until(lambda: not self.dpu.stats().conditions, 60)  # some linger for 30 s
+        wait_until(lambda: not self.dpu.stats().conditions, 60)  # some linger for 30 s
         assert all(self.store() for _ in range(10))
         self.assert_whole()
         self.agent.process.kill()
@@ -87,7 +87,7 @@ def patient(tmp_path: Path) -> Iterator[Patient]:
 def test_a_full_disk(patient: Patient) -> None:
     patient.start()
     run("fallocate", "-l", shutil.disk_usage(patient.disk).free - 8192, patient.disk / "other")
-    until(lambda: not patient.store())
+    wait_until(lambda: not patient.store())
     assert not patient.store()
     patient.await_condition("disk_full")
     patient.assert_whole()
@@ -126,7 +126,7 @@ def test_no_descriptors(patient: Patient) -> None:
     limits, used = resource.prlimit(pid, files), len(os.listdir(f"/proc/{pid}/fd"))
     resource.prlimit(pid, files, (used + 3, limits[1]))
     patient.await_condition("descriptors_short")
-    until(lambda: not patient.store())  # new segments have taken the last descriptors
+    wait_until(lambda: not patient.store())  # new segments have taken the last descriptors
     assert list(patient.dpu.stats().conditions) == ["descriptors_short"]
     patient.assert_whole()
     resource.prlimit(pid, files, limits)
@@ -150,7 +150,7 @@ def test_short_memory(patient: Patient) -> None:
         host_driver.connect_sync(patient.agent.control)
     assert all(patient.store() for _ in range(20))
     limit.write_text("1G")
-    until(lambda: not patient.dpu.stats().conditions)
+    wait_until(lambda: not patient.dpu.stats().conditions)
     host_driver.connect_sync(patient.agent.control).close()
     patient.assert_recovers()
 
@@ -163,10 +163,10 @@ def test_jumps_of_the_clock(patient: Patient) -> None:
         FAKETIME_CACHE_DURATION="1",
         FAKETIME_DONT_FAKE_MONOTONIC="1",
     )
-    until(lambda: patient.dpu.stats().uptime_ms > 2000)
+    wait_until(lambda: patient.dpu.stats().uptime_ms > 2000)
     for offset, told in ("+1d", "+86400 s"), ("-1d", "-172800 s"):
         patient.clock.write_text(offset)
-        until(lambda told=told: told in patient.dpu.stats().conditions.get("clock_jumped", ""))
+        wait_until(lambda told=told: told in patient.dpu.stats().conditions.get("clock_jumped", ""))
         patient.await_condition("clock_jumped")
         assert patient.store()
     patient.assert_recovers()

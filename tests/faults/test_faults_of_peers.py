@@ -22,8 +22,9 @@ from kvlane.namespace import Namespace
 from kvlane.verbs.backends import open_device
 from tests.support.agent_process import AgentProcess
 from tests.support.capsule_host import CapsuleHost, key_array
-from tests.support.driver_calls import BLOCK, chain, frozen, payload, wait_until
+from tests.support.driver_calls import BLOCK, chain, frozen, payload
 from tests.support.event_endpoints import Endpoints, seen
+from tests.support.waiting import wait_until
 
 SLOTS = (f"--capacity={64 * BLOCK}", f"--block-bytes={BLOCK}")
 SOON_MS = 1_000

@@ -17,7 +17,7 @@ from host_driver.control import ControlClient
 from kvlane.key_file import add_key
 from tests.support.agent_process import AgentProcess
 from tests.support.certificates import SERVER, authority, contents, key_usage, leaf, write_directory
-from tests.support.secured_agent import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, wait_until
 
 MIDDLE = authority(authority(), name="middle")
 GOOD = contents([MIDDLE], leaf(MIDDLE))
@@ -82,9 +82,9 @@ def test_conditions_and_the_metric_follow_the_files(tmp_path: Path) -> None:
     files = contents([MIDDLE], leaf(ending), ending)
     with member(tmp_path, "agent", files, "--metrics=127.0.0.1:0") as agent:
         write_directory(tmp_path / "agent", contents([MIDDLE], leaf(ending)))
-        until(lambda: "add the intermediates" in conditions().get("certificate_refused", ""))
+        wait_until(lambda: "add the intermediates" in conditions().get("certificate_refused", ""))
         assert "'CN=ending' expires at" in conditions()["certificate_expires"]
         assert expiry_of(agent) == ending.certificate.not_valid_after_utc.timestamp()
         write_directory(tmp_path / "agent", GOOD)
-        until(lambda: not conditions())
+        wait_until(lambda: not conditions())
         assert expiry_of(agent) == MIDDLE.certificate.not_valid_after_utc.timestamp()

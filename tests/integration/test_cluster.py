@@ -25,10 +25,10 @@ from tests.support.clusters import (
     shared,
     store,
 )
-from tests.support.driver_calls import wait_until
 from tests.support.event_endpoints import Endpoints
 from tests.support.metrics_page import scrape
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 KINDS = {
     "mirrored": (),

@@ -18,9 +18,9 @@ from host_driver.control import ControlClient
 from kvlane.key_file import add_key
 from kvlane.tls import make_certificates
 from tests.support.clusters import cluster_of, command, conditions_of, shared, wait_for_cause
-from tests.support.driver_calls import wait_until
 from tests.support.metrics_page import scrape
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 BEHIND, IN_FRONT = "127.0.0.2", "127.0.0.3"
 

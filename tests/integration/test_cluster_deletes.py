@@ -22,7 +22,7 @@ from tests.support.clusters import (
     retrieved,
     store,
 )
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 KEYS = keys_of(1, 4)
 OK, NOT_FOUND, ABORTED = ({KeyStatus[name]} for name in ("OK", "NOT_FOUND", "ABORTED"))

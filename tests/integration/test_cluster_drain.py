@@ -21,7 +21,7 @@ from tests.support.clusters import (
     shared,
     store,
 )
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
 

@@ -22,9 +22,9 @@ from kvlane.config import load_mapping
 from kvlane.errors import ConfigError
 from kvlane.tls import make_certificates
 from tests.support.clusters import PATIENT, cluster_of, command, conditions_of, wait_for_cause
-from tests.support.driver_calls import wait_until
 from tests.support.ports import free_port
 from tests.support.requirements import lacking
+from tests.support.waiting import wait_until
 
 KEY, PATIENCE = b"/kvlane/settings", {"timeout": 60, "wait_for_ready": True}
 PASSWORD = "c0rrect hörse"

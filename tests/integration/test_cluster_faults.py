@@ -28,10 +28,11 @@ from tests.support.clusters import (
     shared,
     store,
 )
-from tests.support.driver_calls import frozen, wait_until
+from tests.support.driver_calls import frozen
 from tests.support.metrics_page import scrape
 from tests.support.ports import free_port
 from tests.support.requirements import lacking
+from tests.support.waiting import wait_until
 
 HASTY = shared(answer_timeout_ms=300, call_timeout_ms=1000)
 

@@ -26,8 +26,9 @@ from tests.support.clusters import (
     shared,
     store,
 )
-from tests.support.driver_calls import frozen, wait_until
+from tests.support.driver_calls import frozen
 from tests.support.pipelines import AES, KeyPlace, tensors
+from tests.support.waiting import wait_until
 
 LARGE_BYTES = 1 << 20
 _SEEDS = itertools.count(10_000)

@@ -22,13 +22,14 @@ from emulator.pyverbs.loader import installed
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient
 from kvlane.errors import DeadlineError, TransferError, VerbsError
-from tests.support.driver_calls import BLOCK, chain, payload, start_agent, wait_until
+from tests.support.driver_calls import BLOCK, chain, payload, start_agent
 from tests.support.pyverbs_agent import (
     ForeignAgent,
     agent_elsewhere,
     agent_here,
     driver_elsewhere,
 )
+from tests.support.waiting import wait_until
 
 SLOT = 65536
 AGENT_DEVICE, DRIVER_DEVICE = "kvlane0", "kvlane1"

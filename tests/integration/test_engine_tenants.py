@@ -9,7 +9,7 @@ from host_driver.integrations.naming import named_by_content, of_tenant
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of
 from tests.support.pipelines import AES, KeyPlace
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 SECRET = b"SECRET" * 500
 
@@ -32,7 +32,7 @@ def test_an_engine_encrypts_and_a_misspelt_entry_is_named(tmp_path: Path) -> Non
         connect_sync(agent.control, namespace=engine("team-a")) as dpu,
     ):
         assert dpu.store(keys_of(1, 2), [SECRET] * 2, persistent=True).ok.all()
-        until(lambda: "tenant_unmatched" in dpu.stats().conditions)
+        wait_until(lambda: "tenant_unmatched" in dpu.stats().conditions)
         cause = dpu.stats().conditions["tenant_unmatched"]
     assert cause.startswith("no session has matched 'teem-b' under offload.pipelines (")
     assert not any(SECRET[:24] in path.read_bytes() for path in folder.iterdir())

@@ -21,7 +21,8 @@ from tests.support.agent_process import AgentProcess
 from tests.support.clusters import BLOCK_BYTES, cluster_of, host_of, keys_of, retrieved, store
 from tests.support.ports import held_address
 from tests.support.repository import run_python
-from tests.support.secured_agent import PATIENCE_S, SecuredAgent, until
+from tests.support.secured_agent import SecuredAgent
+from tests.support.waiting import PATIENCE_S, wait_until
 
 SMALL = "--capacity=4MiB", f"--block-bytes={BLOCK_BYTES}"
 OLD, NEW = keys_of(1, 3), keys_of(2, 3)
@@ -62,7 +63,7 @@ def test_heartbeats_find_a_frozen_agent_and_it_gets_the_changes_later(link: str)
         assert dpu.delete(OLD[:1]) == KeyStatus.ABORTED
         assert all(retrieved(dpu, NEW))
         agent.process.send_signal(signal.SIGCONT)
-        until(lambda: dpu.health().uses_agent)
+        wait_until(lambda: dpu.health().uses_agent)
         assert retrieved(dpu, np.concatenate([OLD, NEW])) == [False] + 5 * [True]
         assert (dpu.health().handed_blocks, dpu.health().pool_blocks) == (3, 0)
         assert (memory == 7).all(), "the resumed agent has written late"
@@ -86,7 +87,7 @@ def test_the_pool_answers_as_an_agent_does_which_may_start_late(address: str) ->
     with connect(address) as dpu:
         from_pool = answers(dpu, OLD)
         with AgentProcess(*SMALL, f"--listen={address}"):
-            until(lambda: dpu.health().uses_agent)
+            wait_until(lambda: dpu.health().uses_agent)
             assert answers(dpu, NEW) == from_pool
             assert dpu.stats().store.blocks == 4
 
@@ -103,7 +104,7 @@ async def test_an_asyncio_host_moves_to_the_next_agent_and_then_to_its_pool(addr
         async with await opening as dpu:
             assert first.end()[0] == 0
             assert (await dpu.store(OLD[:1], [b"kept"])).ok.all()
-            until(lambda: dpu.health().uses_agent)
+            wait_until(lambda: dpu.health().uses_agent)
             assert (await dpu.stats()).boot_id == second.boot_id
             assert await dpu.match(OLD) == 1
             second.process.kill()
@@ -177,7 +178,7 @@ def test_a_host_passes_over_an_agent_that_takes_sessions_but_answers_no_command(
         target = f"{mute.control},{sound.control}"
         with host_driver.connect_sync_with_fallback(target, fallback=fallback) as dpu:
             store(dpu, NEW)
-            until(lambda: dpu.health().handed_blocks == len(NEW))
+            wait_until(lambda: dpu.health().handed_blocks == len(NEW))
             with host_driver.connect_sync(sound.control) as direct:
                 assert all(retrieved(direct, NEW))
 
@@ -224,5 +225,5 @@ def test_a_host_whose_member_dies_hands_its_pool_to_the_cluster() -> None:
         with connect(f"{first.control},{second.control}") as dpu, host_of(second) as other:
             first.kill()
             store(dpu, NEW)
-            until(lambda: dpu.health().uses_agent)
+            wait_until(lambda: dpu.health().uses_agent)
             assert all(retrieved(other, NEW))

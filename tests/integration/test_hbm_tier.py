@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,7 +12,8 @@ import host_driver
 from dpu_agent.tiers.eviction import reserve_blocks
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import PATIENCE_S, chain, payload
+from tests.support.driver_calls import chain, payload
+from tests.support.waiting import until
 
 BLOCK_BYTES = 32 << 10
 HBM_BLOCKS = 32
@@ -48,14 +47,13 @@ async def connected(agent: AgentProcess, link: str = "udp") -> Dpu:
 
 async def until_there_is_room(dpu: Dpu) -> None:
     """For a few blocks more, in every memory."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
+
+    async def has_room() -> bool:
         stats = await dpu.stats()
         below = stats.device_counters["memory_blocks"]
-        if stats.store.blocks <= HBM_BLOCKS - BATCH and below <= MEMORY_BLOCKS - BATCH:
-            return
-        assert time.monotonic() < deadline, stats
-        await asyncio.sleep(0.001)
+        return stats.store.blocks <= HBM_BLOCKS - BATCH and below <= MEMORY_BLOCKS - BATCH
+
+    await until(has_room, pause_s=0.001)
 
 
 async def store_slowly(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> None:

@@ -19,9 +19,9 @@ from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.testing.devices import RdmaDevices
 from emulator.testing.programs import StartedProgram
 from emulator.testing.workspace import FixtureWorkspace
-from tests.support.pyverbs_endpoints import wait_until
 from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
+from tests.support.waiting import wait_until
 
 PORT = 7174
 """The fixed port of udaddy. It is no port of Linux, and each test has its own address book."""

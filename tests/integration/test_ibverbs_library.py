@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -22,6 +21,7 @@ from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from kvlane.errors import ConfigError
 from tests.support.verbs_checks import CHECKS, build_checks
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -51,8 +51,7 @@ def flowing(server: DeviceServer, program: Path) -> subprocess.Popen[bytes]:
 
 def assert_all_released(server: DeviceServer) -> None:
     for port in server.ports:
-        while port.nic.counters()["open_contexts"]:
-            time.sleep(0.005)
+        wait_until(lambda nic=port.nic: not nic.counters()["open_contexts"], 120)
         with port.engine() as engine:
             tables = engine.qps.table.in_use, engine.cqs.table.depth, engine.regions.table.key
             assert not any(column.any() for column in tables)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +13,8 @@ from dpu_agent.tiers.eviction import reserve_blocks
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from tests.support.agent_process import AgentProcess
 from tests.support.cold_payloads import numbers
-from tests.support.driver_calls import PATIENCE_S, chain, payload
+from tests.support.driver_calls import chain, payload
+from tests.support.waiting import until
 
 BLOCK_BYTES = 32 << 10
 HOT_BLOCKS = 64
@@ -53,10 +53,11 @@ async def store_slowly(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> None:
 
 async def until_there_is_room(dpu: Dpu) -> None:
     """For a few blocks more."""
-    deadline = time.monotonic() + PATIENCE_S
-    while (await dpu.stats()).store.blocks > HOT_BLOCKS - BATCH:
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.001)
+
+    async def has_room() -> bool:
+        return (await dpu.stats()).store.blocks <= HOT_BLOCKS - BATCH
+
+    await until(has_room, pause_s=0.001)
 
 
 async def count_right(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> int:
@@ -231,10 +232,11 @@ async def test_a_match_brings_cold_blocks_back_before_they_are_asked_for(tmp_pat
             await store_slowly(dpu, keys, blocks)
             assert await tier_counter(dpu, "prefetched") == 0
             assert await dpu.match(keys[:BATCH]) == BATCH
-            deadline = time.monotonic() + PATIENCE_S
-            while await tier_counter(dpu, "prefetched") < BATCH:
-                assert time.monotonic() < deadline
-                await asyncio.sleep(0.001)
+
+            async def has_prefetched() -> bool:
+                return await tier_counter(dpu, "prefetched") >= BATCH
+
+            await until(has_prefetched)
             into = np.zeros_like(blocks[:BATCH])
             assert (await dpu.retrieve(keys[:BATCH], into)).ok.all()
             assert np.array_equal(into, blocks[:BATCH])

@@ -24,7 +24,7 @@ from tests.support.agent_process import spawn
 from tests.support.clusters import cluster_of, host_of, keys_of, retrieved, store
 from tests.support.metrics_page import scrape
 from tests.support.ports import held_address
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 
 class FileAgent:
@@ -100,7 +100,9 @@ def test_sigterm_lets_a_waiting_command_finish(agent: FileAgent) -> None:
     store(agent.dpu, keys_of(1, 1))
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(store, agent.dpu, keys_of(2, 1))
-        until(lambda: waiting.done() or scrape(agent.metrics).value("kvlane_commands_in_flight"))
+        wait_until(
+            lambda: waiting.done() or scrape(agent.metrics).value("kvlane_commands_in_flight")
+        )
         agent.process.terminate()
         waiting.result()
     assert agent.process.wait() == 0

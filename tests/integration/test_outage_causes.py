@@ -15,7 +15,7 @@ from host_driver.outage_causes import OutageCauses
 from kvlane.errors import AgentUnreachableError, PermissionDeniedError
 from tests.support.agent_process import AgentProcess
 from tests.support.ports import held_address
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 CHAT = Namespace(name="chat", kv_dtype="bfloat16")
 SMALL = "--capacity=1MiB", "--block-bytes=16KiB"
@@ -44,10 +44,10 @@ def test_an_agent_that_cannot_be_used_is_named_once_and_used_when_mended(
         closing(AgentLink(address, CHAT, deadline_ms=30_000)) as link,
     ):
         with AgentProcess(*SMALL, f"--listen={address}", option):
-            until(lambda: len(errors_in(caplog)) >= 2)
+            wait_until(lambda: len(errors_in(caplog)) >= 2)
             assert not dpu.health().uses_agent
         with AgentProcess(*SMALL, f"--listen={address}"):
-            until(lambda: dpu.health().uses_agent and link.is_up)
+            wait_until(lambda: dpu.health().uses_agent and link.is_up)
     assert [cause in told for told in errors_in(caplog)] == [True, True]
 
 

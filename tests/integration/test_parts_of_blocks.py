@@ -12,7 +12,8 @@ from dpu_agent.tiers.eviction import reserve_blocks
 from host_driver import DriverConfig, KeyStatus, SyncDpu, connect_sync
 from kvlane.errors import ConfigError
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import chain, payload, wait_until
+from tests.support.driver_calls import chain, payload
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 640 << 10
 """More than the agent posts at once."""

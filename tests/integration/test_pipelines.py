@@ -15,8 +15,9 @@ from kvlane.control import convert
 from kvlane.errors import ConfigError, VersionMismatchError
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import cluster_of, keys_of
-from tests.support.driver_calls import payload, wait_until
+from tests.support.driver_calls import payload
 from tests.support.pipelines import AES, KeyPlace, tensors
+from tests.support.waiting import wait_until
 
 SLOT_BYTES, BLOCK_BYTES = 16384, 12288
 SLOTS, BATCH = 32, 2

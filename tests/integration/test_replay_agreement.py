@@ -20,7 +20,7 @@ from host_driver.replay.runner import ReplayOptions
 from host_driver.replay.workload import Workload
 from kvlane.trace import read_trace
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 32 << 10
 MEMORY_BLOCKS = 256

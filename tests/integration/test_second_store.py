@@ -14,8 +14,9 @@ from tests.support.agent_process import AgentProcess
 from tests.support.capsule_host import key_array
 from tests.support.clusters import cluster_of, keys_of
 from tests.support.cold_blocks import COLD_BLOCKS, cold_rig
-from tests.support.driver_calls import payload, wait_until
+from tests.support.driver_calls import payload
 from tests.support.pipelines import AES, KeyPlace
+from tests.support.waiting import wait_until
 
 SLOTS, SLOT_BYTES, BLOCK_BYTES, COUNT = 64, 8192, 4096, 6
 KEYS = keys_of(1, COUNT)

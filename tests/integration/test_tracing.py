@@ -19,7 +19,7 @@ from kvlane.errors import ConfigError
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of, retrieved, store
 from tests.support.repository import run_python
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_a_retrieve_from_files_is_one_trace(collector: Any, tmp_path: Path) -> N
         with program.start_as_current_span("request") as request:
             assert all(retrieved(dpu, keys_of(0, 1)))
         dpu.match(keys_of(0, 1))
-        until(lambda: {"RETRIEVE", "kvlane.retrieve"} <= {each.name for each in spans})
+        wait_until(lambda: {"RETRIEVE", "kvlane.retrieve"} <= {each.name for each in spans})
     own = request.get_span_context()
     names = {each.span_id: each.name for each in spans} | {
         own.span_id.to_bytes(8, "big"): "request"
@@ -85,7 +85,7 @@ async def test_a_share_of_calls_is_traced_also_if_the_agent_traces_none(collecto
     async with await host_driver.connect("emulated:", config=config) as dpu:
         for count in range(1, 13):
             assert await dpu.match(keys_of(0, count)) == 0
-        until(lambda: len(spans) >= 3)
+        wait_until(lambda: len(spans) >= 3)
     assert [each.attributes[0].value.int_value for each in spans] == [4, 8, 12]
 
 
@@ -98,7 +98,7 @@ def test_a_call_that_leaves_the_short_path_counts_once(collector: Any) -> None:
             assert dpu.checksum(*unregistered).ok.all()
         for _ in range(4):
             dpu.match(keys_of(0, 1))
-        until(lambda: any(each.name == "kvlane.match" for each in spans))
+        wait_until(lambda: any(each.name == "kvlane.match" for each in spans))
     assert [each.name for each in spans] == ["kvlane.offload"] * 3 + ["kvlane.match"]
 
 
@@ -128,6 +128,6 @@ def test_seeded_programs_get_other_ids_and_keep_their_numbers(
         for _ in range(2):
             done = run_python(["-c", _SEEDED.format(url=url, target=agent.control)], cwd=tmp_path)
             assert done.returncode == 0, done.stderr
-    until(lambda: sum(each.name == "kvlane.exist" for each in spans) == 2)
+    wait_until(lambda: sum(each.name == "kvlane.exist" for each in spans) == 2)
     calls = [each for each in spans if each.name == "kvlane.exist"]
     assert len({each.trace_id for each in calls}) == len({each.span_id for each in calls}) == 2

@@ -26,7 +26,7 @@ from host_driver.replay.workload import Workload
 from kvlane.limits import DEFAULT_CONTROL_PORT
 from tests.support.agent_process import AgentProcess
 from tests.support.network_namespaces import Host, cable
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 FAULTS = ("killed", "frozen", "killed", "cut off", "killed")
 AWAY_S, CALM_S = 6, 2
@@ -70,14 +70,14 @@ def strike(agent: AgentProcess, place: Host, dpu: Any, undo: ExitStack) -> None:
             place.ip("link", "set", place.INTERFACE, "down")
         else:
             agent.process.send_signal(signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
-        until(lambda: not dpu.health().uses_agent)
+        wait_until(lambda: not dpu.health().uses_agent)
         noticed_s = time.monotonic() - begin_s
         time.sleep(max(0, AWAY_S - noticed_s))
         agent = start(place, undo) if fault == "killed" else agent
         agent.process.send_signal(signal.SIGCONT)
         place.ip("link", "set", place.INTERFACE, "up")
         begin_s = time.monotonic()
-        until(lambda: dpu.health().uses_agent, 60)
+        wait_until(lambda: dpu.health().uses_agent, 60)
         print(f"{fault}: noticed in {noticed_s:.2f} s, back in {time.monotonic() - begin_s:.1f} s")
 
 

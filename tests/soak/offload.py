@@ -12,8 +12,8 @@ from host_driver import Dpu, DriverConfig, Step
 from host_driver.operations.buffers import Blocks
 from kvlane.errors import SessionError, TransferError
 from tests.support.agent_process import AgentProcess, spawn
-from tests.support.driver_calls import PATIENCE_S
 from tests.support.offload_jobs import compare_jobs
+from tests.support.waiting import PATIENCE_S
 
 CASES = (
     ("pcie", "emulator", 0.5),

@@ -28,8 +28,8 @@ from emulator.cluster.local import LocalAgent, LocalCluster
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from tests.support.clusters import shared
-from tests.support.driver_calls import wait_until
 from tests.support.pipelines import AES, KeyPlace
+from tests.support.waiting import wait_until
 
 SLOTS, SLOT_BYTES, KEYS_OF_A_HOST, MOST_MEMBERS = 32, 8192, 40, 3
 CALLS = ("store", "store_persistent", "store_persistent", "store_again", "retrieve", "retrieve")

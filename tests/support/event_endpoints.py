@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvlane.events.directory import BlockDirectory
 from kvlane.events.reader import EventReader
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 
 class Endpoints:

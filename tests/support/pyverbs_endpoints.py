@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import select
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +18,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import QP, QPAttr, QPCap, QPEx, QPInitAttr, QPInitAttrEx
 from emulator.pyverbs.srq import SRQ
 from emulator.pyverbs.wr import SGE, RecvWR, SendWR
+from tests.support.waiting import wait_until
 
 RC = e.ibv_qp_type.IBV_QPT_RC
 UC = e.ibv_qp_type.IBV_QPT_UC
@@ -46,14 +46,6 @@ PATIENCE_S = 60.0
 """After this a test fails that would otherwise hang."""
 
 
-def wait_until(holds: Callable[[], bool]) -> None:
-    """Return when ``holds`` is true."""
-    give_up = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < give_up, "what was waited for has not happened"
-        time.sleep(0)
-
-
 def poll(cq: CQ, count: int = 1) -> list[WC]:
     """Exactly ``count`` completions."""
     done: list[WC] = []
@@ -62,7 +54,7 @@ def poll(cq: CQ, count: int = 1) -> list[WC]:
         done.extend(cq.poll(count - len(done))[1])
         return len(done) == count
 
-    wait_until(has_all)
+    wait_until(has_all, PATIENCE_S, pause_s=0)
     return done
 
 

@@ -22,9 +22,10 @@ from host_driver.integrations.vllm.scheduler import SchedulerSide
 from host_driver.integrations.vllm.transfers import Loader, Saver
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
-from tests.support.driver_calls import BLOCK, wait_until
+from tests.support.driver_calls import BLOCK
 from tests.support.memory_cache import MemoryCache
 from tests.support.vllm_requests import BLOCK_TOKENS, FakeRequest, FakeStep
+from tests.support.waiting import wait_until
 
 DEADLINE_MS = 60_000
 """Longer than anything takes, so that only what is meant to fail does."""

@@ -30,8 +30,9 @@ from kvlane.config import load_file
 from kvlane.errors import DrainingError
 from kvlane.jit import CACHE_DIR, catalogue
 from tests.support.capsule_host import CapsuleHost, key_array
-from tests.support.driver_calls import chain, payload, start_agent, wait_until
+from tests.support.driver_calls import chain, payload, start_agent
 from tests.support.repository import SOURCE_ROOTS
+from tests.support.waiting import wait_until
 
 LINKS = ("udp", "pcie")
 SLOT_BYTES, SLOTS = 65536, 32

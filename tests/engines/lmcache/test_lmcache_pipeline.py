@@ -9,7 +9,7 @@ import torch
 
 from kvlane.errors import ConfigError
 from tests.engines.lmcache.adapters import Adapter, object_keys
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_quantised_objects_come_back_close(new_adapter: Callable[..., Adapter]) -> None:

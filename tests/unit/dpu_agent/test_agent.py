@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -36,6 +36,7 @@ from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
 from tests.support.loopback_verbs import LoopbackFabric
+from tests.support.waiting import until
 
 BOOT_ID = bytes(range(200, 216))
 NAMESPACE = Namespace(name="llama", kv_dtype="bfloat16")
@@ -79,14 +80,6 @@ async def running(
         await agent.stop()
 
 
-async def eventually(condition: Callable[[], bool]) -> None:
-    async def wait() -> None:
-        while not condition():
-            await asyncio.sleep(0.001)
-
-    await asyncio.wait_for(wait(), LIMIT_S)
-
-
 async def answers(host: CapsuleHost, count: int) -> list[Response]:
     seen: list[Response] = []
 
@@ -94,7 +87,7 @@ async def answers(host: CapsuleHost, count: int) -> list[Response]:
         seen.extend(host.responses())
         return len(seen) >= count
 
-    await eventually(enough)
+    await until(enough)
     return seen
 
 
@@ -166,7 +159,7 @@ async def test_a_cancelled_watch_ends_the_session() -> None:
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
-        await eventually(lambda: world.agent_qps() == 0)
+        await until(lambda: world.agent_qps() == 0)
 
 
 async def test_a_session_that_nobody_watches_is_closed_and_a_watched_one_is_not() -> None:
@@ -175,7 +168,7 @@ async def test_a_session_that_nobody_watches_is_closed_and_a_watched_one_is_not(
         async with aclosing(world.agent.watch_session(watched.session_id)) as news:
             await anext(news)
             await world.open()
-            await eventually(lambda: world.agent_qps() == 1)
+            await until(lambda: world.agent_qps() == 1)
             stats = await world.agent.stats()
             assert stats.sessions == 1
             await world.agent.register_memory(watched.session_id, [])
@@ -287,9 +280,7 @@ async def test_memory_is_taken_back_after_its_last_command() -> None:
         host, opened = await world.open()
         world.fabric.hold(WrOpcode.RDMA_READ)
         host.send(Opcode.STORE, key_array(1), host.descriptors(0))
-        await eventually(
-            lambda: len(world.agent._lanes[0].server._by_id[host.session]._running()) == 1
-        )
+        await until(lambda: len(world.agent._lanes[0].server._by_id[host.session]._running()) == 1)
         rkeys = [host.region.rkey]
         taking = asyncio.create_task(world.agent.deregister_memory(opened.session_id, rkeys))
         await asyncio.sleep(0)  # the call is on its way
@@ -368,7 +359,7 @@ async def test_a_session_that_fails_leaves_its_lane() -> None:
         host, _ = await world.open()
         await world.open()
         world.agent._lanes[0].server._on_failure(host.session, "it broke")
-        await eventually(lambda: world.agent._lanes[0].sessions == 0)
+        await until(lambda: world.agent._lanes[0].sessions == 0)
         await world.open()
         assert world.agent._lanes[0].sessions == 1
 

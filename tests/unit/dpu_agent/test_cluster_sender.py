@@ -15,8 +15,8 @@ from dpu_agent.open_tiers import open_blocks
 from kvlane.cluster.limits import WANT_KEYS, WANTS
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.records import WC, new_records
-from tests.support.driver_calls import wait_until
 from tests.support.udp_ends import UdpEnd, udp_ends
+from tests.support.waiting import wait_until
 
 
 def sender_of(holder: UdpEnd) -> Sender:

@@ -15,8 +15,8 @@ from dpu_agent.events.publisher import EventPublisher
 from kvlane.errors import ConfigError, ProtocolError
 from kvlane.events.reader import EventReader
 from kvlane.events.wire import END_OF_REPLAY, decode_batch
-from tests.support.driver_calls import wait_until
 from tests.support.event_rig import KEYS, NAMES, Rig
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -25,6 +24,7 @@ from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_records import Record, hash_of, line_of
 from emulator.command_line.audit import audit
 from kvlane.errors import ConfigError
+from tests.support.waiting import wait_until
 
 LOG = Path("audit.log")
 Lines = list[str]
@@ -45,11 +45,6 @@ def open_log(**settings: Any) -> AuditLog:
     return AuditLog(AuditConfig(**usual | settings))
 
 
-def wait_for(is_true: Callable[[], object]) -> None:
-    while not is_true():
-        time.sleep(0.002)
-
-
 def write_run(count: int = 5, who: str = "alice") -> None:
     """Append a start, ``count`` records and a close."""
     log = open_log(interval_ms=60_000)
@@ -61,7 +56,7 @@ def write_run(count: int = 5, who: str = "alice") -> None:
 def record_and_wait(log: AuditLog) -> None:
     before = log.counters()["audit_records"]
     log.record("alice", "Drain", "agent", "ok")
-    wait_for(lambda: log.counters()["audit_records"] > before)
+    wait_until(lambda: log.counters()["audit_records"] > before, pause_s=0.002)
 
 
 def records() -> list[Record]:
@@ -231,7 +226,7 @@ def test_a_full_disk_and_a_flood_leave_a_counted_gap(
 
     monkeypatch.setattr(os, "write", write_until_full)
     log = open_log(interval_ms=1, queue_records=10)
-    wait_for(lambda: log.counters()["audit_write_errors"])
+    wait_until(lambda: log.counters()["audit_write_errors"], pause_s=0.002)
     for _ in range(100):
         log.record_data("bob", "RETRIEVE", "chat", "ok")
         log.record_data("bob", "STORE", "chat", "denied")

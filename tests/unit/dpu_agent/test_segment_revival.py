@@ -12,9 +12,9 @@ from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import DirectoryVolume
-from tests.support.secured_agent import until
 from tests.support.segment_blocks import Memory, append, contents, delete
 from tests.support.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for, faulty, fill
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -33,7 +33,7 @@ def test_a_device_that_works_again_is_used(
     assert log.troubles() == {str(tmp_path): errno.EROFS}
     with faults.lock:
         setattr(faults, fault, 0)
-    until(lambda: log.revive() or not log.troubles())
+    wait_until(lambda: log.revive() or not log.troubles())
     delete(log, list(append(log, [memory.record(2, 2, 100)]).locations))
     append(log, [memory.record(3, 1, 100)])
     faults.crash(random.Random(seed))
@@ -60,11 +60,11 @@ def test_no_append_follows_pages_that_a_sync_of_compaction_may_have_lost(tmp_pat
     (log, faults), memory = faulty(config := config_for(tmp_path, segments=12)), Memory(BLOCK_BYTES)
     places = [append(log, [memory.record(n, 1, BLOCK_BYTES)]).locations[0] for n in range(9)]
     delete(log, places[:7])
-    until(lambda: log._log.table.find(places[0])[0].is_settled)
+    wait_until(lambda: log._log.table.find(places[0])[0].is_settled)
     faults.fail_syncs = 1
     log.compact_once(1 << 20)
     assert log.troubles()
-    until(lambda: log.revive() or not log.troubles())
+    wait_until(lambda: log.revive() or not log.troubles())
     (later,) = append(log, [memory.record(99, 1, 100)]).locations
     assert incarnation_of(later) > incarnation_of(places[-1])
     log.close()

@@ -23,6 +23,7 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.jit import JIT_ENABLED
 from kvlane.verbs.enums import WrOpcode
 from tests.support.verbs_backends import ALL_ACCESS, Pair
+from tests.support.waiting import wait_until
 
 LARGE = kernels.LARGE_BYTES
 GIVE_UP_S = 60.0
@@ -129,10 +130,7 @@ def test_helpers_begin_with_the_first_large_copy_sleep_without_work_and_end_with
     assert helpers() == before
     copy(channels, np.zeros_like(large), large)
     assert helpers() == before + (2 if JIT_ENABLED else 0)
-    give_up = time.monotonic() + GIVE_UP_S
-    while not channels._helpers.asleep[: helpers() - before].all():
-        assert time.monotonic() < give_up
-        time.sleep(0.001)
+    wait_until(lambda: channels._helpers.asleep[: helpers() - before].all())
     sleeps = channels.counters()["channel_helper_sleeps"]
     time.sleep(0.05)
     assert channels.counters()["channel_helper_sleeps"] == sleeps
@@ -151,10 +149,7 @@ def test_channels_that_nobody_has_any_more_end() -> None:
     large = pattern(LARGE, 7)
     copy(channels, np.zeros_like(large), large)
     del channels
-    give_up = time.monotonic() + GIVE_UP_S
-    while helpers() > before:
-        assert time.monotonic() < give_up
-        time.sleep(0.001)
+    wait_until(lambda: helpers() <= before)
 
 
 def test_a_forked_child_copies_alone() -> None:

@@ -15,6 +15,7 @@ from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.pcie_ends import End
 from tests.support.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair, device_of
+from tests.support.waiting import wait_until
 
 _COUNT = 64
 _FLOOD = 64
@@ -86,11 +87,12 @@ def await_sleep(end: End, rx_messages: int, sleeps: int = 0) -> None:
 
     A thread that only prepares to sleep counts as a sleeper too, and may still find work.
     """
-    give_up = time.monotonic() + PATIENCE_S
     context = end.device.state.context
-    while not (context.rx_messages == rx_messages and context.sleepers and context.sleeps > sleeps):
-        assert time.monotonic() < give_up
-        time.sleep(0.001)
+    wait_until(
+        lambda: context.rx_messages == rx_messages and context.sleepers and context.sleeps > sleeps,
+        PATIENCE_S,
+        pause_s=0.001,
+    )
 
 
 def test_a_device_with_many_idle_connections_sleeps_until_the_bell_rings() -> None:
@@ -153,8 +155,7 @@ def test_a_queue_pair_that_fails_wakes_its_sleeping_peer() -> None:
         pass
     sleeper = threading.Thread(target=near.wait, args=(HOUR_MS,), daemon=True)
     sleeper.start()
-    while not near.state.context.sleepers:
-        assert time.monotonic() < give_up
+    wait_until(lambda: near.state.context.sleepers, PATIENCE_S)
     while qps[1].state is not QpState.ERR:
         assert time.monotonic() < give_up
         far.progress()

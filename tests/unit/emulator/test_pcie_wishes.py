@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -18,6 +17,7 @@ from kvlane.verbs.protocols import QpEndpoint
 from tests.support.call_kernels import sleep_for
 from tests.support.pcie_ends import End, Place
 from tests.support.verbs_backends import PATIENCE_S
+from tests.support.waiting import wait_until
 
 HOUR_NS = 3600 * 1_000_000_000
 SLOT_BYTES = 64 << 10
@@ -67,9 +67,7 @@ def asleep(end: End, patient: bool) -> Iterator[threading.Thread]:
 
     sleeper = threading.Thread(target=sleep, daemon=True)
     sleeper.start()
-    give_up = time.monotonic() + PATIENCE_S
-    while not device.state.context.sleepers:
-        assert time.monotonic() < give_up
+    wait_until(lambda: device.state.context.sleepers, PATIENCE_S)
     yield sleeper
     sleeper.join(PATIENCE_S)
     assert not sleeper.is_alive()

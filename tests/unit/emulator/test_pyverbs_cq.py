@@ -23,8 +23,8 @@ from tests.support.pyverbs_endpoints import (
     connected,
     is_readable,
     poll,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 TIMES = e.IBV_WC_EX_WITH_COMPLETION_TIMESTAMP | e.IBV_WC_EX_WITH_COMPLETION_TIMESTAMP_WALLCLOCK
 

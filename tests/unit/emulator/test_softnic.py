@@ -25,6 +25,7 @@ from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.records import SEND_WR, WC, new_records
 from tests.support.call_kernels import call_through
+from tests.support.waiting import wait_until
 
 GIVE_UP_S = 60.0
 ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_READ
@@ -97,9 +98,7 @@ class Sleeper(threading.Thread):
         self._nic = nic
         self._timeout_ms = timeout_ms
         self.start()
-        give_up = time.monotonic() + GIVE_UP_S
-        while nic.sleepers == 0 and time.monotonic() < give_up:
-            time.sleep(0.001)
+        wait_until(lambda: nic.sleepers or not self.is_alive(), GIVE_UP_S)
 
     def run(self) -> None:
         self._nic.wait(self._timeout_ms, -1)

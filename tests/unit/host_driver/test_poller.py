@@ -6,7 +6,7 @@ import os
 import select
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,6 +19,7 @@ from kvlane.errors import SessionError, TransferError
 from kvlane.verbs.calls import VerbCalls
 from tests.support.loopback_verbs import LoopbackDevice
 from tests.support.scripted_agent import Received, Rig
+from tests.support.waiting import wait_until
 
 PATIENCE_S = 20.0
 FOR_EVER_S = 3 * PATIENCE_S
@@ -94,14 +95,6 @@ def exist() -> ExistOperation:
     return ExistOperation(TimedKeys(np.zeros((1, 32), np.uint8), 1 << 62))
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail("the condition did not come about")
-        time.sleep(0.001)
-
-
 def submitted(poller: Poller) -> tuple[ExistOperation, threading.Event]:
     operation, ended = exist(), threading.Event()
     operation.when_ended(ended.set)
@@ -116,7 +109,7 @@ def first_command(rig: Rig) -> Received:
         received.extend(rig.agent.commands())
         return bool(received)
 
-    until(came)
+    wait_until(came)
     return received[0]
 
 
@@ -133,8 +126,8 @@ def test_a_driver_asleep_is_woken_for_an_operation_of_another_thread(
 
     for number, caller in enumerate(callers, start=1):
         caller.start()
-        until(lambda number=number: came(number))  # type: ignore[misc]
-        until(lambda: callers[0] in device.asleep)
+        wait_until(lambda number=number: came(number))  # type: ignore[misc]
+        wait_until(lambda: callers[0] in device.asleep)
     for item in received:
         rig.agent.answer(item)
     device.kick()
@@ -179,7 +172,7 @@ def test_an_interrupt_that_loses_completions_ends_every_call(
         return count
 
     monkeypatch.setattr(rig.completions, "poll", interrupted)
-    until(lambda: is_fast_asleep(poller, device))  # else its thread takes the answer
+    wait_until(lambda: is_fast_asleep(poller, device))  # else its thread takes the answer
     rig.agent.answer(received)
     mine = exist()
     with pytest.raises(KeyboardInterrupt):
@@ -231,7 +224,7 @@ def test_news_of_another_thread_need_not_wait_for_a_driver_who_never_rests(
     caller = threading.Thread(target=poller.run, args=(mine,))
     caller.start()
     first_command(rig)
-    until(lambda: caller in device.asleep)
+    wait_until(lambda: caller in device.asleep)
     poller.fail(TransferError("the session has ended"))
     caller.join(PATIENCE_S)
     assert isinstance(mine.error, TransferError)
@@ -269,8 +262,8 @@ def test_a_caller_returns_while_another_still_drives(
 
     for number, caller in enumerate(callers, start=1):
         caller.start()
-        until(lambda number=number: came(number))  # type: ignore[misc]
-    until(lambda: poller._waiting == 1)
+        wait_until(lambda number=number: came(number))  # type: ignore[misc]
+    wait_until(lambda: poller._waiting == 1)
     rig.agent.answer(received[1])
     device.kick()
     callers[1].join(PATIENCE_S)
@@ -298,7 +291,7 @@ def test_an_attempt_leaves_what_takes_long_to_the_poller(
     assert not operation.ended
     rig.agent.answer(first_command(rig))
     device.kick()
-    until(lambda: operation.ended)  # without the caller
+    wait_until(lambda: operation.ended)  # without the caller
     poller.finish(operation)
     assert operation.result().all()
 
@@ -310,7 +303,7 @@ def test_an_attempt_does_not_wait_for_who_drives(
     caller = threading.Thread(target=poller.run, args=(driving,))
     caller.start()
     received = first_command(rig)
-    until(lambda: caller in device.asleep)
+    wait_until(lambda: caller in device.asleep)
     poller.attempt(mine)
     assert not mine.ended
     rig.agent.answer(received)
@@ -344,9 +337,9 @@ def test_who_comes_too_late_to_drive_does_not_sleep(
     caller = threading.Thread(target=poller.finish, args=(operation,))
     with poller._lock:
         caller.start()
-        until(lambda: poller._turn_of is operation)
+        wait_until(lambda: poller._turn_of is operation)
         rig.agent.answer(rig.agent.commands()[0])
-        until(lambda: rig.queue.pump(time.monotonic_ns()) and operation.ended)
+        wait_until(lambda: rig.queue.pump(time.monotonic_ns()) and operation.ended)
     caller.join(PATIENCE_S)
     assert not caller.is_alive()
 
@@ -386,11 +379,11 @@ def test_a_thread_that_is_parked_long_takes_a_new_operation_at_once(
 
     def lasting_call(*_: object) -> int:
         poller._wake()
-        until(lambda: poller._is_parked_long)
+        wait_until(lambda: poller._is_parked_long)
         return 0
 
-    until(lambda: poller._thread in poller._device.asleep)  # type: ignore[attr-defined]
+    wait_until(lambda: poller._thread in poller._device.asleep)  # type: ignore[attr-defined]
     monkeypatch.setattr(rig.queue, "call_directly", lasting_call)
     poller.call_directly(Mock(), 0, 0, None, None)
     submitted(poller)
-    until(lambda: rig.queue.in_flight == 1)
+    wait_until(lambda: rig.queue.in_flight == 1)

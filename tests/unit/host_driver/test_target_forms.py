@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from emulator.command_line.main import main
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 COMMANDS = {
     "status": "serving",

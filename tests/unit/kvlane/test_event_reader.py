@@ -11,7 +11,7 @@ import zmq
 from kvlane.events.reader import EventReader
 from kvlane.events.wire import END_OF_REPLAY, encode_batch, stored_event
 from tests.support.blocks import random_keys
-from tests.support.driver_calls import wait_until
+from tests.support.waiting import wait_until
 
 KEYS = random_keys(2)
 STORED = stored_event(KEYS, "GPU", "", 16)

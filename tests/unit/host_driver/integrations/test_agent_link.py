@@ -19,6 +19,7 @@ from kvlane.errors import (
     TransferError,
 )
 from kvlane.namespace import Namespace
+from tests.support.waiting import wait_until
 
 GONE = TransferError("the peer is gone")
 
@@ -82,22 +83,13 @@ def fail(_: object) -> int:
     raise GONE
 
 
-def wait_until_up(link: AgentLink) -> None:
-    pause = threading.Event()
-    for _ in range(10_000):
-        if link.is_up:
-            return
-        pause.wait(0.001)
-    raise AssertionError("it has not come back")
-
-
 def test_an_agent_that_comes_later_is_found(
     agents: Agents, new_link: Callable[[], AgentLink]
 ) -> None:
     agents.outcomes = [AgentUnreachableError("nobody")] * 3
     link = new_link()
     assert link.call(lambda _: 1, otherwise=0) in (0, 1)
-    wait_until_up(link)
+    wait_until(lambda: link.is_up)
     assert link.call(lambda _: 1, otherwise=0) == 1
 
 
@@ -109,7 +101,7 @@ def test_a_lost_agent_costs_one_call_and_no_late_bytes(
     agents.outcomes = [AgentUnreachableError("still starting")]
     assert link.call(fail, otherwise=7) == 7
     assert agents.dpus[0].closed
-    wait_until_up(link)
+    wait_until(lambda: link.is_up)
     assert agents.dpus[1].registered == [memory]
     assert (link.figures.connects, link.figures.failed) == (2, 1)
 
@@ -124,7 +116,7 @@ def test_an_agent_that_can_be_used_again_is_found(
     link = new_link()
     agents.outcomes = [error, error]
     assert link.call(fail, otherwise=7) == 7
-    wait_until_up(link)
+    wait_until(lambda: link.is_up)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +167,7 @@ def test_a_call_that_fails_late_costs_its_own_connection_alone(
     first, second = link.begin(lambda _: begun), link.begin(lambda _: begun)
     assert first.ended is ended
     assert first.result() is None
-    wait_until_up(link)
+    wait_until(lambda: link.is_up)
     assert second.result() is None
     assert link.is_up
     assert [dpu.closed for dpu in agents.dpus] == [True, False]

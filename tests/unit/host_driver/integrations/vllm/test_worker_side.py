@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.worker import WorkerSide
-from tests.support.driver_calls import wait_until
 from tests.support.memory_cache import MemoryCache
 from tests.support.small_engine import nothing
 from tests.support.vllm_requests import FakeLink
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 8
 
