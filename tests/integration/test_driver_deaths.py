@@ -27,16 +27,9 @@ from kvlane.errors import (
     TransferError,
     VerbsError,
 )
-from tests.support.driver_calls import (
-    PATIENCE_S,
-    chain,
-    freeze,
-    payload,
-    start_agent,
-    until,
-    wait_until,
-)
+from tests.support.driver_calls import chain, freeze, payload, shorten_control_calls, start_agent
 from tests.support.repository import SOURCE_ROOTS
+from tests.support.waiting import PATIENCE_S, until, wait_until
 
 SLOT = 1 << 20
 SLOW_LINK = "delay_ms=20"
@@ -183,10 +176,10 @@ def test_a_driver_that_gives_an_agent_up_waits_for_no_word_of_it(
 async def test_closing_does_not_wait_for_every_region_of_an_agent_that_hangs(
     agent: EmulatedAgent,
 ) -> None:
-    config = DriverConfig(control_timeout_ms=1000)
-    dpu = await host_driver.connect(agent.control, config=config)
+    dpu = await host_driver.connect(agent.control)
     buffers = [dpu.alloc(64) for _ in range(100)]
     assert (await dpu.store(chain(dpu, 100), buffers)).ok.all()
+    shorten_control_calls(dpu, 1000)
     freeze(agent.pid)
     freed = [dpu.free(buffer) for buffer in buffers]
     await asyncio.wait_for(dpu.close(), 25)  # 100 calls of 1 s in 2 threads would take 50 s

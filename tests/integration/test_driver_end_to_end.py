@@ -30,7 +30,15 @@ from kvlane.errors import (
     SessionError,
     TransferError,
 )
-from tests.support.driver_calls import BLOCK, chain, freeze, payload, start_agent, until
+from tests.support.driver_calls import (
+    BLOCK,
+    chain,
+    freeze,
+    payload,
+    shorten_control_calls,
+    start_agent,
+)
+from tests.support.waiting import until
 
 SLOT = 65536
 
@@ -119,8 +127,8 @@ async def test_a_closed_connection_refuses_everything(
 async def test_calls_in_flight_end_when_the_connection_is_closed(
     mortal_agent: EmulatedAgent,
 ) -> None:
-    config = DriverConfig(control_timeout_ms=200)
-    dpu = await host_driver.connect(mortal_agent.control, config=config)
+    dpu = await host_driver.connect(mortal_agent.control)
+    shorten_control_calls(dpu, 200)
     keys, blocks = chain(dpu, 50), payload(50)
     freeze(mortal_agent.pid)
     calls = [asyncio.ensure_future(dpu.store(keys, blocks)) for _ in range(40)]
@@ -157,8 +165,9 @@ async def test_a_killed_agent_fails_what_is_in_flight_and_a_new_one_serves(
 async def test_an_agent_that_hangs_costs_a_deadline_and_not_for_ever(
     mortal_agent: EmulatedAgent,
 ) -> None:
-    config = DriverConfig(operation_timeout_ms=200, control_timeout_ms=200)
+    config = DriverConfig(operation_timeout_ms=200)
     dpu = await host_driver.connect(mortal_agent.control, config=config)
+    shorten_control_calls(dpu, 200)
     freeze(mortal_agent.pid)
     with pytest.raises(DeadlineError, match="MATCH did not end in time"):
         await dpu.match(chain(dpu, 2))

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
-import pytest
 
 import host_driver
 from host_driver import Dpu, SyncDpu
@@ -18,9 +15,6 @@ from host_driver.emulated import EmulatedAgent, EmulatedOptions
 
 START_TIMEOUT_MS = 300_000
 BLOCK = 4096
-PATIENCE_S = 30.0
-"""For what must come about; much longer than it takes."""
-_POLL_S = 0.01
 
 
 def start_agent(options: EmulatedOptions | None = None) -> EmulatedAgent:
@@ -45,6 +39,11 @@ def freeze(pid: int) -> None:
     os.waitid(os.P_PID, pid, os.WSTOPPED)
 
 
+def shorten_control_calls(dpu: Dpu, timeout_ms: int) -> None:
+    """After connecting, which a busy machine would not manage in that time."""
+    dpu._session._control.timeout_ms = timeout_ms
+
+
 @contextmanager
 def frozen(pid: int) -> Iterator[None]:
     """A child process that is there and does nothing, for as long as the context."""
@@ -53,21 +52,3 @@ def frozen(pid: int) -> Iterator[None]:
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait on the loop for something to come about."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail("the condition did not come about")
-        await asyncio.sleep(_POLL_S)
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait in this thread for something to come about."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail("the condition did not come about")
-        time.sleep(_POLL_S)
