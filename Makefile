@@ -40,7 +40,7 @@ demo: .venv/.core ## Replay a workload through driver, NIC and agent; TRACE=file
 	$(BIN)/kvlane replay $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS)) $(ARGS)
 
 demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file REQUESTS=n
-	$(BIN)/python -m emulator.cluster $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS))
+	$(BIN)/python -m kvlane_tools.cluster $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS))
 
 test: lint ## Check lint, types and layers, then run the whole suite
 	$(BIN)/pytest -n auto --dist=worksteal
@@ -125,7 +125,7 @@ interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; 
 	$(BIN)/python -m tests.interop.upstream --write-docs $(ARGS)
 
 cluster-soak: setup ## Inject faults into 5,000 simulated clusters and a real one (root); TRACE=file
-	$(BIN)/python -m emulator.world faults --seeds 5000
+	$(BIN)/python -m kvlane_tools.world faults --seeds 5000
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from dpu_agent import descriptors
 from kvlane.errors import CapacityError
-from kvlane.memory_left import memory_left_bytes
+from kvlane.system.memory_left import memory_left_bytes
 
 REMEDIES = {
     "disk_full": "make room on the disk, or lower nvme.capacity_bytes",

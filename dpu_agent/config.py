@@ -1,4 +1,4 @@
-"""The agent's settings. The sections that the driver shares are in ``kvlane.agent_settings``."""
+"""The agent's settings. The driver shares the sections of ``kvlane.settings.agent_settings``."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.cluster.config import ClusterConfig
+from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.fairness.config import FairnessConfig
 from dpu_agent.metrics.tenants import OTHER
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
-from kvlane.agent_settings import DEFAULT_SPIN_US as DEFAULT_SPIN_US
-from kvlane.agent_settings import DataConfig as DataConfig
-from kvlane.agent_settings import HbmConfig as HbmConfig
-from kvlane.agent_settings import MetricsConfig as MetricsConfig
-from kvlane.agent_settings import NvmeConfig as NvmeConfig
-from kvlane.agent_settings import StoreConfig as StoreConfig
-from kvlane.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.limits import DEFAULT_CONTROL_PORT, MAX_QUEUE_DEPTH, MAX_SESSIONS, MAX_TENANT_SHARES
 from kvlane.namespace import Namespace
+from kvlane.settings.agent_settings import DEFAULT_SPIN_US as DEFAULT_SPIN_US
+from kvlane.settings.agent_settings import DataConfig as DataConfig
+from kvlane.settings.agent_settings import HbmConfig as HbmConfig
+from kvlane.settings.agent_settings import MetricsConfig as MetricsConfig
+from kvlane.settings.agent_settings import NvmeConfig as NvmeConfig
+from kvlane.settings.agent_settings import StoreConfig as StoreConfig
+from kvlane.settings.config import parse_endpoint, setting
 from kvlane.tracing import check_collector
 from kvlane.verbs.backends import BACKENDS
 

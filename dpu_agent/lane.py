@@ -19,10 +19,10 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer, DeferredCommand
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.server import OffloadServer
-from dpu_agent.runtime.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 

@@ -1,5 +1,5 @@
-"""``python -m emulator``: the ``emulate`` command."""
+"""``python -m emulator``: the launcher of the ``emulate`` command."""
 
-from emulator.command_line.emulate import emulate
+from importlib import import_module
 
-emulate(prog_name="python -m emulator")
+import_module("kvlane_tools.command_line.emulate").emulate(prog_name="python -m emulator")

@@ -25,8 +25,8 @@ from emulator.nic.softnic import SoftNic
 from emulator.pcie.channels import automatic_channels
 from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
-from kvlane.config import load_mapping, parse_endpoint
 from kvlane.errors import ConfigError, VerbsError
+from kvlane.settings.config import load_mapping, parse_endpoint
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.verbs.protocols import (

@@ -12,10 +12,10 @@ from host_driver.connection.control_pause import calling
 from host_driver.control import DEFAULT_TIMEOUT_MS
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
-from kvlane.config import parse_endpoint
 from kvlane.control.channel import open_channel
 from kvlane.control.status import error_of
 from kvlane.errors import ConfigError
+from kvlane.settings.config import parse_endpoint
 
 _JOIN_TIMEOUT_MS = 15_000
 _HANDOVER_TIMEOUT_MS = 24 * 3_600_000

@@ -22,6 +22,7 @@ _MARKS = {
     "dpu_agent": "segments/segment_log.py",
     "host_driver": "namesakes.py",
     "emulator": "nic/softnic.py",
+    "kvlane_tools": "command_line/emulate.py",
 }
 """Our packages, each with a file that tells another copy of it from a namesake."""
 _ROOT = Path(__file__).resolve().parents[1]

@@ -21,10 +21,10 @@ from dpu_agent.cache._store_kernels import (
     withdraw,
 )
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
-from kvlane._ticket_kernels import enter, leave
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import copy_elements
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.rawmem import copy_elements
 
 _KEY_WORDS = KEY_BYTES // 8
 _PUBLISHED = int(SlotState.PUBLISHED)

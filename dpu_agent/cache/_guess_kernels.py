@@ -6,8 +6,8 @@ import numpy as np
 
 from dpu_agent.cache._slot_kernels import mark_guessed
 from dpu_agent.cache._store_kernels import StoreArrays, publish
-from kvlane._ticket_kernels import enter, leave
 from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import enter, leave
 
 
 @kernel

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.atomics import prefetch
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import array_accessor
+from kvlane.native.atomics import prefetch
+from kvlane.native.rawmem import array_accessor
 
 PRIME = (1 << 31) - 1
 KEY_WORDS = 4

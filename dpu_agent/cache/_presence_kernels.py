@@ -15,9 +15,9 @@ from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, fin
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
 from dpu_agent.cache._store_kernels import StoreArrays
 from dpu_agent.cache.records import record_type
-from kvlane._ticket_kernels import enter, leave
 from kvlane.jit import kernel
-from kvlane.rawmem import copy_elements
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.rawmem import copy_elements
 
 SLOTS_AT_ONCE = 256
 """Slots read under the lock at once. This takes less time than a command with as many keys."""

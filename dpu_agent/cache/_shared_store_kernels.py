@@ -13,8 +13,8 @@ from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._store_kernels import Statuses, StoreArrays
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
-from kvlane._ticket_kernels import enter, leave
 from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import enter, leave
 
 
 @kernel

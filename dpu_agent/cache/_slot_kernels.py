@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 
 class SlotState(IntEnum):

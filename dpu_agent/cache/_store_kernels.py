@@ -23,11 +23,11 @@ from dpu_agent.cache._index_kernels import (
 from dpu_agent.cache._source_kernels import share_of, source_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
-from kvlane.atomics import prefetch
-from kvlane.calls import call
 from kvlane.capsule import KeyStatus
 from kvlane.jit import kernel
-from kvlane.rawmem import keep
+from kvlane.native.atomics import prefetch
+from kvlane.native.calls import call
+from kvlane.native.rawmem import keep
 
 Statuses = NDArray[np.uint8]
 """Shape (n,): a ``KeyStatus`` a key."""
@@ -62,7 +62,7 @@ class StoreArrays(NamedTuple):
     may_refuse: bool
     """Whether the policy may refuse a new block. False if a lower tier could take the block."""
     gate: int
-    """Address of the lock of ``kvlane._ticket_kernels`` that ``_shared_store_kernels`` take."""
+    """Address of the lock of ``_ticket_kernels`` that ``_shared_store_kernels`` take."""
     sources: NDArray[np.uint16]
     """The namespace of each slot's block. Empty unless ``BlockStore.note_sources`` was called."""
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.cache._slot_kernels import SlotState, state_of
-from kvlane._ticket_kernels import enter, leave
-from kvlane.atomics import fetch_add
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import fetch_add
+from kvlane.native.rawmem import words_at
 
 TALLY_WORDS = 2
 """A tally has a tenant's bytes, then the low word of its digest, which all its namespaces share."""

@@ -27,10 +27,10 @@ from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
 from dpu_agent.interface import StoreStats
-from kvlane._ticket_kernels import GATE_WORDS, enter, leave
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
+from kvlane.native._ticket_kernels import GATE_WORDS, enter, leave
 
 _Slots = TypeVar("_Slots", int, SlotArray)
 

@@ -13,13 +13,13 @@ from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.data.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from kvlane import capsule
-from kvlane._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.atomics import load_acquire
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
 from kvlane.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
 from kvlane.jit import kernel
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
-from kvlane.rawmem import (
+from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import (
     array_accessor,
     copy,
     copy_elements,

@@ -19,8 +19,8 @@ from kvlane.cluster.node import Node, Way
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.config import parse_endpoint
 from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError
+from kvlane.settings.config import parse_endpoint
 
 TCP_TIMEOUT_S = 10.0
 _BURST_DATAGRAMS = 64

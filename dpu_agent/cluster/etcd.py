@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from dpu_agent.cluster.config import ClusterConfig
+from dpu_agent.cluster_config import ClusterConfig
 from kvlane.errors import AgentUnreachableError, ConfigError
 
 _TIMEOUT_S = 2

@@ -14,7 +14,7 @@ from dpu_agent.cluster.fetcher import IDLE_S
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.cluster.sender import MOST_SESSIONS, Sender
 from dpu_agent.cluster.sockets import Channel
-from dpu_agent.runtime.worker import DataWorker
+from dpu_agent.data.worker import DataWorker
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of

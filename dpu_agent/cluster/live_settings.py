@@ -14,15 +14,15 @@ from contextlib import aclosing
 from pathlib import Path
 
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.cluster.config import ClusterConfig
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.etcd import poll
 from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
+from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.tenants import Tenants
 from kvlane.cluster.settings import SharedSettings
-from kvlane.config import load_text
 from kvlane.errors import ConfigError, KvlaneError
-from kvlane.key_file import read_keys
+from kvlane.settings.config import load_text
+from kvlane.settings.key_file import read_keys
 
 _LOOK_EVERY_S = 1.0
 _log = logging.getLogger(__name__)

@@ -32,11 +32,11 @@ from dpu_agent.cluster.sockets import Secure, endpoint_text
 from dpu_agent.config import AgentConfig, SessionsConfig
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.worker import DataWorker
 from dpu_agent.events.sources import Sources
 from dpu_agent.lane import Lane
 from dpu_agent.metrics.cluster_catalogue import FIGURES
 from dpu_agent.open_tiers import OpenedTiers
-from dpu_agent.runtime.worker import DataWorker
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
 from dpu_agent.tenants import Tenants

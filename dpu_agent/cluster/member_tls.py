@@ -10,7 +10,7 @@ from dpu_agent.cluster.sockets import Streams
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from kvlane.errors import PermissionDeniedError
 from kvlane.tls import TlsDirectory, TlsFiles, is_agent
-from kvlane.tls_trial import TlsEnd, reason_of, ssl_context
+from kvlane.tls.trial import TlsEnd, reason_of, ssl_context
 
 
 class MemberTls:

@@ -16,7 +16,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.security.guard import prepare_protection
 from kvlane.errors import ConfigError
-from kvlane.key_file import read_keys
+from kvlane.settings.key_file import read_keys
 from kvlane.verbs.backends import open_ports
 from kvlane.verbs.protocols import Device
 

@@ -21,9 +21,9 @@ from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
-from kvlane.config import render
 from kvlane.errors import TransferError
 from kvlane.limits import KEY_BYTES
+from kvlane.settings.config import render
 
 
 def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentService) -> str:

@@ -12,12 +12,12 @@ import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from dpu_agent.cluster.config import ClusterConfig
+from dpu_agent.cluster_config import ClusterConfig
 from kvlane.cluster.limits import MAX_MESSAGE_BYTES
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.config import parse_endpoint
 from kvlane.errors import ConfigError, KvlaneError, PermissionDeniedError, ProtocolError
+from kvlane.settings.config import parse_endpoint
 
 PEER_ERRORS = (OSError, EOFError, UnicodeError, asyncio.TimeoutError, KvlaneError)
 """All that another member, or the way to it, can cause."""

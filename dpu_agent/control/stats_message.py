@@ -8,7 +8,7 @@ from dataclasses import asdict
 from dpu_agent.interface import AgentStats, NamespaceStats, NamespaceTraffic
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
-from kvlane.release import installed_release
+from kvlane.system.release import installed_release
 
 MAX_NAMESPACE_LIST_BYTES = 3 << 20
 """gRPC clients take messages of 4 MiB; the rest is for counters, which are some kilobytes."""

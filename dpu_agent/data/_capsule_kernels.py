@@ -14,7 +14,7 @@ from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.rawmem import array_accessor, bytes_at, copy, record_accessor, words_at
+from kvlane.native.rawmem import array_accessor, bytes_at, copy, record_accessor, words_at
 
 RESULT = np.dtype([("status", "u4"), ("length", "u4"), ("checksum", "u4"), ("generation", "u4")])
 """KEY_RESULT with its three reserved zero bytes as the upper part of the status."""

@@ -27,7 +27,7 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Serving, server_at
 from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at, copy_elements, words_at
+from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)

@@ -7,7 +7,7 @@ from typing import Any
 from dpu_agent.data.state import MARKS, mark_at
 from kvlane.capsule import TRACE_AT, CommandStatus
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native.rawmem import words_at
 
 
 @kernel

@@ -25,7 +25,7 @@ from dpu_agent.data.wants import WANT_BYTES, route_at, want_at
 from kvlane.capsule import HEADER_BYTES, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
-from kvlane.rawmem import record_accessor, words_at
+from kvlane.native.rawmem import record_accessor, words_at
 from kvlane.verbs import _call_kernels as verbs
 from kvlane.verbs.calls import PostResult
 from kvlane.verbs.enums import SendFlags, WrOpcode

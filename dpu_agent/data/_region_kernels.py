@@ -13,7 +13,7 @@ from dpu_agent.data.counting import Words
 from dpu_agent.data.state import command_at
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native.rawmem import words_at
 
 
 @kernel

@@ -29,14 +29,14 @@ from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from dpu_agent.data.wants import bell_at
 from dpu_agent.fairness._quota_kernels import START, WAIT
-from kvlane._clock_kernels import monotonic_ns
-from kvlane._eventfd_kernels import silence
-from kvlane._scheduling_kernels import wait_a_turn
-from kvlane.atomics import load_acquire
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.rawmem import keep, record_accessor, words_at
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._eventfd_kernels import silence
+from kvlane.native._scheduling_kernels import wait_a_turn
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import keep, record_accessor, words_at
 from kvlane.verbs import _call_kernels as verbs
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import WcStatus

@@ -12,10 +12,10 @@ from dpu_agent.data._tier_kernels import depths_of
 from dpu_agent.data.counting import NOWHERE, Depth
 from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
 from dpu_agent.fairness._quota_kernels import START, ask, quota_at, settle
-from kvlane.atomics import load_acquire
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import words_at
 
 BAD_REGION = -1
 """The outcome of a command that was executed, but named memory outside its regions."""

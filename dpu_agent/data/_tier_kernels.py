@@ -17,11 +17,11 @@ from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
-from kvlane.atomics import load_acquire
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import bytes_at, copy, words_at
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import bytes_at, copy, words_at
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""

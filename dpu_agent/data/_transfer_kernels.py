@@ -25,10 +25,10 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
 from dpu_agent.fairness._quota_kernels import quota_at, settle
-from kvlane.calls import call
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import crc32, words_at
+from kvlane.native.calls import call
+from kvlane.native.rawmem import crc32, words_at
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)

@@ -20,15 +20,15 @@ from dpu_agent.data.wants import (
     route_at,
     want_at,
 )
-from kvlane._eventfd_kernels import ring
-from kvlane._ticket_kernels import enter, leave
-from kvlane.atomics import full_fence, load_acquire, store_release
 from kvlane.cluster._placement_kernels import fingerprint_of
 from kvlane.cluster._table_kernels import find
 from kvlane.cluster.limits import WANTS
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import copy, stack_words, words_at
+from kvlane.native._eventfd_kernels import ring
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import full_fence, load_acquire, store_release
+from kvlane.native.rawmem import copy, stack_words, words_at
 
 NO_ROW = -1
 _IDLE, _DUE, _SENT = map(int, WantStage)

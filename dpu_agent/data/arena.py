@@ -19,8 +19,8 @@ class Arena:
     buffer: NDArray[np.uint8]
     """Gives the address and size. Never read its bytes unless ``copier`` is ``SEEN``."""
     copier: int = SEEN
-    """Address of a ``kvlane.calls`` function (destination, source, bytes, 0) that copies to and
-    from device memory. A negative result means failure."""
+    """Address of a ``kvlane.native.calls`` function (destination, source, bytes, 0) that copies
+    to and from device memory. A negative result means failure."""
     owner: object = None
     """An object that must stay alive as long as the buffer."""
 

@@ -33,10 +33,10 @@ from dpu_agent.data.terms import DEFAULT_TERMS, SessionTerms
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import RemoteRegion
-from kvlane._clock_kernels import SCRATCH_WORDS
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError, SessionNotFoundError, VerbsError
 from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_QUEUE_DEPTH
+from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records

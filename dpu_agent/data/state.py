@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dpu_agent.cache._store_kernels import StoreArrays
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.rawmem import int_record, record_accessor
+from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.calls import VerbCalls
 
 SEND_QUEUE_DEPTH = 256

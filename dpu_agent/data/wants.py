@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from kvlane._ticket_kernels import GATE_WORDS
 from kvlane.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
 from kvlane.limits import KEY_BYTES
-from kvlane.rawmem import int_record, record_accessor
+from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.records import new_records
 
 WANT_MAGIC = int.from_bytes(b"KVLW", "little")

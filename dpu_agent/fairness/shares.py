@@ -16,7 +16,7 @@ from dpu_agent.data.terms import SERVICE_CLASSES, SessionTerms, tenant_digest
 from dpu_agent.fairness._quota_kernels import QUOTA
 from dpu_agent.fairness._turn_kernels import TURN
 from dpu_agent.fairness.config import FairnessConfig, TenantQuota
-from kvlane._ticket_kernels import GATE_WORDS
+from kvlane.native._ticket_kernels import GATE_WORDS
 
 _CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)
 _UNLIMITED = TenantQuota()

@@ -22,8 +22,8 @@ from dpu_agent.metrics.figures import (
     TierBelowFigures,
 )
 from dpu_agent.metrics.page import Page
-from kvlane.release import installed_release
-from kvlane.tier_sizes import REMOTE
+from kvlane.settings.tier_sizes import REMOTE
+from kvlane.system.release import installed_release
 
 HBM, MEMORY, NVME = "hbm", "memory", "nvme"
 

@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry, PlatformCollector, ProcessColle
 
 from dpu_agent.metrics.collector import AgentCollector
 from dpu_agent.metrics.figures import AgentFigures
-from kvlane.config import parse_endpoint
 from kvlane.errors import ConfigError
+from kvlane.settings.config import parse_endpoint
 
 _PATIENCE_S = 10.0
 _MOST_SCRAPES = 8

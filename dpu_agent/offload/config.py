@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvlane.codecs.steps import ENCRYPT, QUANTISE, parse_pipeline
-from kvlane.config import setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_OFFLOAD_THREADS
-from kvlane.shown_values import shown
+from kvlane.settings.config import setting
+from kvlane.text.shown_values import shown
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_files import write_durably
 from kvlane.cluster.key_ring import SECRET_BYTES, key_line, parse_keys
 from kvlane.errors import ConfigError
-from kvlane.saved_files import UnreadableFileError, read_text
+from kvlane.text.saved_files import UnreadableFileError, read_text
 
 
 @runtime_checkable

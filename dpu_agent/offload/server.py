@@ -19,6 +19,7 @@ from functools import partial
 import numpy as np
 
 from dpu_agent.data.offloaded import SPARE_WORKSPACES, OffloadedCommand
+from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.batches import (
     BATCH_BYTES,
     LINE_BYTES,
@@ -30,9 +31,8 @@ from dpu_agent.offload.batches import (
 from dpu_agent.offload.decryption import decryption_batches
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, RetrieveWork, Work
-from dpu_agent.runtime.worker import WorkerDeadError
 from kvlane.errors import KvlaneError
-from kvlane.processors import keep_apart
+from kvlane.system.processors import keep_apart
 from kvlane.verbs.enums import AccessFlags, WrOpcode
 from kvlane.verbs.protocols import Device
 from kvlane.verbs.records import SEND_WR

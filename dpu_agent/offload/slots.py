@@ -11,10 +11,10 @@ from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.lane_tier import LaneTier
-from kvlane.calls import PROTOTYPE
 from kvlane.capsule import KeyArray
 from kvlane.errors import StorageError
 from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane.native.calls import PROTOTYPE
 
 
 class SlotBytes:

@@ -38,13 +38,13 @@ from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_
 from dpu_agent.tenants import Tenants
 from dpu_agent.tracing import CommandSpans
 from kvlane.capsule import BOOT_ID_BYTES
-from kvlane.config import parse_endpoint
 from kvlane.errors import ConfigError
 from kvlane.jit import mark_warm
 from kvlane.jit.ahead import compile_sets
 from kvlane.limits import MAX_WORKERS
 from kvlane.namespace import Namespace
-from kvlane.processors import usable_processors
+from kvlane.settings.config import parse_endpoint
+from kvlane.system.processors import usable_processors
 from kvlane.tracing import SpanExport
 from kvlane.verbs.backends import open_device, open_ports
 from kvlane.verbs.protocols import Device

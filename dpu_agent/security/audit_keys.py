@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from dpu_agent.offload.key_files import create_private, sync_directory
 from kvlane.errors import ConfigError
-from kvlane.saved_files import UnreadableFileError, read_text
+from kvlane.text.saved_files import UnreadableFileError, read_text
 
 
 def make_key_pair(path: Path) -> Path:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from dpu_agent.security.audit_records import MAX_LINE_CHARS, Record, is_signed_by, parse_record
 from kvlane.errors import ConfigError
-from kvlane.saved_files import UnreadableFileError, open_text
+from kvlane.text.saved_files import UnreadableFileError, open_text
 
 MAX_PROBLEMS = 100
 _MAX_UNSIGNED_LINES = 500_000

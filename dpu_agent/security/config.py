@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvlane.config import setting
 from kvlane.control.choices import wants_psp
 from kvlane.errors import ConfigError
+from kvlane.settings.config import setting
 
 
 @dataclass(frozen=True, slots=True)

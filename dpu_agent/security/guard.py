@@ -16,9 +16,9 @@ from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.policy import ALLOW_ALL, DELETE, READ, WRITE, parse_policy, read_policy_file
-from kvlane.config import parse_endpoint
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.errors import ConfigError, PermissionDeniedError
+from kvlane.settings.config import parse_endpoint
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.protocols import Device, QpOptions
 

@@ -15,7 +15,7 @@ from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.tickets import Ticket
-from kvlane.rawmem import copy
+from kvlane.native.rawmem import copy
 
 
 @dataclass(eq=False, slots=True)

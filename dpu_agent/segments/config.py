@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES
-from kvlane.config import parse_bytes
 from kvlane.errors import ConfigError
+from kvlane.settings.config import parse_bytes
 
 DIRECT_MODES = ("auto", "require", "off")
 MIN_SEGMENTS = 4

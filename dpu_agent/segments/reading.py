@@ -15,7 +15,7 @@ from dpu_agent.segments.requests import ItemStatus, Read
 from dpu_agent.segments.segment_table import Life, Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.tickets import Ticket
-from kvlane.rawmem import copy, crc32
+from kvlane.native.rawmem import copy, crc32
 
 JOB_BYTES = 1 << 20
 """The most bytes that adjacent records share a read for. Beyond it parallel reads are faster."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.calls import call, exported
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.calls import call, exported
+from kvlane.native.rawmem import copy
 
 
 def _copy_within_host(destination: int, source: int, nbytes: int, _unused: int) -> int:

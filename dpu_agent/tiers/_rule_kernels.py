@@ -1,6 +1,6 @@
 """The tier rules, which the agent's movers and ``kvlane replay --virtual`` both run.
 
-The movers call these functions as plain Python, and ``dpu_agent.planning`` compiles the same
+The movers call these functions as plain Python, and ``kvlane_tools.planning`` compiles the same
 functions. So a rule must be valid numba code and must not call another rule.
 """
 

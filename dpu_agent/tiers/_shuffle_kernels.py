@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvlane.jit import JIT_ENABLED, kernel
-from kvlane.rawmem import bytes_at, copy
+from kvlane.native.rawmem import bytes_at, copy
 
 
 @kernel

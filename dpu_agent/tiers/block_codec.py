@@ -9,7 +9,7 @@ from dpu_agent.segments.layout import PAGE_BYTES, padded
 from dpu_agent.tiers._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.encoded_block import HEADER_BYTES, BlockHeader
 from kvlane.errors import ConfigError, StorageFormatError
-from kvlane.rawmem import crc32
+from kvlane.native.rawmem import crc32
 
 _LEAST_SAVED = 16
 """Compression must save at least 1/16 of the block, and at least one page."""

@@ -31,7 +31,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.encoded_block import HEADER_BYTES, ZSTD
 from dpu_agent.tiers.medium import PollableMedium
-from kvlane.rawmem import crc32
+from kvlane.native.rawmem import crc32
 
 _JOB_BYTES = 1 << 20
 """Small blocks are grouped into jobs of up to this size."""

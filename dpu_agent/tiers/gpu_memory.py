@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.data.arena import Arena
-from kvlane.calls import Callbacks
 from kvlane.errors import ConfigError
+from kvlane.native.calls import Callbacks
 
 _COPY_ANYWHERE = 4
 """cudaMemcpyDefault: CUDA infers the direction from the addresses."""

@@ -10,7 +10,7 @@ from functools import partial
 from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
-from dpu_agent.runtime.worker import DataWorker, WorkerDeadError
+from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.eviction import reserve_blocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.thread import TierThread

@@ -17,7 +17,6 @@ from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
-from dpu_agent.config import NvmeConfig
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
@@ -34,8 +33,9 @@ from kvlane.capsule import KeyArray
 from kvlane.errors import StorageError
 from kvlane.key_names import key_names
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.processors import usable_processors
 from kvlane.seams import Clock
+from kvlane.settings.agent_settings import NvmeConfig
+from kvlane.system.processors import usable_processors
 
 _LOOKS_PER_SEGMENT = 8
 _MARGIN = 0.05

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numba import types
 
-from kvlane.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.jit import external, kernel
-from kvlane.rawmem import stack_words
+from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
+from kvlane.native.rawmem import stack_words
 
 _POLLIN = 1
 _REVENTS_SHIFT, _REVENTS_MASK = 48, 0xFFFF

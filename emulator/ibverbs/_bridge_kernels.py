@@ -17,14 +17,14 @@ from emulator.ibverbs.state import bridge_at, context_at, shared_cq_at, work_que
 from emulator.link.frames import burst_at
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
-from kvlane._clock_kernels import monotonic_ns
-from kvlane._eventfd_kernels import silence
-from kvlane._scheduling_kernels import yield_core
-from kvlane.atomics import fetch_add, full_fence, load_acquire, store_release
-from kvlane.calls import call, exported
 from kvlane.jit import external, kernel
 from kvlane.jit.target import TARGET
-from kvlane.rawmem import array_accessor, stack_words
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._eventfd_kernels import silence
+from kvlane.native._scheduling_kernels import yield_core
+from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
+from kvlane.native.calls import call, exported
+from kvlane.native.rawmem import array_accessor, stack_words
 from kvlane.verbs.enums import SendFlags
 
 _NAPS, _NEWS, _POLLERS, _RETIRED = (

@@ -9,7 +9,7 @@ import numpy as np
 
 from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE
-from kvlane.rawmem import int_record
+from kvlane.native.rawmem import int_record
 
 LIMITS = EngineLimits()
 SUBMISSIONS = 256

@@ -25,9 +25,9 @@ from emulator.pyverbs.config import ADDRESSING
 from emulator.pyverbs.fabric import Port
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
-from kvlane.calls import Callbacks
-from kvlane.descriptors import memfd_create
-from kvlane.processors import keep_apart
+from kvlane.native.calls import Callbacks
+from kvlane.system.descriptors import memfd_create
+from kvlane.system.processors import keep_apart
 from kvlane.verbs.records import new_records
 
 _log = logging.getLogger(__name__)

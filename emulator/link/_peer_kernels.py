@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 PEER = np.dtype(
     [

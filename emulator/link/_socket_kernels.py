@@ -9,7 +9,7 @@ import numpy as np
 from numba import types
 
 from kvlane.jit import external, kernel
-from kvlane.rawmem import bytes_at, record_accessor
+from kvlane.native.rawmem import bytes_at, record_accessor
 
 VECTOR = np.dtype([("base", "i8"), ("nbytes", "i8")])
 """``struct iovec``."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from emulator.link.frames import Burst, Link
-from kvlane.calls import Callbacks
+from kvlane.native.calls import Callbacks
 
 
 class LinkCalls(NamedTuple):
-    """Function addresses (``kvlane.calls``). A burst is passed as ``Burst.address``, unused
+    """Function addresses (``kvlane.native.calls``). A burst is passed as ``Burst.address``, unused
     arguments are 0, and a negative result means that an exception was saved."""
 
     context: int

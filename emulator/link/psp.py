@@ -18,7 +18,7 @@ from emulator.link.frames import Burst, Link
 from emulator.link.mtu import HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.link.psp_cipher import PacketKey, fastest_key_maker
 from emulator.link.psp_keys import MasterKeys, PspGrant
-from kvlane.calls import Callbacks
+from kvlane.native.calls import Callbacks
 from kvlane.seams import Clock
 from kvlane.verbs.records import new_records
 

@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from emulator.link import _psp_kernels as kernels
 from emulator.link._psp_kernels import CLEAR_BYTES, ICV_BYTES, INNER_UDP_AT, SPI_AT
-from kvlane.calls import PROTOTYPE, Callbacks
 from kvlane.errors import VerbsError
+from kvlane.native.calls import PROTOTYPE, Callbacks
 from kvlane.verbs.records import RecordArray, new_records
 
 _log = logging.getLogger(__name__)

@@ -27,8 +27,8 @@ from emulator.link.calls import CompiledLink, LinkCalls
 from emulator.link.frames import Burst
 from emulator.link.gid import gid_of_halves
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, TRUESIZE_FACTOR, enlarge_buffers
-from kvlane.calls import Callbacks
 from kvlane.errors import ConfigError
+from kvlane.native.calls import Callbacks
 from kvlane.verbs.records import new_records
 
 __all__ = ["MAX_PAYLOAD_BYTES", "UdpLink"]

@@ -17,12 +17,12 @@ from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
-from kvlane._clock_kernels import monotonic_ns
-from kvlane._eventfd_kernels import ring, silence
-from kvlane.atomics import full_fence, load_acquire
-from kvlane.calls import call, exported
 from kvlane.jit import kernel
-from kvlane.rawmem import array_accessor, copy, record_accessor, stack_words
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._eventfd_kernels import ring, silence
+from kvlane.native.atomics import full_fence, load_acquire
+from kvlane.native.calls import call, exported
+from kvlane.native.rawmem import array_accessor, copy, record_accessor, stack_words
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC
 

@@ -8,9 +8,9 @@ from emulator.link.faults import FaultPlan
 from emulator.nic import links
 from emulator.nic.links import AUTO_MTU, PCIE, UDP
 from emulator.pcie.channels import AUTO_CHANNELS
-from kvlane.agent_settings import SharedNicOptions
-from kvlane.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.settings.agent_settings import SharedNicOptions
+from kvlane.settings.config import parse_endpoint, setting
 from kvlane.verbs.backends import traffic_class_setting
 
 _PACKET_OPTIONS = (

@@ -22,7 +22,7 @@ from emulator.link.frames import Burst, Link
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
 from emulator.roce.engine import AsyncEvent, RoceEngine
-from kvlane.calls import Callbacks
+from kvlane.native.calls import Callbacks
 from kvlane.seams import Clock
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.records import RecordArray, new_records

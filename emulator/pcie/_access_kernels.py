@@ -9,9 +9,9 @@ from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
 from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
-from kvlane.atomics import full_fence, load_acquire, store_release
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native.atomics import full_fence, load_acquire, store_release
+from kvlane.native.rawmem import words_at
 from kvlane.verbs.enums import AccessFlags, QpState, WcStatus
 
 _REGION_BYTES = int(layout.REGION.itemsize)

@@ -15,9 +15,9 @@ from emulator.pcie._access_kernels import opens
 from emulator.pcie._channel_kernels import sum_over
 from emulator.pcie._completion_kernels import enter_error
 from emulator.pcie._foreign_kernels import fetch_own, store_own
-from kvlane.atomics import store_release
 from kvlane.jit import kernel
-from kvlane.rawmem import publish
+from kvlane.native.atomics import store_release
+from kvlane.native.rawmem import publish
 from kvlane.verbs.enums import AccessFlags, WcStatus
 
 _ADDRESS, _NBYTES, _KEY = 1, 2, 3

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.pcie import layout
-from kvlane.atomics import load_acquire, store_release
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.atomics import load_acquire, store_release
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.records import WC
 

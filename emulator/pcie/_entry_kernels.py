@@ -17,8 +17,8 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie._access_kernels import open_view
 from emulator.pcie._sleep_kernels import kick
 from emulator.pcie.layout import PROGRESS_BYTES, QUEUE_INDEX_MASK, News, context_at, cq_at, qp_at
-from kvlane.calls import exported
 from kvlane.jit import JIT_ENABLED, kernel
+from kvlane.native.calls import exported
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.enums import QpState
 

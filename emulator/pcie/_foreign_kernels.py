@@ -9,9 +9,9 @@ import numpy as np
 from numba import types
 
 from emulator.pcie._completion_kernels import GONE
-from kvlane.atomics import store_release
 from kvlane.jit import external, kernel
-from kvlane.rawmem import copy, record_accessor
+from kvlane.native.atomics import store_release
+from kvlane.native.rawmem import copy, record_accessor
 from kvlane.verbs.enums import WcStatus
 
 UNREACHABLE = -1

@@ -9,9 +9,9 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie import layout
 from emulator.pcie._receive_kernels import receive
 from emulator.pcie._send_kernels import execute, retire
-from kvlane.atomics import load_acquire
-from kvlane.calls import call
 from kvlane.jit import kernel
+from kvlane.native.atomics import load_acquire
+from kvlane.native.calls import call
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import QpState, WrOpcode
 

@@ -10,7 +10,7 @@ from emulator.pcie._access_kernels import opens
 from emulator.pcie._bounce_kernels import serve
 from emulator.pcie._completion_kernels import enter_error, has_room, push
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.records import RECV_WR
 

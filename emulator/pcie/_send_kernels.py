@@ -10,9 +10,9 @@ from emulator.pcie import layout
 from emulator.pcie._access_kernels import LATER, UNREACHABLE, move, opens
 from emulator.pcie._bounce_kernels import FAULTED, STALLED, ask_or_collect, put_chunk
 from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail_oldest, has_room
-from kvlane.atomics import load_acquire
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.records import SEND_WR
 

@@ -15,11 +15,11 @@ from numba import types
 
 from emulator.driving._sleep_kernels import poll_descriptors, watch
 from emulator.pcie.layout import BOARD_SLEEPING, SLEEPING_BITS, News, Sleeping, peer_at
-from kvlane._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane._eventfd_kernels import ring, silence
-from kvlane.atomics import full_fence, load_acquire, store_release
 from kvlane.jit import external, kernel
-from kvlane.rawmem import stack_words
+from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.native._eventfd_kernels import ring, silence
+from kvlane.native.atomics import full_fence, load_acquire, store_release
+from kvlane.native.rawmem import stack_words
 
 _POLLED = 4
 _ATTEND, _BELL, _KICK = 1, 2, 4

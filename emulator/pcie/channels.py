@@ -12,10 +12,10 @@ from functools import partial
 
 from emulator.pcie import _channel_kernels as kernels
 from emulator.pcie._channel_kernels import CHANNELS, HELPER, MAX_PATIENCE_NS
-from kvlane.calls import Callbacks
 from kvlane.jit import JIT_ENABLED
 from kvlane.limits import MAX_CHANNELS
-from kvlane.processors import usable_processors
+from kvlane.native.calls import Callbacks
+from kvlane.system.processors import usable_processors
 from kvlane.verbs.records import RecordArray, new_records
 
 AUTO_CHANNELS = 0

@@ -21,9 +21,9 @@ from emulator.pcie.mapping import advise_huge_pages
 from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
-from kvlane.calls import PROTOTYPE
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.native.calls import PROTOTYPE
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.enums import AccessFlags, QpState
 from kvlane.verbs.protocols import QpEndpoint, QpOptions, RemoteRange, require_registrable

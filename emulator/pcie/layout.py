@@ -9,7 +9,7 @@ from enum import IntEnum, IntFlag
 
 import numpy as np
 
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC
 
 PAGE_BYTES = 4096

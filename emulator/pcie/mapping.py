@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane import descriptors
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
+from kvlane.system import descriptors
 
 _STATUS_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` in stat(2)."""

@@ -17,8 +17,8 @@ from emulator.pcie import layout
 from emulator.pcie.mapping import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
 from emulator.pcie.messages import bell_name
 from emulator.pcie.state import State
-from kvlane.descriptors import pidfd_open
 from kvlane.errors import CapacityError, ProtocolError
+from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import WcStatus
 from kvlane.verbs.protocols import QpEndpoint, QpOptions
 from kvlane.verbs.records import new_records

@@ -15,11 +15,11 @@ from emulator.nic.links import RAW, LinkPlace, open_link
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.fabric_options import fabric_config, fabric_options
 from emulator.pyverbs.loader import installed
-from host_driver.connection.self_test import self_test
 from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
 from kvlane.jit.ahead import compile_sets
 from kvlane.verbs.backends import open_device
+from kvlane.verbs.self_test import self_test
 from kvlane.warm_ups import PYVERBS, device_sets
 
 

@@ -22,8 +22,8 @@ from emulator.nic.links import (
     require_interface,
     require_mtu,
 )
-from kvlane.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.settings.config import parse_endpoint, setting
 
 MAX_DEVICES = 64
 MAX_PORT = 65535

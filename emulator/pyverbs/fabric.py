@@ -24,8 +24,8 @@ from emulator.nic.links import LinkPlace, open_link
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import ADDRESSING, FabricConfig
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent
-from kvlane.descriptors import memfd_create
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.system.descriptors import memfd_create
 from kvlane.verbs.enums import EventType, Mtu
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from emulator.roce._completion_kernels import enter_error, push_event
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff
 from emulator.wire.aeth import UNLIMITED_CREDITS, NakCode
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import EventType, QpType
 
 _NAK_CLASS = 0x60

@@ -12,7 +12,7 @@ from emulator.roce.state import counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.opcode import Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
 
 GRH_BYTES = 40

@@ -16,11 +16,11 @@ from emulator.roce.state import (
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
-from kvlane._summed_copy_kernels import copy_and_sum
-from kvlane.atomics import prefetch
-from kvlane.calls import call
 from kvlane.jit import kernel
-from kvlane.rawmem import copy, copy_past_cache, record_accessor
+from kvlane.native._summed_copy_kernels import copy_and_sum
+from kvlane.native.atomics import prefetch
+from kvlane.native.calls import call
+from kvlane.native.rawmem import copy, copy_past_cache, record_accessor
 from kvlane.verbs.enums import AccessFlags, SendFlags
 
 _WRITE_AHEAD_BYTES = 1024

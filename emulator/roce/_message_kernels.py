@@ -34,7 +34,7 @@ from emulator.roce.state import (
 from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.opcode import Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import publish
+from kvlane.native.rawmem import publish
 from kvlane.verbs.enums import AccessFlags, EventType, QpType, WcFlags, WcOpcode, WcStatus
 
 _SEND_FIRST = int(Opcode.RC_SEND_FIRST)

@@ -8,7 +8,7 @@ from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
 from emulator.roce._message_kernels import copy_request
 from kvlane.jit import kernel
-from kvlane.rawmem import copy
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
 
 _CQE_BYTES = state.CQE.itemsize

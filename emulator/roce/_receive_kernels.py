@@ -17,7 +17,7 @@ from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import EventType, QpState, QpType
 
 _WRITE_FIRST = int(Opcode.RC_RDMA_WRITE_FIRST)

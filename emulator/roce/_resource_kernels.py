@@ -42,7 +42,7 @@ from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.feth import LEVEL_SHIFT, PLACEMENT_MASK, Placement, Selectivity
 from emulator.wire.opcode import Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import publish
+from kvlane.native.rawmem import publish
 from kvlane.verbs.enums import AccessFlags
 
 _PLACEMENTS = int(Placement.GLOBAL | Placement.PERSISTENT)

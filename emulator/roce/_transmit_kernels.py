@@ -30,7 +30,7 @@ from emulator.wire._byte_kernels import put_be
 from emulator.wire.aeth import UNLIMITED_CREDITS
 from emulator.wire.opcode import Opcode
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import AccessFlags, EventType, QpState
 
 _QUOTA = 60

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.rawmem import int_record, record_accessor
+from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.records import WC
 
 FOR_ATOMIC = -1

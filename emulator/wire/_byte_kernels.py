@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 
 
 @kernel

@@ -18,7 +18,7 @@ from kvlane.capsule import (
 )
 from kvlane.jit import kernel
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
-from kvlane.rawmem import array_accessor, copy, record_accessor, words_at
+from kvlane.native.rawmem import array_accessor, copy, record_accessor, words_at
 
 _DESCRIPTOR_BYTES = int(DESCRIPTOR.itemsize)
 _HEADER_WORDS = HEADER_BYTES // 8

@@ -14,12 +14,12 @@ from host_driver.command_queue._response_kernels import (
     response_failure,
 )
 from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Left
-from kvlane._clock_kernels import monotonic_ns
-from kvlane._scheduling_kernels import wait_a_turn
-from kvlane.atomics import load_acquire
 from kvlane.jit import kernel
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.rawmem import copy, record_accessor, words_at
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._scheduling_kernels import wait_a_turn
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import copy, record_accessor, words_at
 from kvlane.verbs import _call_kernels as verbs
 from kvlane.verbs.calls import FAULT, PostResult, VerbCalls
 from kvlane.verbs.enums import WcOpcode, WcStatus

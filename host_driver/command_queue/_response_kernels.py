@@ -18,7 +18,7 @@ from kvlane.capsule import (
 )
 from kvlane.jit import kernel
 from kvlane.limits import CAPSULE_VERSION, MAX_CAPSULE_BYTES
-from kvlane.rawmem import bytes_at, copy, record_accessor, words_at
+from kvlane.native.rawmem import bytes_at, copy, record_accessor, words_at
 
 
 def _offset(header: np.dtype[Any], name: str) -> int:

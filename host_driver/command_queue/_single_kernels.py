@@ -13,7 +13,7 @@ from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.rawmem import bytes_at, copy, record_accessor, words_at
+from kvlane.native.rawmem import bytes_at, copy, record_accessor, words_at
 
 _single_at = record_accessor(SINGLE)
 _LINE_MASK = 63

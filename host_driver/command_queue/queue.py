@@ -22,8 +22,8 @@ from host_driver.command_queue.records import CREDIT, FREE_CREDIT, QUEUE, Failur
 from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation, same_error
-from kvlane._clock_kernels import SCRATCH_WORDS
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
+from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.enums import QpState
 from kvlane.verbs.protocols import CompletionQueue, Device, QueuePair
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from kvlane.limits import MAX_QUEUE_DEPTH
-from kvlane.rawmem import int_record
+from kvlane.native.rawmem import int_record
 
 JOB = int_record(
     "opcode",

@@ -15,7 +15,6 @@ from host_driver.command_queue.poller import Poller
 from host_driver.config import DriverConfig
 from host_driver.connection.data_path import DataPath
 from host_driver.connection.route import toward
-from host_driver.connection.self_test import self_test
 from host_driver.connection.session import Session
 from host_driver.control import AgentCapabilities, ControlClient, ControlSession
 from host_driver.emulated import (
@@ -29,7 +28,6 @@ from host_driver.offload.capabilities import PIPELINES
 from host_driver.regions.block_kernels import warm_up
 from host_driver.tracing import CallSpans
 from kvlane.codecs.steps import parse_pipeline
-from kvlane.config import parse_endpoint
 from kvlane.errors import (
     AgentUnreachableError,
     CapacityError,
@@ -43,6 +41,8 @@ from kvlane.errors import (
 )
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
+from kvlane.settings.config import parse_endpoint
+from kvlane.verbs.self_test import self_test
 from kvlane.warm_ups import DRIVER, PSP, device_sets
 
 _logger = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.warmup_kernels import compile_queue_kernels
 from kvlane.jit import kernel
-from kvlane.rawmem import copy, crc32
+from kvlane.native.rawmem import copy, crc32
 
 
 @kernel

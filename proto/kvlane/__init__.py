@@ -1,1 +1,3 @@
 """Code that agent and driver share: errors, limits, keys, capsules, verbs and the control API."""
+
+from kvlane import former_names  # noqa: F401

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec
 from types import ModuleType
 
 MOVED = {
@@ -23,10 +24,10 @@ MOVED = {
     "dpu_agent.cache.policy.two_q": "dpu_agent.cache.policy.classic",
     "dpu_agent.cache.policy.w_tinylfu": "dpu_agent.cache.policy.classic",
     "dpu_agent.segments.usage": "dpu_agent.segments.state",
-    "dpu_agent.planning.sweep": "dpu_agent.planning.sizing",
-    "dpu_agent.planning.threads": "dpu_agent.planning.planner",
-    "dpu_agent.planning.virtual_prefetch": "dpu_agent.planning.hierarchy",
-    "dpu_agent.planning.virtual_remarks": "dpu_agent.planning.virtual_replay",
+    "dpu_agent.planning.sweep": "kvlane_tools.planning.sizing",
+    "dpu_agent.planning.threads": "kvlane_tools.planning.planner",
+    "dpu_agent.planning.virtual_prefetch": "kvlane_tools.planning.hierarchy",
+    "dpu_agent.planning.virtual_remarks": "kvlane_tools.planning.virtual_replay",
     "dpu_agent.tiers.block_copies": "dpu_agent.tiers.memory_tier",
     "dpu_agent.tiers.compaction": "dpu_agent.tiers.nvme",
     "dpu_agent.tiers.compression_jobs": "dpu_agent.tiers.compressed_medium",
@@ -60,27 +61,27 @@ MOVED = {
     "kvlane.hardware.region": "kvlane.hardware.device",
     "kvlane.hardware.sleepers": "kvlane.hardware.core",
     "kvlane.hardware.work_ring": "kvlane.hardware.requests",
-    "dpu_agent.cli": "emulator.command_line.agent",
+    "dpu_agent.cli": "kvlane_tools.command_line.agent",
     "dpu_agent.control.core": "dpu_agent.interface",
-    "dpu_agent.planning.cli": "emulator.command_line.plan",
-    "dpu_agent.planning.replay_cli": "emulator.command_line.virtual_run",
+    "dpu_agent.planning.cli": "kvlane_tools.command_line.plan",
+    "dpu_agent.planning.replay_cli": "kvlane_tools.command_line.virtual_run",
     "dpu_agent.segments.lane": "dpu_agent.segments.appender",
-    "emulator.bench.cli": "emulator.command_line.bench",
-    "emulator.bench.clock": "emulator.bench.rounds",
-    "emulator.bench.exist": "emulator.bench.lookup",
-    "emulator.bench.limits": "emulator.bench.transfer",
-    "emulator.bench.match": "emulator.bench.lookup",
-    "emulator.bench.memcpy": "emulator.bench.workload",
-    "emulator.bench.peers.redis_port": "emulator.bench.peers.redis",
-    "emulator.bench.peers.resp": "emulator.bench.peers.redis",
-    "emulator.bench.peers.turns": "emulator.bench.peers.interface",
-    "emulator.bench.peers.unix_server": "emulator.bench.peers.streams",
-    "emulator.bench.peers.valkey": "emulator.bench.peers.redis",
-    "emulator.bench.showing": "emulator.bench.report",
-    "emulator.bench.stamped_agent": "emulator.bench.stamps",
-    "emulator.bench.stamped_backend": "emulator.bench.stamps",
-    "emulator.bench.transfer_rows": "emulator.bench.moves",
-    "emulator.cli": "emulator.command_line.emulate",
+    "emulator.bench.cli": "kvlane_tools.command_line.bench",
+    "emulator.bench.clock": "kvlane_tools.bench.rounds",
+    "emulator.bench.exist": "kvlane_tools.bench.lookup",
+    "emulator.bench.limits": "kvlane_tools.bench.transfer",
+    "emulator.bench.match": "kvlane_tools.bench.lookup",
+    "emulator.bench.memcpy": "kvlane_tools.bench.workload",
+    "emulator.bench.peers.redis_port": "kvlane_tools.bench.peers.redis",
+    "emulator.bench.peers.resp": "kvlane_tools.bench.peers.redis",
+    "emulator.bench.peers.turns": "kvlane_tools.bench.peers.interface",
+    "emulator.bench.peers.unix_server": "kvlane_tools.bench.peers.streams",
+    "emulator.bench.peers.valkey": "kvlane_tools.bench.peers.redis",
+    "emulator.bench.showing": "kvlane_tools.bench.report",
+    "emulator.bench.stamped_agent": "kvlane_tools.bench.stamps",
+    "emulator.bench.stamped_backend": "kvlane_tools.bench.stamps",
+    "emulator.bench.transfer_rows": "kvlane_tools.bench.moves",
+    "emulator.cli": "kvlane_tools.command_line.emulate",
     "emulator.cm.registry": "emulator.cm.communication",
     "emulator.roce.attribute_limits": "emulator.roce.attributes",
     "emulator.roce.observer": "emulator.roce.queue_pairs",
@@ -109,21 +110,21 @@ MOVED = {
     "host_driver.registrations": "host_driver.regions.registrations",
     "host_driver.rings": "host_driver.command_queue.rings",
     "host_driver.route": "host_driver.connection.route",
-    "host_driver.self_test": "host_driver.connection.self_test",
+    "host_driver.self_test": "kvlane.verbs.self_test",
     "host_driver.session": "host_driver.connection.session",
     "host_driver.session_watch": "host_driver.connection.session_watch",
     "host_driver.staging": "host_driver.regions.staging",
     "host_driver.transfer": "host_driver.operations.transfer",
-    "host_driver.cli.config": "emulator.command_line.config",
-    "host_driver.cli.replay": "emulator.command_line.replay",
-    "host_driver.cli.replay_room": "emulator.command_line.replay_tiers",
-    "host_driver.cli.replay_tiers": "emulator.command_line.replay_tiers",
-    "host_driver.cli.replay_virtual": "emulator.command_line.replay",
-    "host_driver.cli.status": "emulator.command_line.status",
-    "host_driver.replay.order": "host_driver.replay.runner",
-    "host_driver.replay.tier_counts": "host_driver.replay.tier_watch",
-    "host_driver.replay.tier_sections": "host_driver.replay.page",
-    "host_driver.replay.timeline": "host_driver.replay.report",
+    "host_driver.cli.config": "kvlane_tools.command_line.config",
+    "host_driver.cli.replay": "kvlane_tools.command_line.replay",
+    "host_driver.cli.replay_room": "kvlane_tools.command_line.replay_tiers",
+    "host_driver.cli.replay_tiers": "kvlane_tools.command_line.replay_tiers",
+    "host_driver.cli.replay_virtual": "kvlane_tools.command_line.replay",
+    "host_driver.cli.status": "kvlane_tools.command_line.status",
+    "host_driver.replay.order": "kvlane_tools.replay.runner",
+    "host_driver.replay.tier_counts": "kvlane_tools.replay.tier_watch",
+    "host_driver.replay.tier_sections": "kvlane_tools.replay.page",
+    "host_driver.replay.timeline": "kvlane_tools.replay.report",
     "kvlane.report.axes": "kvlane.report.line_chart",
     "kvlane.trace.block_tokens": "kvlane.trace.reader",
     "kvlane.trace.foreign": "kvlane.trace.shapes",
@@ -131,25 +132,59 @@ MOVED = {
     "kvlane.trace.sessions": "kvlane.trace.request",
     "kvlane.trace.stored": "kvlane.trace.request",
     "kvlane.trace.times": "kvlane.trace.values",
+    "emulator.owner": "kvlane_tools.owner",
+    "host_driver.connection.self_test": "kvlane.verbs.self_test",
+    "dpu_agent.runtime.worker": "dpu_agent.data.worker",
+    "dpu_agent.cluster.config": "dpu_agent.cluster_config",
+    "kvlane.atomics": "kvlane.native.atomics",
+    "kvlane.calls": "kvlane.native.calls",
+    "kvlane.key_batches": "kvlane.native.key_batches",
+    "kvlane.rawmem": "kvlane.native.rawmem",
+    "kvlane.agent_settings": "kvlane.settings.agent_settings",
+    "kvlane.config": "kvlane.settings.config",
+    "kvlane.key_file": "kvlane.settings.key_file",
+    "kvlane.short_names": "kvlane.settings.short_names",
+    "kvlane.tier_sizes": "kvlane.settings.tier_sizes",
+    "kvlane.interpreter": "kvlane.system.interpreter",
+    "kvlane.memory_left": "kvlane.system.memory_left",
+    "kvlane.processors": "kvlane.system.processors",
+    "kvlane.release": "kvlane.system.release",
+    "kvlane.byte_sizes": "kvlane.text.byte_sizes",
+    "kvlane.saved_files": "kvlane.text.saved_files",
+    "kvlane.shown_values": "kvlane.text.shown_values",
+    "kvlane.written_numbers": "kvlane.text.written_numbers",
+    "kvlane.yaml_text": "kvlane.text.yaml_text",
 }
 """Today's module for each former one."""
+
+MOVED_PACKAGES = {
+    "emulator.bench": "kvlane_tools.bench",
+    "emulator.cluster": "kvlane_tools.cluster",
+    "emulator.command_line": "kvlane_tools.command_line",
+    "emulator.diagnosis": "kvlane_tools.diagnosis",
+    "emulator.testing": "kvlane_tools.testing",
+    "emulator.world": "kvlane_tools.world",
+    "host_driver.replay": "kvlane_tools.replay",
+    "dpu_agent.planning": "kvlane_tools.planning",
+}
+"""Today's package for each former one; its modules have kept their names."""
 
 RENAMED = {
     "dpu_agent.data.awaited": {"ColderTier": "TiersBelow"},
     "dpu_agent.data.regions": {"RegionTable": "SessionRegions"},
     "dpu_agent.metrics.catalogue": {"Kind": "MetricKind"},
-    "dpu_agent.planning.profile": {"TierFigures": "TierSpeed"},
+    "kvlane_tools.planning.profile": {"TierFigures": "TierSpeed"},
     "dpu_agent.segments.appender": {"Lane": "Appender"},
     "dpu_agent.segments.state": {"Directory": "LogFolder"},
     "dpu_agent.sessions": {"Session": "HostSession"},
     "dpu_agent.tiers.compressed_medium": {"Job": "CompressionJob"},
-    "emulator.bench.moves": {"Direction": "MoveDirection"},
-    "emulator.bench.peers.processes": {"Server": "PeerProcess"},
-    "emulator.bench.peers.registry": {"Shape": "PeerLoad"},
-    "emulator.bench.peers.interface": {"Peer": "BenchPeer"},
-    "emulator.bench.report": {"Failure": "FailedBench", "Tellable": "Printable"},
-    "emulator.bench.transfer": {"ConcurrentLanes": "ConcurrentHost", "open_lanes": "open_host"},
-    "emulator.bench.workload": {"Lanes": "BenchHost"},
+    "kvlane_tools.bench.moves": {"Direction": "MoveDirection"},
+    "kvlane_tools.bench.peers.processes": {"Server": "PeerProcess"},
+    "kvlane_tools.bench.peers.registry": {"Shape": "PeerLoad"},
+    "kvlane_tools.bench.peers.interface": {"Peer": "BenchPeer"},
+    "kvlane_tools.bench.report": {"Failure": "FailedBench", "Tellable": "Printable"},
+    "kvlane_tools.bench.transfer": {"ConcurrentLanes": "ConcurrentHost", "open_lanes": "open_host"},
+    "kvlane_tools.bench.workload": {"Lanes": "BenchHost"},
     "emulator.link.packet_socket": {"Outbox": "FrameOutbox"},
     "emulator.pcie.messages": {"Kind": "MessageKind"},
     "emulator.pcie.peers": {"Peer": "PeerDevice"},
@@ -168,7 +203,7 @@ RENAMED = {
         "SLOT_BITS": "CREDIT_BITS",
     },
     "host_driver.integrations.lmcache.movement": {"Movers": "TransferLinks"},
-    "host_driver.replay.page": {"sections": "_tier_sections"},
+    "kvlane_tools.replay.page": {"sections": "_tier_sections"},
 }
 """Today's name for each former one, by today's module."""
 
@@ -178,17 +213,17 @@ RELOCATED = {
     },
     "dpu_agent.data.state": {"CommandState": "dpu_agent.data.command_states:CommandState"},
     "emulator.bench.exist": {
-        "run": "emulator.bench.lookup:run_exist",
-        "SIZE": "emulator.bench.lookup:EXIST_SIZE",
+        "run": "kvlane_tools.bench.lookup:run_exist",
+        "SIZE": "kvlane_tools.bench.lookup:EXIST_SIZE",
     },
     "emulator.bench.match": {
-        "run": "emulator.bench.lookup:run_match",
-        "SIZE": "emulator.bench.lookup:MATCH_SIZE",
+        "run": "kvlane_tools.bench.lookup:run_match",
+        "SIZE": "kvlane_tools.bench.lookup:MATCH_SIZE",
     },
     "emulator.pcie.regions": {"require_registrable": "kvlane.verbs.protocols:require_registrable"},
     "host_driver.cli.main": {
-        "FailedCommandError": "emulator.command_line.main:FailedCommandError",
-        "KvlaneGroup": "emulator.command_line.main:KvlaneGroup",
+        "FailedCommandError": "kvlane_tools.command_line.main:FailedCommandError",
+        "KvlaneGroup": "kvlane_tools.command_line.main:KvlaneGroup",
     },
 }
 """Today's ``module:name`` of names that left a module, by former module. Imported on first use."""
@@ -203,12 +238,29 @@ def _find_relocated(module: str, name: str) -> object:
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
+def _todays_name(name: str) -> str | None:
+    if name in MOVED:
+        return MOVED[name]
+    if name in MOVED_PACKAGES:
+        return MOVED_PACKAGES[name]
+    package, _, module = name.rpartition(".")
+    today = _todays_name(package) if package.startswith(tuple(MOVED_PACKAGES)) else None
+    is_ours = today is not None and sys.modules.get(package) is sys.modules.get(today)
+    return f"{today}.{module}" if is_ours else None
+
+
 class _MovedLoader(SourceFileLoader):
+    """``path`` is the file of today's module, so ``python -m`` runs that."""
+
+    def __init__(self, name: str, today: ModuleSpec) -> None:
+        super().__init__(name, str(today.origin))
+        self._today = today.name
+
     def exec_module(self, module: ModuleType) -> None:
         if self.name in RELOCATED:  # merged modules may have used one name for different things
             vars(module)["__getattr__"] = partial(_find_relocated, self.name)
             return
-        sys.modules[self.name] = import_module(MOVED[self.name])  # an import returns this entry
+        sys.modules[self.name] = import_module(self._today)  # an import returns this entry
 
 
 class _RenamedLoader(SourceFileLoader):
@@ -227,14 +279,21 @@ class FormerNames:
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Find the modules of the tables; a file of a user's own goes before a former name."""
-        if name not in MOVED and name not in RENAMED and name not in RELOCATED:
+        if (today := _todays_name(name)) is None and name not in RENAMED and name not in RELOCATED:
             return None
         spec = PathFinder.find_spec(name, path, target)
-        if spec is None and name in MOVED:
-            return ModuleSpec(name, _MovedLoader(name, __file__))
-        if spec is not None and name not in MOVED and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _RenamedLoader(name, spec.loader.path)
-        return spec
+        if today is None:
+            if spec is not None and isinstance(spec.loader, SourceFileLoader):
+                spec.loader = _RenamedLoader(name, spec.loader.path)
+            return spec
+        # A folder without code, such as one with stale bytecode, hides no former name.
+        is_listed = name in MOVED or name in MOVED_PACKAGES
+        if is_listed and spec is not None and spec.origin is not None:
+            return spec
+        if (home := find_spec(today)) is None:
+            return None
+        is_package = home.submodule_search_locations is not None
+        return ModuleSpec(name, _MovedLoader(name, home), origin=home.origin, is_package=is_package)
 
 
 sys.meta_path.insert(0, FormerNames())

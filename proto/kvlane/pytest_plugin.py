@@ -1,4 +1,4 @@
-"""The pytest plugin; ``emulator.testing`` does its work, and docs/testing.md is its manual.
+"""The pytest plugin; ``kvlane_tools.testing`` does its work, and docs/testing.md is its manual.
 
 pytest loads this module in every project that has kvlane installed. So it imports nothing of ours
 until a fixture is used, and it lives outside ``emulator``, a name that the project may use too.
@@ -34,7 +34,7 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     That would parse hundreds of modules anew, and pytest has no public switch for a package.
     """
     marked: set[str] = getattr(pluginmanager.rewrite_hook, "_must_rewrite", set())
-    marked.difference_update({"kvlane", "dpu_agent", "host_driver", "emulator"})
+    marked.difference_update({"kvlane", "dpu_agent", "host_driver", "emulator", "kvlane_tools"})
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -87,23 +87,23 @@ def _options(request: pytest.FixtureRequest, marker: str) -> dict[str, Any]:
 
 @pytest.fixture(scope="session")
 def _kvlane_launcher() -> Iterator[Any]:
-    with closing(_load("emulator.testing.launcher").AgentLauncher()) as launcher:
+    with closing(_load("kvlane_tools.testing.launcher").AgentLauncher()) as launcher:
         yield launcher
 
 
 @pytest.fixture
 def _kvlane_agents(_kvlane_launcher: Any) -> ModuleType:
     """The module of agents. Ask for it first, so that both processes import at the same time."""
-    if "emulator.testing.agents" not in sys.modules:
+    if "kvlane_tools.testing.agents" not in sys.modules:
         _kvlane_launcher.prepare(os.environ)
-    return _load("emulator.testing.agents")
+    return _load("kvlane_tools.testing.agents")
 
 
 @pytest.fixture
 def _kvlane_workspace(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, _kvlane_launcher: Any
 ) -> Iterator[Any]:
-    module = _load("emulator.testing.workspace")
+    module = _load("kvlane_tools.testing.workspace")
     parent = tmp_path_factory.getbasetemp()
     with closing(module.FixtureWorkspace(parent, _kvlane_launcher)) as workspace:
         request.node.stash[_WORKSPACE] = workspace
@@ -114,7 +114,7 @@ def _kvlane_workspace(
 @pytest.fixture
 def rdma_devices(request: pytest.FixtureRequest, _kvlane_workspace: Any) -> Iterator[Any]:
     """Two emulated RDMA devices, which every subprocess of the test finds through libibverbs."""
-    module = _load("emulator.testing.devices")
+    module = _load("kvlane_tools.testing.devices")
     devices = module.RdmaDevices(_kvlane_workspace, **_options(request, "rdma_devices"))
     with pytest.MonkeyPatch.context() as patch:
         for name, value in devices.variables.items():

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from emulator.bench.report import markdown_table, processor
+from kvlane_tools.bench.report import markdown_table, processor
 from tests.c_programs.running import INSTALL, ProgramRun, both_directions, version_of
 from tests.c_programs.table import ROWS, ProgramRow
 from tests.support.repository import ROOT

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.bench.peers.children.nixl_child import NixlEnd
+from kvlane_tools.bench.peers.children.nixl_child import NixlEnd
 from tests.c_programs.side_channel import LOOPBACK, SideChannel
 
 BLOCKS = 1024

@@ -14,11 +14,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from emulator.bench.peers.child import PEERS_FOLDER, PEERS_PYTHON
-from emulator.bench.peers.processes import dying_with_us
 from emulator.cm.rendezvous import has_cm_listener
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
+from kvlane_tools.bench.peers.child import PEERS_FOLDER, PEERS_PYTHON
+from kvlane_tools.bench.peers.processes import dying_with_us
 from tests.c_programs.table import CONDA_PACKAGE, WHEELS, ProgramEnding, ProgramRow
 from tests.support.ports import free_port
 from tests.support.repository import ROOT

@@ -16,11 +16,11 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.control.health import LIVENESS
 from dpu_agent.metrics.catalogue import CATALOGUE
 from dpu_agent.runtime.draining import longest_stop_ms
-from emulator.command_line.overrides import add_settings
-from emulator.diagnosis.checkup import BESIDE_BLOCKS_BYTES
-from kvlane.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
-from kvlane.release import installed_release
+from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
+from kvlane.system.release import installed_release
+from kvlane_tools.command_line.overrides import add_settings
+from kvlane_tools.diagnosis.checkup import BESIDE_BLOCKS_BYTES
 from tests.deployment.tools import CHART, DEPLOY, arguments_of, pod_of, read, rendered, tool
 
 SERVICE = read("kubernetes/dpu-service.yaml")

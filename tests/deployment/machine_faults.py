@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 
 import host_driver
-from host_driver.replay.payload import fill, verify
 from kvlane.errors import CapacityError
-from kvlane.processors import control_groups
+from kvlane.system.processors import control_groups
+from kvlane_tools.replay.payload import fill, verify
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of
 from tests.support.metrics_page import scrape

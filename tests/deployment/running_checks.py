@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from emulator.bench.first_start import FIRST_BLOCK
+from kvlane_tools.bench.first_start import FIRST_BLOCK
 from tests.deployment.tools import arguments_of, pod_of, tool
 from tests.support.repository import ROOT, copy_listed
 from tests.systemd.root import SUITE
@@ -40,7 +40,8 @@ def image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tup
     tool(*buildah, "add", base, work / "debian.tar", "/")
     tool(*buildah, "config", "--env=PIP_NO_INDEX=1", "--env=PIP_FIND_LINKS=/mnt", base)
     tool(*buildah, "commit", base, "base")
-    sources = "pyproject.toml README.md LICENSE proto dpu_agent host_driver emulator deploy"
+    sources = "pyproject.toml README.md LICENSE proto deploy"
+    sources += " dpu_agent host_driver emulator kvlane_tools"
     copy_listed(context := work / "context", sources.split())
     shutil.copy(wheel, context)
     options = "--isolation=chroot", "--format=docker", "--pull-never", f"-v={work}/packages:/mnt:ro"

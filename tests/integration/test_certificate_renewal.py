@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.key_file import add_key
+from kvlane.settings.key_file import add_key
 from tests.support.agent_process import AgentProcess
 from tests.support.certificates import SERVER, authority, contents, key_usage, leaf, write_directory
 from tests.support.waiting import PATIENCE_S, wait_until

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 import host_driver
-from emulator.cluster.local import LocalCluster
 from host_driver import KeyStatus
 from host_driver.cluster_events import ClusterEvents
+from kvlane_tools.cluster.local import LocalCluster
 from tests.support.clusters import (
     BLOCK_BYTES,
     SLOTS,

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from emulator.cluster.local import LocalAgent, LocalCluster
-from emulator.command_line.main import main
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.key_file import add_key
+from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates
+from kvlane_tools.cluster.local import LocalAgent, LocalCluster
+from kvlane_tools.command_line.main import main
 from tests.support.clusters import cluster_of, command, conditions_of, shared, wait_for_cause
 from tests.support.metrics_page import scrape
 from tests.support.ports import free_port

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import host_driver
-from emulator.cluster.local import LocalAgent
 from host_driver import KeyStatus
 from host_driver.control import ControlClient
 from kvlane.errors import AgentUnreachableError
+from kvlane_tools.cluster.local import LocalAgent
 from tests.support.clusters import (
     cluster_of,
     command,

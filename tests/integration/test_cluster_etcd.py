@@ -15,12 +15,12 @@ import pytest
 from aetcd import rpc
 from click.testing import CliRunner
 
-from dpu_agent.cluster.config import ClusterConfig
 from dpu_agent.cluster.etcd import require_etcd_client
-from emulator.command_line.main import main
-from kvlane.config import load_mapping
+from dpu_agent.cluster_config import ClusterConfig
 from kvlane.errors import ConfigError
+from kvlane.settings.config import load_mapping
 from kvlane.tls import make_certificates
+from kvlane_tools.command_line.main import main
 from tests.support.clusters import PATIENT, cluster_of, command, conditions_of, wait_for_cause
 from tests.support.ports import free_port
 from tests.support.requirements import lacking

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from host_driver import KeyStatus
-from kvlane.key_file import add_key
+from kvlane.settings.key_file import add_key
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import (
     BLOCK_BYTES,

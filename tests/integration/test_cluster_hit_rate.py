@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 from click.testing import CliRunner
 
-from emulator.cluster.local import LocalAgent
-from emulator.command_line.main import main
+from kvlane_tools.cluster.local import LocalAgent
+from kvlane_tools.command_line.main import main
 from tests.support.clusters import cluster_of, host_of, keys_of, retrieved, store
 from tests.support.metrics_page import scrape
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from emulator.cluster.local import LocalAgent, LocalCluster
 from host_driver import KeyStatus, Namespace, SyncDpu
 from kvlane.cluster.limits import WANTS
+from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from tests.support.clusters import (
     BLOCK_BYTES,
     SLOTS,

@@ -16,9 +16,9 @@ import pytest
 from emulator.cm.rendezvous import default_folder, has_cm_listener
 from emulator.cm.service import service_of
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
-from emulator.testing.devices import RdmaDevices
-from emulator.testing.programs import StartedProgram
-from emulator.testing.workspace import FixtureWorkspace
+from kvlane_tools.testing.devices import RdmaDevices
+from kvlane_tools.testing.programs import StartedProgram
+from kvlane_tools.testing.workspace import FixtureWorkspace
 from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
 from tests.support.waiting import wait_until

@@ -12,7 +12,7 @@ import pytest
 from dpu_agent.security.audit_keys import make_key_pair
 from host_driver import DriverConfig, connect_sync
 from kvlane.errors import ConfigError
-from kvlane.key_file import add_key
+from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of

@@ -55,7 +55,7 @@ def test_a_module_that_hides_one_of_ours_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["emulator", "kvlane"])
 def test_a_script_with_the_name_of_a_package_runs_once(name: str, tmp_path: Path) -> None:
     script = tmp_path / f"{name}.py"
-    script.write_text("print('run')\nimport host_driver, emulator.owner\n")
+    script.write_text("print('run')\nimport host_driver, kvlane_tools.owner\n")
     said = subprocess.check_output([sys.executable, script], env=environment(), text=True)
     assert said == "run\n"
 

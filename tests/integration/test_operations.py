@@ -17,9 +17,9 @@ from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import host_driver
-from emulator.command_line.main import main
 from kvlane.errors import OverQuotaError
 from kvlane.opi.v1 import lifecycle_pb2, lifecycle_pb2_grpc
+from kvlane_tools.command_line.main import main
 from tests.support.agent_process import spawn
 from tests.support.clusters import cluster_of, host_of, keys_of, retrieved, store
 from tests.support.metrics_page import scrape
@@ -38,7 +38,7 @@ class FileAgent:
         self.write()
         words = "agent", f"--config={self.path}", f"--set=control.health_listen={self.health}"
         words += ("--set=store.block_bytes=16KiB",)  # without it, the file is invalid
-        self.process = undo.enter_context(spawn(*words, module="emulator.command_line.main"))
+        self.process = undo.enter_context(spawn(*words, module="kvlane_tools.command_line.main"))
         undo.callback(self.process.kill)
         assert any("serving at" in line for line in self.process.stderr)
         tenant = host_driver.Namespace(name="a")

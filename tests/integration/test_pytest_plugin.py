@@ -17,11 +17,11 @@ import pytest
 
 from emulator.link.calls import CompiledLink
 from emulator.scapy import read_capture
-from emulator.testing.agents import AgentUnderTest, ClusterUnderTest
-from emulator.testing.devices import RdmaDevices
-from emulator.testing.programs import ProgramFailedError, StartedProgram
-from emulator.testing.workspace import FixtureWorkspace
 from kvlane.errors import AgentUnreachableError, ConfigError, DeadlineError
+from kvlane_tools.testing.agents import AgentUnderTest, ClusterUnderTest
+from kvlane_tools.testing.devices import RdmaDevices
+from kvlane_tools.testing.programs import ProgramFailedError, StartedProgram
+from kvlane_tools.testing.workspace import FixtureWorkspace
 from tests.support.process_ends import has_ended
 from tests.support.repository import ROOT, run_python
 from tests.support.requirements import lacking

@@ -19,11 +19,11 @@ from emulator.pyverbs.addr import AH, AHAttr, GlobalRoute
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import QPAttr
-from host_driver.connection.self_test import self_test
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.verbs.enums import AccessFlags, Mtu, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import SEND_WR, WC, new_records
+from kvlane.verbs.self_test import self_test
 from tests.support.network_namespaces import Host, cable
 from tests.support.pyverbs_endpoints import QKEY, RC, SUCCESS, UD, Endpoint, poll
 from tests.support.repository import ROOT

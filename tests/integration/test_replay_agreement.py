@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.planning.accesses import flatten
-from dpu_agent.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
 from dpu_agent.tiers.eviction import reserve_blocks
-from emulator.command_line.replay import ReplayJob
 from host_driver import DriverConfig
 from host_driver.control import ControlClient
-from host_driver.replay.report import ReplayResult
-from host_driver.replay.runner import ReplayOptions
-from host_driver.replay.workload import Workload
 from kvlane.trace import read_trace
+from kvlane_tools.command_line.replay import ReplayJob
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
+from kvlane_tools.replay.report import ReplayResult
+from kvlane_tools.replay.runner import ReplayOptions
+from kvlane_tools.replay.workload import Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 

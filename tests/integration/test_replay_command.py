@@ -10,11 +10,11 @@ from subprocess import CompletedProcess
 import pytest
 
 import host_driver
-from emulator.command_line.replay import EXIT_WRONG_BYTES, ReplayJob
 from host_driver import DriverConfig
-from host_driver.replay.runner import ReplayOptions
-from host_driver.replay.workload import Workload
 from kvlane.keys import adopted_key
+from kvlane_tools.command_line.replay import EXIT_WRONG_BYTES, ReplayJob
+from kvlane_tools.replay.runner import ReplayOptions
+from kvlane_tools.replay.workload import Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.cache_model import sequential_hits
 from tests.support.repository import ROOT, run_python
@@ -27,7 +27,7 @@ FAULTS = "drop=0.01,dup=0.01,reorder=0.01,corrupt=0.005"
 def replay(*arguments: str) -> CompletedProcess[str]:
     command = [
         "-m",
-        "emulator.command_line.main",
+        "kvlane_tools.command_line.main",
         "replay",
         f"--block-bytes={BLOCK_BYTES}",
         "--json",

@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dpu_agent.config import StoreConfig
-from emulator.command_line.main import main
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
+from kvlane_tools.command_line.main import main
 from tests.support.pyverbs_agent import agent_here
 
 

@@ -7,7 +7,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from host_driver.replay.chat import chat_requests
+from kvlane_tools.replay.chat import chat_requests
 from tests.support.html_page import PageReader
 from tests.support.repository import ROOT, run_python
 
@@ -21,7 +21,7 @@ TOLERANCE = 0.02
 def said_by_replay(*options: str) -> dict[str, Any]:
     command = [
         "-m",
-        "emulator.command_line.main",
+        "kvlane_tools.command_line.main",
         "replay",
         f"--block-bytes={BLOCK_BYTES}",
         "--json",

@@ -20,8 +20,6 @@ from emulator import scapy as ours
 from emulator.backend import open_device
 from emulator.scapy import AETH, BTH, RETH, CommandCapsule, ResponseCapsule, dissect
 from emulator.scapy.roce import LAYERS
-from emulator.testing.agents import AgentUnderTest
-from emulator.testing.workspace import FixtureWorkspace
 from emulator.wire.bth import Bth
 from emulator.wire.icrc import icrc
 from emulator.wire.mad import MadHeader
@@ -30,6 +28,8 @@ from emulator.wire.packet import RocePacket, emit_icrc, pad_count
 from kvlane import capsule
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.protocols import QpOptions
+from kvlane_tools.testing.agents import AgentUnderTest
+from kvlane_tools.testing.workspace import FixtureWorkspace
 
 OVER_IPV4 = IP(src="127.0.0.1", dst="127.0.0.1", id=0, flags="DF")
 

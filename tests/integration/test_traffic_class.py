@@ -13,9 +13,9 @@ from dpu_agent.cluster.opening import open_resources
 from dpu_agent.config import AgentConfig
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
-from kvlane.config import load_mapping
 from kvlane.errors import ConfigError
-from kvlane.key_file import add_key
+from kvlane.settings.config import load_mapping
+from kvlane.settings.key_file import add_key
 from kvlane.verbs.backends import open_device
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import Device, QpOptions

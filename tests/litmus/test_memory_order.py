@@ -14,9 +14,9 @@ from tests.support.repository import copy_listed, run_python
 RECORDED = json.loads(assembly.VERDICTS.read_text())
 _EMIT = """
 import llvmlite.binding as llvm, numba
-from kvlane.atomics import *
+from kvlane.native.atomics import *
 from kvlane.jit import kernel
-from kvlane.rawmem import _release
+from kvlane.native.rawmem import _release
 from kvlane.jit.target import TARGET
 backend = TARGET.choose("aarch64", "cortex-a78")
 @kernel

@@ -6,7 +6,7 @@ import re
 
 import click
 
-from emulator.command_line.main import main
+from kvlane_tools.command_line.main import main
 from tests.support.repository import ROOT
 
 TEXT = (ROOT / "deploy/Containerfile").read_text()

@@ -12,13 +12,13 @@ import pytest
 import yaml
 
 from dpu_agent.config import AgentConfig, DeviceConfig
-from emulator.command_line.agent import CannotStartError
-from emulator.command_line.main import main
 from emulator.nic.options import AUTO_MTU, NicOptions
-from kvlane.config import load_file, load_mapping
 from kvlane.hardware.options import HardwareOptions
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
+from kvlane.settings.config import load_file, load_mapping
 from kvlane.verbs.backends import options_type
+from kvlane_tools.command_line.agent import CannotStartError
+from kvlane_tools.command_line.main import main
 from tests.support.repository import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -151,7 +151,7 @@ def test_image_does_not_run_as_root() -> None:
 def test_image_copies_everything_that_the_build_reads() -> None:
     copied = " ".join(re.findall(r"^COPY (?!--from)(.*) \S+$", CONTAINERFILE, re.M)).split()
     wanted = {"pyproject.toml", "README.md", "LICENSE", "proto"}
-    assert wanted | {"dpu_agent", "host_driver", "emulator"} <= set(copied)
+    assert wanted | {"dpu_agent", "host_driver", "emulator", "kvlane_tools"} <= set(copied)
 
 
 @pytest.mark.parametrize("words", [["kvlane", "fly"], ["kvlane", "status", "--no-such-option"]])

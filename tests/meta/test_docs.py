@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from emulator.command_line.main import SUBCOMMANDS
+from kvlane_tools.command_line.main import SUBCOMMANDS
 from tests.support import documents
 from tests.support.repository import ROOT, listed_files, relative
 

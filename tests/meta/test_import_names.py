@@ -1,4 +1,4 @@
-"""The four import names are ours, and the fifth folder, proto/, takes no name at all."""
+"""The five import names are ours, and the folder proto/ takes no name at all."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.metrics.catalogue import CATALOGUE, MetricKind
-from kvlane.config import load_mapping
+from kvlane.settings.config import load_mapping
 from tests.support.repository import ROOT
 
 TEXT = (ROOT / "docs/monitoring.md").read_text()

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.planning.accesses import flatten
-from dpu_agent.planning.planner import BELADY, plan_rates
 from kvlane.jit import JIT_ENABLED
 from kvlane.trace import read_trace
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.planner import BELADY, plan_rates
 from tests.support.conversation_trace import conversation_trace
 from tests.support.documents import section
 from tests.support.repository import ROOT

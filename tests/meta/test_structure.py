@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from kvlane.former_names import MOVED, RELOCATED, RENAMED
-from tests.support.repository import module_name, package_files, run_python
+from kvlane.former_names import MOVED, MOVED_PACKAGES, RELOCATED, RENAMED
+from tests.support.repository import PACKAGES, module_name, package_files, run_python
 
 
 def our_sources() -> dict[str, str]:
@@ -88,7 +88,31 @@ def test_former_names_import(tmp_path: Path) -> None:
         import_module("host_driver.never_was")
 
 
-@pytest.mark.parametrize("name", ["trace.stored", "report.axes", "hardware.region"])
+def test_modules_of_former_packages_are_todays_modules(tmp_path: Path) -> None:
+    lines = []
+    for old, new in MOVED_PACKAGES.items():
+        for today in map(module_name, package_files()):
+            if f"{today}.".startswith(f"{new}.") and not today.endswith("__main__"):
+                former = today.replace(new, old, 1)
+                lines.append(f"assert find_spec({former!r}).origin == find_spec({today!r}).origin")
+    lines += ["import emulator.bench.peers.redis as old, kvlane_tools.bench.peers.redis as new"]
+    lines += ["assert old is new and find_spec('emulator.bench.never_was') is None"]
+    program = "\n".join(["from importlib.util import find_spec", *lines])
+    done = run_python(["-c", program], cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("module", ["emulator", "emulator.world", "emulator.cluster"])
+def test_released_programs_start(module: str, tmp_path: Path) -> None:
+    done = run_python(["-m", module, "--help"], cwd=tmp_path)
+    assert (done.returncode, "usage" in done.stdout.lower()) == (0, True), done.stderr
+
+
+def test_the_shared_package_has_few_loose_modules() -> None:
+    assert len(list(PACKAGES["kvlane"].glob("*.py"))) <= 12
+
+
+@pytest.mark.parametrize("name", ["config", "trace.stored", "report.axes", "hardware.region"])
 def test_former_shared_module_is_found_without_driver_or_agent(name: str, tmp_path: Path) -> None:
     program = f"from importlib.util import find_spec; assert find_spec('kvlane.{name}')"
     done = run_python(["-c", program], cwd=tmp_path)

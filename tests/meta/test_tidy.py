@@ -183,8 +183,8 @@ def test_control_banned(code: str, instead: str) -> None:
         ("import random\nx = random.Random(7)", "emulator/link/faults.py"),
         ("x = self.random.random()", "emulator/link/faults.py"),
         ("def f(random):\n    return random.random()", "emulator/link/faults.py"),
-        ("import time\nx = time.monotonic_ns()", "dpu_agent/runtime/worker.py"),
-        ("print('x')", "emulator/command_line/main.py"),
+        ("import time\nx = time.monotonic_ns()", "dpu_agent/data/worker.py"),
+        ("print('x')", "kvlane_tools/command_line/main.py"),
         ("import os\nx = os.environ.get('X')", "proto/kvlane/jit/folder.py"),
     ],
 )
@@ -238,7 +238,5 @@ def test_control_dead_modules(code: str) -> None:
 
 
 def test_control_named_modules() -> None:
-    text = (
-        'x = {"emulator": "emulator.backend"}\nkvlane = "emulator.command_line.main:main"\n"a b.c"'
-    )
-    assert tidy.named_modules(text) == {"emulator.backend", "emulator.command_line.main"}
+    text = 'x = {"emulator": "emulator.backend"}\nkvlane = "host_driver.cli.main:main"\n"a b.c"'
+    assert tidy.named_modules(text) == {"emulator.backend", "host_driver.cli.main"}

@@ -14,7 +14,8 @@ import pytest
 from tests.support.repository import PACKAGES, copy_listed, run_python
 
 SOURCES = ["pyproject.toml", "README.md", "LICENSE", "proto"]
-SOURCES += ["dpu_agent", "host_driver", "emulator", "tests", "deploy", "benchmarks"]
+SOURCES += ["dpu_agent", "host_driver", "emulator", "kvlane_tools"]
+SOURCES += ["tests", "deploy", "benchmarks"]
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +44,7 @@ def installed(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-def test_wheel_holds_exactly_the_four_packages(dist: Path) -> None:
+def test_wheel_holds_exactly_our_packages(dist: Path) -> None:
     (wheel,) = dist.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
@@ -52,7 +53,7 @@ def test_wheel_holds_exactly_the_four_packages(dist: Path) -> None:
     assert len(tops) == len(PACKAGES) + 1
     assert {f"{package}/py.typed" for package in PACKAGES} <= names
     assert "kvlane/control/v1/control.proto" in names
-    assert "dpu_agent/planning/profiles/llama-3-70b-fp16.yaml" in names
+    assert "kvlane_tools/planning/profiles/llama-3-70b-fp16.yaml" in names
     assert any(name.endswith("licenses/LICENSE") for name in names)
 
 
@@ -99,7 +100,7 @@ def test_pytest_finds_the_plugin_and_leaves_our_modules_alone(
 
 
 def test_installed_command_answers(installed: Path, tmp_path: Path) -> None:
-    code = "from emulator.command_line.main import main; main(['--help'])"
+    code = "from kvlane_tools.command_line.main import main; main(['--help'])"
     env = {"KVLANE_CACHE_DIR": str(tmp_path)}
     result = run_python(["-c", code], cwd=tmp_path, search=(installed,), env=env)
     assert result.returncode == 0, result.stderr

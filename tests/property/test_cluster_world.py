@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from emulator.world import experiments
-from emulator.world.__main__ import main
-from emulator.world.fault_mix import run_seed
 from kvlane.jit import JIT_ENABLED
+from kvlane_tools.world import experiments
+from kvlane_tools.world.__main__ import main
+from kvlane_tools.world.fault_mix import run_seed
 
 SEEDS = 200 if JIT_ENABLED else 4
 
@@ -55,7 +55,7 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
 ) -> None:
     monkeypatch.setattr(f"kvlane.cluster.{part}", bug)
     told = next(text for text in map(str, map(run_seed, range(30))) if complaint in text)
-    replayed = CliRunner().invoke(main, told.rpartition("emulator.world ")[2])
+    replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output
 

@@ -15,10 +15,10 @@ from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.classic import LruKPolicy, MqPolicy
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.planning.planner import hits_of, simulated_hits
 from kvlane.capsule import KeyStatus
 from kvlane.jit import JIT_ENABLED
 from kvlane.limits import MIN_BLOCK_BYTES
+from kvlane_tools.planning.planner import hits_of, simulated_hits
 from tests.support.access_patterns import as_accesses, zipf_names
 from tests.support.policy_models import MODELS, lru_k, mq
 from tests.support.shares import shares_of

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dpu_agent.cache.policy.base import EvictionPolicy
-from dpu_agent.planning.accesses import Accesses, flatten
-from dpu_agent.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.trace import Request
+from kvlane_tools.planning.accesses import Accesses, flatten
+from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 from tests.support.agent_guesses import AgentGuesses
 from tests.support.plain_policies import PlainPolicy
 from tests.support.tier_model import PlainTier, PlainTiers

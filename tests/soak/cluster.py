@@ -19,11 +19,11 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from emulator.cluster.local import LocalAgent, LocalCluster
-from emulator.cluster.replay import BLOCK_BYTES, ClusterReplay
-from host_driver.replay.workload import Workload
 from kvlane.report.line_chart import as_svg
 from kvlane.report.terminal import terminal_text
+from kvlane_tools.cluster.local import LocalAgent, LocalCluster
+from kvlane_tools.cluster.replay import BLOCK_BYTES, ClusterReplay
+from kvlane_tools.replay.workload import Workload
 from tests.interop import network
 from tests.support.network_namespaces import run_ip
 

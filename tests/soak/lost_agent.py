@@ -20,10 +20,10 @@ from typing import Any
 import numpy as np
 
 import host_driver
-from emulator.cluster.replay import BLOCK_BYTES, DEADLINE_MS
-from host_driver.replay.payload import fill, verify
-from host_driver.replay.workload import Workload
 from kvlane.limits import DEFAULT_CONTROL_PORT
+from kvlane_tools.cluster.replay import BLOCK_BYTES, DEADLINE_MS
+from kvlane_tools.replay.payload import fill, verify
+from kvlane_tools.replay.workload import Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.network_namespaces import Host, cable
 from tests.support.waiting import wait_until

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from emulator.cluster.local import LocalCluster
-from host_driver.replay.payload import fill, verify
+from kvlane_tools.cluster.local import LocalCluster
+from kvlane_tools.replay.payload import fill, verify
 from tests.support.clusters import keys_of
 from tests.support.repository import ROOT
 

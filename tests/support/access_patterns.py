@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dpu_agent.planning.accesses import Accesses, flatten
 from kvlane.trace import Request
+from kvlane_tools.planning.accesses import Accesses, flatten
 
 
 def as_accesses(names: Sequence[int], *, per_request: int = 1) -> Accesses:

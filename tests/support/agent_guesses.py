@@ -10,12 +10,12 @@ from typing import Any, cast
 
 import numpy as np
 
-from dpu_agent.planning.hierarchy import VirtualPrefetch
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.pacing import TokenBucket
 from dpu_agent.tiers.prefetch import NextTurns, Prefetches
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
+from kvlane_tools.planning.hierarchy import VirtualPrefetch
 from tests.support.tier_model import PlainTiers
 
 _ALWAYS_FREE = 1 << 30

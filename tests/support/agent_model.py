@@ -24,9 +24,9 @@ from pathlib import Path
 from random import Random
 
 import host_driver
-from emulator.cluster.local import LocalAgent, LocalCluster
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
+from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from tests.support.clusters import shared
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from kvlane.atomics import fetch_add, full_fence, load_acquire, prefetch, spin_hint, store_release
-from kvlane.calls import call, exported
 from kvlane.jit import kernel
+from kvlane.native.atomics import (
+    fetch_add,
+    full_fence,
+    load_acquire,
+    prefetch,
+    spin_hint,
+    store_release,
+)
+from kvlane.native.calls import call, exported
 from kvlane.verbs import _call_kernels as verbs
 from kvlane.verbs.calls import FAULT, VerbCalls
 from kvlane.verbs.records import WC

@@ -7,8 +7,8 @@ from itertools import count
 
 import numpy as np
 
-from dpu_agent.planning.accesses import Accesses, flatten
 from kvlane.trace import Request
+from kvlane_tools.planning.accesses import Accesses, flatten
 
 Arrivals = list[tuple[float, tuple[int, ...]]]
 """Time in seconds, chain."""

@@ -6,13 +6,13 @@ import json
 
 import numpy as np
 
-from dpu_agent.planning.accesses import flatten
-from dpu_agent.planning.hierarchy import VirtualPrefetch, VirtualTier, run_hierarchy
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers._rule_kernels import DROP
 from dpu_agent.tiers.mover import Pace
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.trace import Request
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.hierarchy import VirtualPrefetch, VirtualTier, run_hierarchy
 from tests.support.capsule_host import key_array
 from tests.support.tier_rig import Rig
 

@@ -13,12 +13,12 @@ import numpy as np
 from click.testing import CliRunner
 
 import host_driver
-from emulator.cluster.local import LocalAgent, LocalCluster
-from emulator.command_line.main import main
 from host_driver import DriverConfig, SyncDpu
 from host_driver.control import ControlClient
-from host_driver.replay.payload import fill, verify
 from kvlane.errors import AgentUnreachableError
+from kvlane_tools.cluster.local import LocalAgent, LocalCluster
+from kvlane_tools.command_line.main import main
+from kvlane_tools.replay.payload import fill, verify
 
 BLOCK_BYTES, SLOTS = 16384, 256
 PATIENT = {"answer_timeout_ms": 9000, "call_timeout_ms": 20_000}

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import plain_length
 from dpu_agent.offload.pipelines import Pipeline, Pipelines
-from emulator.command_line.main import main
 from kvlane.namespace import Namespace
+from kvlane_tools.command_line.main import main
 
 AES = "aes-256-gcm"
 KEY = bytes(range(32))

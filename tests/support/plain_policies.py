@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT, PolicyCalls, SlotArray
-from kvlane.calls import Callbacks
+from kvlane.native.calls import Callbacks
 
 
 class PlainPolicy:

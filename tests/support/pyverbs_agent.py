@@ -33,7 +33,7 @@ AGENT_PROGRAM = """
 import json, sys
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.process import run_agent
-from kvlane.config import load_mapping
+from kvlane.settings.config import load_mapping
 
 def announce(ready):
     print(json.dumps({"control": ready.control, "device": ready.device}), flush=True)

@@ -16,6 +16,7 @@ PACKAGES = {
     "dpu_agent": ROOT / "dpu_agent",
     "host_driver": ROOT / "host_driver",
     "emulator": ROOT / "emulator",
+    "kvlane_tools": ROOT / "kvlane_tools",
 }
 
 

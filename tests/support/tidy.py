@@ -17,7 +17,7 @@ _REGISTRY = re.compile(
     r"py[p]i\.org|python[h]osted\.org|npm[j]s\.org|proxy\.go[l]ang\.org|docker\.[i]o"
     r"|index[-]url|https?://\S+/(?:simple|packages)/"
 )
-_KERNEL_FILE = re.compile(r"(^|/)(\w*kernels|kvlane/(jit/\w+|rawmem|calls|atomics))\.py$")
+_KERNEL_FILE = re.compile(r"(^|/)(\w*kernels|kvlane/(jit/\w+|native/(rawmem|calls|atomics)))\.py$")
 _STACK_ARRAYS = {"stack_words", "stack_bytes"}
 _QUOTED_MODULE = re.compile(r'"([a-z_]\w*(?:\.\w+)+)(?::\w+)?"')
 
@@ -31,7 +31,7 @@ class Ban:
     allowed: str = r"(?!)"
 
 
-_EDGE = r"^(emulator/command_line/|tests/|benchmarks/|scripts/|examples/)"
+_EDGE = r"^(kvlane_tools/command_line/|tests/|benchmarks/|scripts/|examples/)"
 BANS = (
     Ban(
         r"random\.(?!Random$|SystemRandom$)\w+",
@@ -49,9 +49,10 @@ BANS = (
         # Completions, KV events, members, reports, certificates and audit records carry a date.
         # Spans and OPI's Ping do too, and a condition names the jumps of that clock.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/test_pyverbs_cq|dpu_agent/(events|cluster)/opening"
-        r"|proto/kvlane/(report/run|tls|tracing)|dpu_agent/(security/audit|conditions|opi/services))\.py$",
+        r"|proto/kvlane/(report/run|tls/__init__|tracing)"
+        r"|dpu_agent/(security/audit|conditions|opi/services))\.py$",
     ),
-    Ban("print", "click.echo in emulator/command_line, logging elsewhere", _EDGE),
+    Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
     Ban(
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
@@ -62,7 +63,7 @@ BANS = (
         r"os\.(memfd_create|MFD_\w+|pidfd_\w+|P_PIDFD|RWF_\w+|copy_file_range)|fcntl\.F_\w*SEAL\w*"
         r"|signal\.pidfd_send_signal|select\.EPOLLEXCLUSIVE|mmap\.MADV_FREE|socket\.(SOL_RDS"
         r"|SO_INCOMING_CPU|TCP_NOTSENT_LOWAT|IPPROTO_MPTCP|IPV6_(DONTFRAG|(RECV)?PATHMTU))",
-        "kvlane.descriptors or Linux's number, since conda-forge's Python lacks this name",
+        "kvlane.system.descriptors or Linux's number, since conda-forge's Python lacks this name",
     ),
     # It runs the text behind -c, as the interpreter does.
     Ban("eval|exec", "a table of functions", r"^emulator/pyverbs/__main__\.py$"),
@@ -114,8 +115,8 @@ def stray_kernels(tree: ast.AST, path: str) -> list[str]:
 def freed_addresses(tree: ast.AST) -> list[str]:
     """Addresses of a kernel's own arrays, which numba frees after their last mention.
 
-    Memory of the caller and of ``kvlane.rawmem.stack_words`` stays; for other arrays ``keep`` must
-    come after the address is used.
+    Memory of the caller and of ``rawmem.stack_words`` stays; for other arrays ``keep``
+    must come after the address is used.
     """
     return [
         complaint

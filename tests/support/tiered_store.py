@@ -24,7 +24,7 @@ from dpu_agent.tiers.memory_tier import BlockCopies, MemoryTier
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.stacked_mover import Mover, StackedMover
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.rawmem import crc32
+from kvlane.native.rawmem import crc32
 from tests.support.faulty_volume import Faults
 from tests.support.segment_blocks import Memory, fetch, key_of, payload_of
 from tests.support.turns import SlowVolume, Turns

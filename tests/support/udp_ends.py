@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 
 from emulator.backend import EmulatedDevice
 from emulator.nic.options import NicOptions
-from kvlane.config import load_mapping
+from kvlane.settings.config import load_mapping
 from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import SEND_WR, WC, new_records

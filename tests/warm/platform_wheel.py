@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from emulator.bench.first_start import FIRST_BLOCK, install, start
 from kvlane.jit.dispatch import SUFFIX
+from kvlane_tools.bench.first_start import FIRST_BLOCK, install, start
 from tests.support.repository import ROOT
 from tests.warm.sample_project import prepare, run_sample
 

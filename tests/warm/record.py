@@ -19,13 +19,13 @@ from typing import Any
 from dpu_agent.cache.policy.registry import POLICIES
 from kvlane import warm_ups
 from kvlane.jit import catalogue
-from kvlane.processors import usable_processors
+from kvlane.system.processors import usable_processors
 from tests.support.programs import environment
 from tests.support.repository import ROOT, SOURCE_ROOTS
 
 _SERVE = "tests.warm.programs serve"
 _RESTART = "tests.warm.programs restart"
-_KVLANE = "emulator.command_line.main"
+_KVLANE = "kvlane_tools.command_line.main"
 _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
 _VIRTUAL = f"{_KVLANE} replay {_TRACE} --virtual --tier=dram=1GiB --tier=nvme=4GiB"
@@ -49,8 +49,8 @@ def _tests(*names: str) -> str:
 
 RECIPES = {
     "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator",)),
-    warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane"), _POLICY_SETS),
-    "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane")),
+    warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
+    "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
     warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}",), without=_START),
     warm_ups.CLUSTER: Recipe(("tests.warm.programs cluster",), without=_START),
     warm_ups.PYVERBS: Recipe(
@@ -61,7 +61,9 @@ RECIPES = {
         (f"pytest -q {ROOT}/tests/integration/test_ibverbs_library.py -k 'two and test_verb'",),
         without=("nic-udp",),
     ),
-    warm_ups.DRIVER: Recipe((f"{_SERVE} udp", f"{_KVLANE} replay --requests=5"), ("host_driver",)),
+    warm_ups.DRIVER: Recipe(
+        (f"{_SERVE} udp", f"{_KVLANE} replay --requests=5"), ("host_driver", "kvlane_tools.replay")
+    ),
     **{f"policy-{name}": Recipe((f"tests.warm.programs policy {name}",)) for name in POLICIES},
     warm_ups.TENANTS: Recipe(
         (f"{_SERVE} pcie '--set=tenants.a={{share: 0.5, policy: reuse}}'",), without=_START

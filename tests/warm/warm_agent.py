@@ -26,9 +26,9 @@ from host_driver import DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.capsule import CommandFlags, CommandStatus, Opcode
-from kvlane.config import load_file
 from kvlane.errors import DrainingError
 from kvlane.jit import CACHE_DIR, catalogue
+from kvlane.settings.config import load_file
 from tests.support.capsule_host import CapsuleHost, key_array
 from tests.support.driver_calls import chain, payload, start_agent
 from tests.support.repository import SOURCE_ROOTS
@@ -64,7 +64,14 @@ def config_file(folder: Path, link: str) -> Path:
 
 
 def run_warm(cache: Path, config: Path) -> None:
-    command = [sys.executable, "-m", "emulator.command_line.main", "agent", "--config", str(config)]
+    command = [
+        sys.executable,
+        "-m",
+        "kvlane_tools.command_line.main",
+        "agent",
+        "--config",
+        str(config),
+    ]
     path = os.pathsep.join(str(root) for root in SOURCE_ROOTS)
     environment = {**os.environ, "PYTHONPATH": path, "KVLANE_CACHE_DIR": str(cache)}
     subprocess.run([*command, "--warm"], env=environment, check=True)

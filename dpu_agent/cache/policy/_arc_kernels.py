@@ -13,7 +13,7 @@ from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 ONCE, OFTEN = 0, 1
 LISTS = 2

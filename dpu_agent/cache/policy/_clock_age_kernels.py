@@ -15,7 +15,7 @@ from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 STATE = record_type(i8="links slots head capacity blocks writes max_reads")
 """``blocks`` is the length of the list, and ``writes`` counts all insertions."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import bytes_at, record_accessor
+from kvlane.native.rawmem import bytes_at, record_accessor
 
 _SKETCH = record_type(i8="counters row_width sample additions")
 _sketch_at = record_accessor(_SKETCH)

@@ -13,7 +13,7 @@ from dpu_agent.cache.policy._list_kernels import append, new_links, newest, olde
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.errors import ConfigError
 from kvlane.jit import kernel
-from kvlane.rawmem import array_accessor, record_accessor, words_at
+from kvlane.native.rawmem import array_accessor, record_accessor, words_at
 
 FIRST, SECOND, _CLAIMED, _FREE = 0, 1, 2, 3
 _LISTS = 4

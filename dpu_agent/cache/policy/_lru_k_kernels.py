@@ -15,7 +15,7 @@ from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor, words_at
+from kvlane.native.rawmem import record_accessor, words_at
 
 STATE = record_type(i8="links heap slots times ghosts ghost_times head k clock")
 """``times`` and ``ghost_times`` are addresses of K words for each slot, and for each ghost: when

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.records import record_type
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 STATE = record_type(i8="links head")
 """Address of the links, and the list's row."""

@@ -23,7 +23,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
 )
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 KEPT = 32_768
 _SPAN_CAPACITIES = 4

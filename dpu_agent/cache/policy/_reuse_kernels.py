@@ -19,7 +19,7 @@ from dpu_agent.cache.policy._reuse_rank_kernels import consider, head_at, index_
 from dpu_agent.cache.policy._reuse_request_kernels import ask
 from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT
 from kvlane.jit import kernel
-from kvlane.rawmem import words_at
+from kvlane.native.rawmem import words_at
 
 
 @kernel

@@ -12,7 +12,7 @@ import numpy as np
 
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import array_accessor, record_accessor
+from kvlane.native.rawmem import array_accessor, record_accessor
 
 NONE = -1
 

@@ -35,7 +35,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from kvlane.jit import kernel
-from kvlane.rawmem import copy_elements
+from kvlane.native.rawmem import copy_elements
 
 _EFFECT_EVENTS = 10.0
 """The weight of an effect's prior, in events."""

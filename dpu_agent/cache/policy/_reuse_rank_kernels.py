@@ -34,7 +34,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
 )
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor, words_at
+from kvlane.native.rawmem import record_accessor, words_at
 
 _OVERHEAD_MS = 1000.0
 """Added to every expected time, so that very short waits do not inflate an index."""

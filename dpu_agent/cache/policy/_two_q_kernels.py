@@ -12,7 +12,7 @@ from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, remember_bounde
 from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 IN, MAIN = 0, 1
 QUEUES = 2

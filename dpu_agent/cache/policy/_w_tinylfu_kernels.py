@@ -15,7 +15,7 @@ from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.rawmem import record_accessor
+from kvlane.native.rawmem import record_accessor
 
 WINDOW, TRIAL, KEPT = 0, 1, 2
 SEGMENTS = 3

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.policy import _nothing_kernels
 from dpu_agent.cache.records import KernelState
-from kvlane.calls import exported
+from kvlane.native.calls import exported
 
 SlotArray = NDArray[np.int64]
 """Slot numbers."""
@@ -36,7 +36,7 @@ aborted; the block was chosen for demotion; the block stays after all."""
 
 
 class PolicyCalls(NamedTuple):
-    """A policy's functions by address (``kvlane.calls``), for the store's kernels.
+    """A policy's functions by address (``kvlane.native.calls``), for the store's kernels.
 
     For a new key the store calls ``missed``, then ``victim`` and ``removed`` if it is full. It
     calls ``inserted`` when the block is published: maybe much later, and never after an abort. Any
@@ -44,7 +44,7 @@ class PolicyCalls(NamedTuple):
 
     A key is a 62-bit fingerprint (``_index_kernels.identity_of``). An *owner* is a tenant's number,
     or ``ANYBODY``. Unnamed arguments are 0. A negative result other than ``NO_VICTIM`` is a fault,
-    such as an exception in ``kvlane.calls.Callbacks``; the policy is then never called again.
+    such as an exception in ``kvlane.native.calls.Callbacks``; the policy is not called again.
     """
 
     context: int

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import PolicyCalls
-from kvlane.calls import Exported
+from kvlane.native.calls import Exported
 
 
 class PolicyFunctions(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvlane.jit import kernel
-from kvlane.rawmem import int_record, record_accessor
+from kvlane.native.rawmem import int_record, record_accessor
 
 ALPHA_ONE = 1024  # alpha is kept in 1/1024; the comments below name ConnectX's parameters
 INITIAL_ALPHA = 1023  # INITIAL_ALPHA_VALUE

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
-from kvlane.key_batches import adopted_keys
 from kvlane.keys import adopted_key
 from kvlane.limits import KEY_BYTES
+from kvlane.native.key_batches import adopted_keys
 
 _RANK_BYTES = 8
 _MOST_SCOPES = 1 << 16

@@ -7,8 +7,8 @@ import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 
-from kvlane.config import BYTES, setting
 from kvlane.errors import ConfigError
+from kvlane.settings.config import BYTES, setting
 
 
 @dataclass(frozen=True, slots=True)

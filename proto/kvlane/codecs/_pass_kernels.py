@@ -26,7 +26,7 @@ from kvlane.codecs.number_formats import (
 )
 from kvlane.jit import kernel
 from kvlane.jit.target import TARGET
-from kvlane.rawmem import array_accessor, copy, stack_bytes
+from kvlane.native.rawmem import array_accessor, copy, stack_bytes
 
 _NUMBERS = {work: number for number, work in enumerate(PASSES)}
 _FIRST_ENCODE, _FIRST_DECODE = map([work.action for work in PASSES].index, (ENCODE, DECODE))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvlane.config import load_mapping
 from kvlane.hardware.binding import load_binding
 from kvlane.hardware.device import HardwareDevice
 from kvlane.hardware.options import HardwareOptions
+from kvlane.settings.config import load_mapping
 
 options_type = HardwareOptions
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvlane.config import setting
 from kvlane.errors import ConfigError
+from kvlane.settings.config import setting
 from kvlane.verbs.backends import traffic_class_setting
 from kvlane.verbs.enums import Mtu
 

@@ -12,11 +12,11 @@ import sys
 import threading
 from collections.abc import Iterable, Sequence
 
-from kvlane.interpreter import module_arguments
 from kvlane.jit import JIT_ENABLED, catalogue, folder, shipped
 from kvlane.jit.origin import digest_of
 from kvlane.jit.progress import Patience, Progress, Say, to_stderr
-from kvlane.processors import usable_processors
+from kvlane.system.interpreter import module_arguments
+from kvlane.system.processors import usable_processors
 
 WORKER = module_arguments("kvlane.jit.worker")
 STALL_NS = 300_000_000_000

@@ -15,8 +15,8 @@ from typing import Any
 import numba
 from numba import types
 
-from kvlane.calls import entry_by_address
 from kvlane.jit.dispatch import Entry
+from kvlane.native.calls import entry_by_address
 
 FILE = Path(__file__).with_name("entries.json")
 BY_ADDRESS = "by address"

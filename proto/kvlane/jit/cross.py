@@ -21,7 +21,7 @@ from kvlane.jit import catalogue, folder, shipped
 from kvlane.jit.dispatch import SUFFIX
 from kvlane.jit.origin import digest_of, origin
 from kvlane.jit.target import TARGET
-from kvlane.processors import usable_processors
+from kvlane.system.processors import usable_processors
 
 ARM = "aarch64"
 _MOST_WORKERS = 4

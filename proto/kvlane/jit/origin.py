@@ -22,7 +22,7 @@ import llvmlite.binding as llvm
 import numba
 import numpy as np
 
-_PACKAGES = ("kvlane", "dpu_agent", "host_driver", "emulator")
+_PACKAGES = ("kvlane", "dpu_agent", "host_driver", "emulator", "kvlane_tools")
 _NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "DEBUGINFO_DEFAULT", "LOOP_VECTORIZE", "SLP_VECTORIZE")
 _AT_HWCAP = 16
 _ARM_FEATURES = {
@@ -94,7 +94,7 @@ def digest_of(*parts: object) -> str:
 def _sources_digest() -> str:
     files = _module_files()
     pending = [name for name in files if name.endswith("kernels")]
-    pending += ["kvlane.jit", "kvlane.rawmem"]
+    pending += ["kvlane.jit", "kvlane.native.rawmem"]
     digests: dict[str, str] = {}
     while pending:
         name = pending.pop()

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from kvlane.release import installed_release
+from kvlane.system.release import installed_release
 
 _KEY = "kvlane.run"
 

@@ -11,9 +11,9 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Any
 
-from kvlane.shown_values import shown
+from kvlane.text.shown_values import shown
+from kvlane.text.written_numbers import read_number
 from kvlane.trace.request import MAX_BLOCK_ID
-from kvlane.written_numbers import read_number
 
 _ONLY_INTEGERS = {int}
 _LEAST_SIGNED = -(1 << 63)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvlane.atomics import load_acquire
-from kvlane.calls import call
 from kvlane.jit import kernel
+from kvlane.native.atomics import load_acquire
+from kvlane.native.calls import call
 from kvlane.verbs.calls import VerbCalls
 
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any, Literal, Protocol, cast
 
-from kvlane.config import setting
 from kvlane.errors import ConfigError
+from kvlane.settings.config import setting
 from kvlane.verbs.protocols import Device
 
 BACKENDS: dict[str, str] = {"emulator": "emulator.backend", "pyverbs": "kvlane.hardware.backend"}
@@ -20,7 +20,7 @@ class Backend(Protocol):
     """The top-level names of a backend module."""
 
     options_type: type
-    """The dataclass of settings (``kvlane.config``) that ``open_device`` reads options into."""
+    """The dataclass of settings that ``open_device`` reads options into."""
 
     def open_device(self, options: Mapping[str, object]) -> Device:
         """Open the NIC that ``options`` describe; ``ConfigError`` names what is wrong in them."""

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from kvlane.calls import PROTOTYPE
 from kvlane.errors import QueueFullError, VerbsError
+from kvlane.native.calls import PROTOTYPE
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, RecordArray
 
 FAULT = -1
@@ -31,7 +31,7 @@ class PostResult(IntEnum):
 
 
 class VerbCalls(NamedTuple):
-    """Function addresses (``kvlane.calls``); unused arguments are 0. Use ``Device.hold``."""
+    """Function addresses (``kvlane.native.calls``); unused arguments are 0. Use ``Device.hold``."""
 
     context: int
     """First argument of every function."""

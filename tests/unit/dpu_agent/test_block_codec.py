@@ -21,9 +21,9 @@ from dpu_agent.tiers.encoded_block import (
     BlockHeader,
     as_blocks,
 )
-from emulator.bench.kv_blocks import kv_block
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane_tools.bench.kv_blocks import kv_block
 from tests.support.cold_payloads import BlockMemory, noise, numbers
 
 BLOCK_BYTES = 256 << 10

@@ -6,10 +6,10 @@ import socket
 
 import pytest
 
-from dpu_agent.cluster.config import ClusterConfig
 from dpu_agent.cluster.sockets import bind
-from kvlane.config import load_text, render
+from dpu_agent.cluster_config import ClusterConfig
 from kvlane.errors import ConfigError
+from kvlane.settings.config import load_text, render
 
 MEMBER = "listen: 127.0.0.1:0\nkey_file: keys\n"
 

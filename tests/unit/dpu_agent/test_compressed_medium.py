@@ -23,7 +23,7 @@ from dpu_agent.tiers.compressed_medium import CompressedMedium
 from dpu_agent.tiers.encoded_block import RAW, ZSTD, BlockHeader, as_blocks
 from dpu_agent.tiers.medium import PollableMedium
 from kvlane.errors import ConfigError
-from kvlane.rawmem import crc32
+from kvlane.native.rawmem import crc32
 from tests.support.cold_payloads import BlockMemory, noise, numbers
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import TIMEOUT_S, key_of

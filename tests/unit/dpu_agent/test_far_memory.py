@@ -8,8 +8,8 @@ import zlib
 import numpy as np
 
 from dpu_agent.data.state import STAGING_BYTES
-from kvlane.calls import Callbacks
 from kvlane.capsule import KeyStatus, Opcode
+from kvlane.native.calls import Callbacks
 from tests.support.capsule_host import BLOCK_BYTES, ServerRig, key_array
 
 

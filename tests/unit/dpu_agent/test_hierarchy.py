@@ -7,11 +7,11 @@ from itertools import product
 import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.planning.accesses import Accesses, flatten
-from dpu_agent.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
-from dpu_agent.planning.planner import hits_of
 from kvlane.jit import JIT_ENABLED
 from kvlane.trace import Request, read_trace
+from kvlane_tools.planning.accesses import Accesses, flatten
+from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
+from kvlane_tools.planning.planner import hits_of
 from tests.support.access_patterns import as_accesses, zipf_names
 from tests.support.chain_traffic import Names, chats, trace_of
 from tests.support.conversation_trace import conversation_trace

@@ -12,7 +12,7 @@ import pytest
 from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
-from dpu_agent.runtime.worker import DataWorker
+from dpu_agent.data.worker import DataWorker
 from dpu_agent.tiers.lane_tier import LaneTier
 from dpu_agent.tiers.thread import Resume, TierThread
 from kvlane.capsule import Opcode

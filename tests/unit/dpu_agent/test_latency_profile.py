@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.planning.profile import DEFAULT_PROFILE, load_profile, shipped_profiles
 from kvlane.errors import ConfigError
-from kvlane.tier_sizes import TIER_NAMES
+from kvlane.settings.tier_sizes import TIER_NAMES
+from kvlane_tools.planning.profile import DEFAULT_PROFILE, load_profile, shipped_profiles
 
 
 @pytest.mark.parametrize("name", shipped_profiles())

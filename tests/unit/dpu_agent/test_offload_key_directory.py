@@ -19,10 +19,10 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import KeyService, MasterKeyFile
 from dpu_agent.offload.pipelines import Pipelines
-from emulator.command_line.main import main
 from kvlane.cluster.key_ring import key_line
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
+from kvlane_tools.command_line.main import main
 from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 
 PLAIN = BLOCK.tobytes()

@@ -25,12 +25,12 @@ from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.summing import crc32_of
-from kvlane.calls import Callbacks
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode, Response
 from kvlane.codecs.steps import Step, pack_steps
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-from kvlane.rawmem import copy
+from kvlane.native.calls import Callbacks
+from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import RemoteRange
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.planning.planner import BOUNDS, hits_of
-from emulator.command_line.main import main
-from emulator.command_line.plan import MAX_CAPACITY_BLOCKS
+from kvlane_tools.command_line.main import main
+from kvlane_tools.command_line.plan import MAX_CAPACITY_BLOCKS
+from kvlane_tools.planning.planner import BOUNDS, hits_of
 from tests.support.access_patterns import as_accesses, zipf_names
 
 

@@ -11,12 +11,12 @@ from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy._reuse_history_kernels import KEPT
 from dpu_agent.cache.policy._reuse_layout_kernels import BINS, EDGES_MS, MAX_AWAITED
 from dpu_agent.cache.policy.reuse import ReusePolicy
-from dpu_agent.planning._simulation_kernels import simulate
-from dpu_agent.planning.accesses import Accesses, flatten
-from dpu_agent.planning.planner import hits_of
 from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
 from kvlane.trace import Request, read_trace
+from kvlane_tools.planning._simulation_kernels import simulate
+from kvlane_tools.planning.accesses import Accesses, flatten
+from kvlane_tools.planning.planner import hits_of
 from tests.support.call_kernels import call_through
 from tests.support.chain_traffic import KINDS, Names, chats, documents, trace_of
 from tests.support.conversation_trace import conversation_trace

@@ -22,8 +22,8 @@ from click.testing import CliRunner, Result
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_records import Record, hash_of, line_of
-from emulator.command_line.audit import audit
 from kvlane.errors import ConfigError
+from kvlane_tools.command_line.audit import audit
 from tests.support.waiting import wait_until
 
 LOG = Path("audit.log")

@@ -11,17 +11,17 @@ from dpu_agent.interface import Applicant
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.policy import parse_policy
-from emulator.command_line.agent_report import AgentReport
-from emulator.command_line.status import screen
 from host_driver import DriverConfig, Namespace
 from host_driver.control import AgentCapabilities
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
-from kvlane.config import load_mapping
 from kvlane.control.v1.control_pb2 import GetStatsResponse
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.report.terminal import terminal_text
+from kvlane.settings.config import load_mapping
 from kvlane.tls import TlsDirectory, is_agent, make_certificates
+from kvlane_tools.command_line.agent_report import AgentReport
+from kvlane_tools.command_line.status import screen
 from tests.support.secured_agent import HOST, POLICY
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.planning.hierarchy import VirtualTier
-from dpu_agent.planning.sizing import (
+from kvlane_tools.planning.hierarchy import VirtualTier
+from kvlane_tools.planning.sizing import (
     CurvePoint,
     curve_capacities,
     hit_rate_by_size,

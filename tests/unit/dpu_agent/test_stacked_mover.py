@@ -11,8 +11,8 @@ import pytest
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.tiers.mover import Pace
 from dpu_agent.tiers.promotion import Wish
-from kvlane.calls import Callbacks
 from kvlane.capsule import KeyStatus
+from kvlane.native.calls import Callbacks
 from tests.support.capsule_host import key_array
 from tests.support.lower_tier_rig import BLOCK_BYTES, StackRig
 

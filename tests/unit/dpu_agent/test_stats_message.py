@@ -11,7 +11,7 @@ from dpu_agent.interface import AgentStats, NamespaceStats, NamespaceTraffic, St
 from dpu_agent.sessions import MAX_NAMESPACES
 from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 from kvlane.namespace import Namespace
-from kvlane.release import installed_release
+from kvlane.system.release import installed_release
 
 GRPC_DEFAULT_BYTES = 4 << 20
 TRAFFIC = NamespaceTraffic(keys_looked_up=4, keys_found=3, stored_bytes=2, retrieved_bytes=1)

@@ -15,9 +15,9 @@ from dpu_agent.tenant_names import UnmatchedEntries, tenant_of
 from dpu_agent.tenants import Tenants
 from host_driver.integrations.naming import named_by_content, of_tenant
 from kvlane.capsule import CommandStatus, Opcode
-from kvlane.config import load_text
 from kvlane.errors import CodecError, ConfigError
 from kvlane.namespace import Namespace
+from kvlane.settings.config import load_text
 from tests.support.capsule_host import BLOCK_BYTES
 from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 from tests.support.shared_lane import SharedLane, limited, send

@@ -9,10 +9,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dpu_agent.planning.accesses import flatten
-from dpu_agent.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.trace import Request
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 
 BLOCK_BYTES = 1000
 DRAM_BLOCKS = 24

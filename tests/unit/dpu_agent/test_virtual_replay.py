@@ -12,15 +12,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.planning.accesses import flatten
-from dpu_agent.planning.costs import first_token_ms, load_ms, prefill_of, tokens_left
-from dpu_agent.planning.planner import BOUNDS
-from dpu_agent.planning.profile import LatencyProfile, load_profile
-from emulator.command_line.main import main
-from host_driver.replay.chat import chat_requests
 from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
 from kvlane.trace import Request
+from kvlane_tools.command_line.main import main
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.costs import first_token_ms, load_ms, prefill_of, tokens_left
+from kvlane_tools.planning.planner import BOUNDS
+from kvlane_tools.planning.profile import LatencyProfile, load_profile
+from kvlane_tools.replay.chat import chat_requests
 from tests.support.html_page import PageReader
 
 REQUESTS = 60 if JIT_ENABLED else 14
@@ -292,7 +292,7 @@ def test_wrong_options_are_named(tmp_path: Path, options: list[str], complaint: 
 def test_a_report_that_cannot_be_written_is_named_before_the_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("emulator.command_line.virtual_run.replay_virtually", None)
+    monkeypatch.setattr("kvlane_tools.command_line.virtual_run.replay_virtually", None)
     result = run(tmp_path, *TIERS, "--report", str(tmp_path / "none" / "report.html"))
     assert result.exit_code == 2
     assert "name a file in a folder" in result.output
@@ -304,7 +304,7 @@ def test_figures_are_said_though_the_report_fails(
     def fail(path: Path, _text: str) -> None:
         raise ConfigError(f"{path}: the disk is full")
 
-    monkeypatch.setattr("emulator.command_line.virtual_run.write_page", fail)
+    monkeypatch.setattr("kvlane_tools.command_line.virtual_run.write_page", fail)
     result = run(tmp_path, *TIERS, *SMALL, "--json", "--report", str(tmp_path / "report.html"))
     assert result.exit_code == 2
     assert json.loads(result.stdout)["mode"] == "virtual"

@@ -10,7 +10,7 @@ from concurrent.futures import CancelledError
 
 import pytest
 
-from dpu_agent.runtime.worker import DataWorker, WorkerDeadError
+from dpu_agent.data.worker import DataWorker, WorkerDeadError
 
 LIMIT_S = 60.0
 

@@ -16,15 +16,15 @@ from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.opi.inventory import read_inventory
-from emulator.command_line.agent_report import AgentReport
-from emulator.command_line.main import main
-from emulator.command_line.top import view
-from emulator.diagnosis.bundle import end_of_log, without_secrets
-from emulator.diagnosis.checkup import examine
-from emulator.diagnosis.findings import ExaminedMachine, Finding
-from kvlane.config import load_mapping
-from kvlane.memory_left import memory_left_bytes
 from kvlane.report.terminal import terminal_text
+from kvlane.settings.config import load_mapping
+from kvlane.system.memory_left import memory_left_bytes
+from kvlane_tools.command_line.agent_report import AgentReport
+from kvlane_tools.command_line.main import main
+from kvlane_tools.command_line.top import view
+from kvlane_tools.diagnosis.bundle import end_of_log, without_secrets
+from kvlane_tools.diagnosis.checkup import examine
+from kvlane_tools.diagnosis.findings import ExaminedMachine, Finding
 
 PORT = "sys/class/infiniband/mlx5_2/ports/1"
 HEALTHY = {

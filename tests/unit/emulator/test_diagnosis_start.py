@@ -20,11 +20,11 @@ from dpu_agent.security.audit_keys import make_key_pair
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.nvme import log_config_of
-from emulator.command_line.main import main
-from emulator.command_line.overrides import add_settings
-from kvlane.config import load_mapping
-from kvlane.key_file import add_key
+from kvlane.settings.config import load_mapping
+from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates
+from kvlane_tools.command_line.main import main
+from kvlane_tools.command_line.overrides import add_settings
 from tests.support.certificates import authority, contents, leaf, write_directory
 from tests.support.secured_agent import POLICY
 

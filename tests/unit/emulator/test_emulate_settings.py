@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from emulator.command_line.emulate import add_settings, emulate
 from kvlane.errors import ConfigError
+from kvlane_tools.command_line.emulate import add_settings, emulate
 
 
 def test_values_are_yaml() -> None:

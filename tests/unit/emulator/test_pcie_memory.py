@@ -17,8 +17,8 @@ from emulator.pcie import layout, mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
 from emulator.pcie.mapping import HUGE_PAGE_BYTES
-from kvlane import descriptors
 from kvlane.errors import CapacityError
+from kvlane.system import descriptors
 from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import Device
 from tests.support.pcie_ends import End, Place, not_permitted

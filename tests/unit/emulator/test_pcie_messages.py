@@ -20,8 +20,8 @@ from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE, MAX_OFFERS
 from emulator.pcie.messages import Message, MessageKind
 from emulator.pcie.peers import Introduction, PeerDevice, advice, why_not_reached
-from kvlane.descriptors import pidfd_open
 from kvlane.errors import CapacityError, VerbsError
+from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import QpState, WcStatus
 from kvlane.verbs.protocols import QpEndpoint
 from tests.support.pcie_ends import End

@@ -14,7 +14,7 @@ import pytest
 from emulator.pcie import _foreign_kernels as foreign
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CONTEXT, PAGE_BYTES, PEER, SCRATCH_WORDS
-from kvlane.descriptors import pidfd_open
+from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.records import RecordArray, new_records
 from tests.support.pcie_ends import End, EndProcess, joined

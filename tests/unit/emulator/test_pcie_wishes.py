@@ -11,7 +11,7 @@ import pytest
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import BOARD_SLEEPING, RING_BYTES, SLEEPING_BITS, Sleeping
-from kvlane.rawmem import words_at
+from kvlane.native.rawmem import words_at
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
 from tests.support.call_kernels import sleep_for

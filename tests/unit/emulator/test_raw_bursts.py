@@ -24,7 +24,7 @@ from emulator.link.frames import Burst
 from emulator.link.gid import gid_halves, ip_gid
 from emulator.link.packet_socket import FrameOutbox, Inbox
 from emulator.wire.ip import emit_packet
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.records import new_records
 from tests.support.frame_strategies import new_frame
 

@@ -8,8 +8,8 @@ from itertools import islice, pairwise
 import numpy as np
 import pytest
 
-from host_driver.replay.chat import BLOCK_TOKENS, ChatShape, LogNormal, chat_requests
 from kvlane.trace import Request
+from kvlane_tools.replay.chat import BLOCK_TOKENS, ChatShape, LogNormal, chat_requests
 
 ALONE = dataclasses.replace(ChatShape(), system_prompt_probability=0.0)
 

@@ -9,11 +9,11 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from emulator.command_line.main import SUBCOMMANDS, main
-from emulator.command_line.replay import driver_config, full_target
-from emulator.command_line.status import target_of
-from host_driver.replay.workload import Workload, available_memory_bytes, capacity_bytes
 from kvlane.errors import ConfigError, TransferError
+from kvlane_tools.command_line.main import SUBCOMMANDS, main
+from kvlane_tools.command_line.replay import driver_config, full_target
+from kvlane_tools.command_line.status import target_of
+from kvlane_tools.replay.workload import Workload, available_memory_bytes, capacity_bytes
 from tests.support.repository import ROOT, run_python
 
 
@@ -56,10 +56,10 @@ def test_help_says_what_there_is() -> None:
 def test_help_imports_no_subcommand() -> None:
     script = (
         "import sys; from click.testing import CliRunner;"
-        "from emulator.command_line.main import main;"
+        "from kvlane_tools.command_line.main import main;"
         "assert CliRunner().invoke(main, ['--help']).exit_code == 0;"
-        "late = ('dpu_agent', 'emulator', 'host_driver.cli.', 'host_driver.replay');"
-        "early = ('emulator.command_line.main', 'emulator.command_line', 'emulator');"
+        "late = ('dpu_agent', 'emulator', 'host_driver.cli.', 'kvlane_tools');"
+        "early = ('kvlane_tools.command_line.main', 'kvlane_tools.command_line', 'kvlane_tools');"
         "found = [m for m in sys.modules if m.startswith(late) and m not in early];"
         "print(found)"
     )
@@ -68,7 +68,7 @@ def test_help_imports_no_subcommand() -> None:
 
 
 def test_status_imports_neither_agent_nor_nic() -> None:
-    script = "import sys, emulator.command_line.status; print(*sys.modules)"
+    script = "import sys, kvlane_tools.command_line.status; print(*sys.modules)"
     modules = run_python(["-c", script], cwd=ROOT).stdout.split()
     assert "click" in modules
     assert not {"dpu_agent", "emulator.nic"}.intersection(modules)

@@ -7,8 +7,8 @@ import logging
 
 import pytest
 
-from host_driver.connection.self_test import LIMIT_NS, self_test
 from kvlane.verbs.enums import WrOpcode
+from kvlane.verbs.self_test import LIMIT_NS, self_test
 from tests.support.loopback_verbs import LoopbackFabric
 
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from host_driver.replay import payload
 from kvlane.errors import ConfigError
+from kvlane_tools.replay import payload
 
 MASK = (1 << 64) - 1
 GAMMA = 0x9E3779B97F4A7C15

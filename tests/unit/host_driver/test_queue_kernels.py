@@ -16,7 +16,7 @@ from host_driver.command_queue.records import JOB, QUEUE, Left
 from host_driver.operations.base import ExistOperation, TimedKeys
 from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.records import new_records
 from tests.support.scripted_agent import Received, Rig

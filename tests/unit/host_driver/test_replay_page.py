@@ -6,8 +6,9 @@ import dataclasses
 
 import pytest
 
-from host_driver.replay.page import as_page
-from host_driver.replay.report import (
+from kvlane.report.distributions import SHARES
+from kvlane_tools.replay.page import as_page
+from kvlane_tools.replay.report import (
     Latency,
     ReplayResult,
     Timeline,
@@ -15,8 +16,7 @@ from host_driver.replay.report import (
     Tokens,
     quantiles_us,
 )
-from host_driver.replay.tier_watch import TierRecord
-from kvlane.report.distributions import SHARES
+from kvlane_tools.replay.tier_watch import TierRecord
 from tests.support.html_page import PageReader
 
 TIMELINE = Timeline(block_tokens=512)

@@ -9,7 +9,7 @@ import json
 import pytest
 from rich.console import Console
 
-from host_driver.replay.report import Latency, ReplayResult
+from kvlane_tools.replay.report import Latency, ReplayResult
 
 RESULT = ReplayResult(
     requests=10,

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
-from emulator.command_line import replay_tiers
-from emulator.command_line.main import main
-from emulator.command_line.replay_tiers import lacking_room
-from kvlane.tier_sizes import parse_tiers
+from kvlane.settings.tier_sizes import parse_tiers
+from kvlane_tools.command_line import replay_tiers
+from kvlane_tools.command_line.main import main
+from kvlane_tools.command_line.replay_tiers import lacking_room
 
 MIB = 1 << 20
 TRACE = '{"timestamp": 0, "input_length": 900, "output_length": 1, "hash_ids": [0, 1]}\n' * 3
@@ -62,7 +62,7 @@ def test_an_agent_is_tried_all_the_same_if_told_so(
         tried.append(job)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("emulator.command_line.replay.run_with_progress", start)
+    monkeypatch.setattr("kvlane_tools.command_line.replay.run_with_progress", start)
     run(str(trace), *TIERS, "--real")
     assert len(tried) == 1
 

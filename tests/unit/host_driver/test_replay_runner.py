@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from host_driver.replay import runner
-from host_driver.replay.chat import chat_requests
-from host_driver.replay.report import ReplayResult
-from host_driver.replay.runner import ArrivalOrder, Replay, ReplayOptions
 from host_driver.results import RetrieveResult
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import ConfigError, TraceFormatError, TransferError
 from kvlane.trace import Request, read_trace
+from kvlane_tools.replay import runner
+from kvlane_tools.replay.chat import chat_requests
+from kvlane_tools.replay.report import ReplayResult
+from kvlane_tools.replay.runner import ArrivalOrder, Replay, ReplayOptions
 from tests.support.cache_model import sequential_hits
 from tests.support.conversation_trace import conversation_trace
 from tests.support.memory_dpu import MemoryDpu

@@ -11,14 +11,14 @@ from threading import Thread
 
 import pytest
 
-from host_driver.replay.tier_watch import (
+from kvlane.errors import AgentUnreachableError
+from kvlane_tools.replay.tier_watch import (
     TierCounts,
     TierRecord,
     TierWatch,
     parse_counts,
     read_counts,
 )
-from kvlane.errors import AgentUnreachableError
 
 PAGE = """
 # TYPE kvlane_lookup_hits_total counter

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from emulator.command_line.main import main
-from emulator.command_line.replay_tiers import tiered_target
 from host_driver.emulated import EmulatedOptions, parse_emulated
 from kvlane.errors import ConfigError
+from kvlane_tools.command_line.main import main
+from kvlane_tools.command_line.replay_tiers import tiered_target
 
 MIB = 1 << 20
 

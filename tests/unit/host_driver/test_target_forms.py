@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from emulator.command_line.main import main
+from kvlane_tools.command_line.main import main
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 

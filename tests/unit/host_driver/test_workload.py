@@ -7,7 +7,7 @@ import os
 import threading
 from pathlib import Path
 
-from host_driver.replay.workload import Workload
+from kvlane_tools.replay.workload import Workload
 
 RECORDS = [
     {"timestamp": at, "input_length": 16 * len(ids), "hash_ids": ids}

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from kvlane.config import load_mapping
 from kvlane.errors import ConfigError
+from kvlane.settings.config import load_mapping
 from kvlane.verbs.backends import BACKENDS, open_device, options_type
 from tests.support.repository import run_python
 
 PROBE = """
 from dataclasses import dataclass
-from kvlane.config import setting
+from kvlane.settings.config import setting
 from kvlane.errors import ConfigError
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane.byte_sizes import format_bytes, parse_bytes
 from kvlane.errors import ConfigError
+from kvlane.text.byte_sizes import format_bytes, parse_bytes
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from kvlane.calls import PROTOTYPE, Callbacks
+from kvlane.native.calls import PROTOTYPE, Callbacks
 from tests.support.call_kernels import WEIGHTED, add_often, call_through, exercise_word, sleep_for
 from tests.support.loopback_verbs import LoopbackFabric
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from kvlane.config import (
+from kvlane.errors import ConfigError
+from kvlane.settings.config import (
     BYTES,
     load_file,
     load_mapping,
@@ -19,7 +20,6 @@ from kvlane.config import (
     render,
     setting,
 )
-from kvlane.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)

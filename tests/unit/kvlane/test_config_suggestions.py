@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig
-from emulator.command_line.main import main
-from kvlane.config import load_text
 from kvlane.errors import ConfigError
+from kvlane.settings.config import load_text
+from kvlane_tools.command_line.main import main
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import zlib
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvlane._crc_shift_kernels import appended, moved_on
+from kvlane.native._crc_shift_kernels import appended, moved_on
 
 
 @given(first=st.binary(max_size=300), second=st.binary(max_size=5000))

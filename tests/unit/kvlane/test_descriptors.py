@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvlane import descriptors
+from kvlane.system import descriptors
 from tests.support.repository import ROOT
 
 _AS_IN_CONDA = """

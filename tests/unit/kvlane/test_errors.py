@@ -37,7 +37,7 @@ def test_error_declared_elsewhere_has_the_status_of_a_listed_branch() -> None:
 def test_no_other_module_starts_a_branch_whether_it_is_loaded_or_not() -> None:
     starting = [
         path.relative_to(ROOT).as_posix()
-        for folder in ("proto", "dpu_agent", "host_driver", "emulator", "tests")
+        for folder in ("proto", "dpu_agent", "host_driver", "emulator", "kvlane_tools", "tests")
         for path in (ROOT / folder).rglob("*.py")
         if re.search(r"^ *class \w+\([^)]*\bKvlaneError\b", path.read_text(), re.MULTILINE)
     ]

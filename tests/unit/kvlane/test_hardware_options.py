@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvlane.config import load_mapping
 from kvlane.errors import ConfigError
 from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
+from kvlane.settings.config import load_mapping
 
 
 def test_everything_is_chosen_by_default() -> None:

@@ -70,7 +70,11 @@ def test_cache_folder_changes_with_a_kernel_source_and_with_nothing_else(
     (checkout / "emulator" / "wire" / "header.py").write_text("SECOND = 2\n")
     assert cache_dir(tmp_path, env, checkout) == first
     seen = {first}
-    for name in ("emulator/wire/_crc_kernels.py", "kvlane/rawmem.py", "kvlane/jit/linking.py"):
+    for name in (
+        "emulator/wire/_crc_kernels.py",
+        "kvlane/native/rawmem.py",
+        "kvlane/jit/linking.py",
+    ):
         with (checkout / name).open("a") as source:
             source.write("# edited\n")
         seen.add(cache_dir(tmp_path, env, checkout))
@@ -156,7 +160,7 @@ def test_folders_that_were_not_used_for_long_are_removed(tmp_path: Path) -> None
 
 
 def test_kernels_of_other_packages_stay_where_they_are(tmp_path: Path) -> None:
-    program = "import numba; from kvlane import rawmem; print(repr(numba.config.CACHE_DIR))"
+    program = "import numba; from kvlane.native import rawmem; print(repr(numba.config.CACHE_DIR))"
     assert run(["-c", program], tmp_path, {"KVLANE_CACHE_DIR": str(tmp_path)}) == "''"
 
 
@@ -184,7 +188,7 @@ def test_other_sources_are_not_warm_because_the_old_ones_were(
     run(["-c", "from kvlane import jit; jit.mark_warm('all')"], tmp_path, env, checkout)
     ask = ["-c", "from kvlane import jit; print(jit.is_warm('all'))"]
     assert run(ask, tmp_path, env, checkout) == "True"
-    with (checkout / "kvlane" / "rawmem.py").open("a") as source:
+    with (checkout / "kvlane" / "native" / "rawmem.py").open("a") as source:
         source.write("# edited\n")
     assert run(ask, tmp_path, env, checkout) == "False"
 

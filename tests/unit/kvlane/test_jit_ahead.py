@@ -20,13 +20,16 @@ from tests.support.repository import PACKAGES, run_python
 SECOND_NS = 1_000_000_000
 START = """
 from kvlane.jit.ahead import compile_sets
-from kvlane.rawmem import copy, publish
+from kvlane.native.rawmem import copy, publish
 is_whole = compile_sets(["one", "two", "unknown"])
 copy(0, 0, 0), publish()
 print(is_whole, "compiled here:", len(copy.stats.cache_misses) + len(publish.stats.cache_misses))
 """
 AHEAD = "True compiled here: 0\n"
-SETS = {"one": [["kvlane.rawmem:copy", *["int64"] * 3]], "two": [["kvlane.rawmem:publish"]]}
+SETS = {
+    "one": [["kvlane.native.rawmem:copy", *["int64"] * 3]],
+    "two": [["kvlane.native.rawmem:publish"]],
+}
 FULL_DISK = """
 import errno, os, pathlib, sys
 if "kvlane.jit.worker" in sys.orig_argv:
@@ -85,10 +88,10 @@ def test_a_folder_that_refuses_costs_only_the_cache(cause: str, site: Path) -> N
 
 
 def test_a_stale_row_leaves_its_kernel_to_the_first_call(site: Path) -> None:
-    write_catalogue(site, SETS | {"two": [["kvlane.rawmem:gone"]]})
+    write_catalogue(site, SETS | {"two": [["kvlane.native.rawmem:gone"]]})
     printed, (_, warning) = start(site)
     assert printed == "False compiled here: 1\n"
-    assert "kvlane.rawmem:gone" in warning
+    assert "kvlane.native.rawmem:gone" in warning
 
 
 @pytest.mark.parametrize(
@@ -162,5 +165,5 @@ def test_a_time_limit_starts_again_when_another_process_compiles(
     monkeypatch.setattr(folder, "_folders", folder._Folders())
     patience = Patience(10, iter([0, 9, 50, 59, 60]).__next__)
     assert not patience.is_over()
-    start(tmp_path, "from kvlane.rawmem import publish; publish()")
+    start(tmp_path, "from kvlane.native.rawmem import publish; publish()")
     assert [patience.is_over() for _ in range(3)] == [False, False, True]

@@ -10,9 +10,9 @@ from tests.support.programs import environment, output_of
 
 KERNELS = """
 import numpy as np
-from kvlane.calls import call, exported
+from kvlane.native.calls import call, exported
 from kvlane.jit import kernel
-from kvlane.rawmem import stack_words
+from kvlane.native.rawmem import stack_words
 
 PAIR = np.dtype([("a", "i8"), ("b", "i2")])
 

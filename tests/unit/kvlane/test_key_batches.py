@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from kvlane.capsule import KeyArray
-from kvlane.key_batches import adopted_keys
 from kvlane.keys import adopted_key
+from kvlane.native.key_batches import adopted_keys
 
 ROOT = bytes(range(32))
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvlane.processors import usable_processors
+from kvlane.system.processors import usable_processors
 
 UNIFIED = "35 24 0:30 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
 FIRST = "31 24 0:26 {root} /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n"

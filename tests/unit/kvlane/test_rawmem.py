@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from kvlane.jit import kernel
 from kvlane.jit.dispatch import Entry, Kernel
-from kvlane.rawmem import (
+from kvlane.native.rawmem import (
     bytes_at,
     copy,
     copy_past_cache,
@@ -98,7 +98,7 @@ CRC_PROGRAM = """
 import sys, zlib
 {before}
 import numpy as np
-from kvlane import rawmem
+from kvlane.native import rawmem
 data = np.arange(999, dtype=np.uint8)
 assert rawmem.crc32(3, data.ctypes.data + 1, 997) == zlib.crc32(data[1:998].tobytes(), 3)
 print(rawmem._libdeflate_crc32_address() is not None, rawmem.crc32 is rawmem.crc32_sliced)

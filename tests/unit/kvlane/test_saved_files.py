@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from kvlane.saved_files import UnreadableFileError, open_text, read_text
+from kvlane.text.saved_files import UnreadableFileError, open_text, read_text
 
 TEXT = "first: ä\nsecond: 中文\n" * 300
 PACKERS: dict[str, Callable[[bytes], bytes]] = {

@@ -8,9 +8,9 @@ import threading
 import numpy as np
 import pytest
 
-from kvlane._scheduling_kernels import UNYIELDING_NS, wait_a_turn
-from kvlane.atomics import load_acquire
 from kvlane.jit import kernel
+from kvlane.native._scheduling_kernels import UNYIELDING_NS, wait_a_turn
+from kvlane.native.atomics import load_acquire
 
 
 @kernel

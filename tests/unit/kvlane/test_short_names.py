@@ -14,13 +14,13 @@ import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import AgentConfig
-from emulator.command_line.emulate import config_of, emulate
 from emulator.nic.options import NicOptions
 from host_driver.emulated import EmulatedAgent, emulate_arguments, parse_emulated
-from kvlane.agent_settings import POLICY_NAMES, SharedNicOptions
-from kvlane.config import Setting, declaration, load_mapping, load_text
 from kvlane.errors import AgentUnreachableError, ConfigError
-from kvlane.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
+from kvlane.settings.agent_settings import POLICY_NAMES, SharedNicOptions
+from kvlane.settings.config import Setting, declaration, load_mapping, load_text
+from kvlane.settings.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
+from kvlane_tools.command_line.emulate import config_of, emulate
 
 PRIVATE = {**PRIVATE_PRESET, "control.listen": "127.0.0.1:0"}
 KEYS = {"offload.master_key_file": "master", "offload.key_directory": "keys"}

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from kvlane._ticket_kernels import GATE_WORDS
+from kvlane.native._ticket_kernels import GATE_WORDS
 from tests.support.gate_kernels import add_slowly
 
 

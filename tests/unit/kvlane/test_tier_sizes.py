@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvlane.errors import ConfigError
-from kvlane.tier_sizes import TierSize, parse_policies, parse_tiers
+from kvlane.settings.tier_sizes import TierSize, parse_policies, parse_tiers
 
 
 def test_tiers_have_a_name_a_size_and_perhaps_a_place() -> None:

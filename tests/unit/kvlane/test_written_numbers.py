@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane.written_numbers import read_number
+from kvlane.text.written_numbers import read_number
 
 
 @pytest.mark.parametrize(

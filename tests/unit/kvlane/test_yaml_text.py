@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvlane.errors import ConfigError
-from kvlane.yaml_text import parse_yaml
+from kvlane.text.yaml_text import parse_yaml
 
 
 def bomb(levels: int) -> str:

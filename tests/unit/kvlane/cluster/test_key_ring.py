@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvlane.cluster.key_ring import KeyRing, key_line
 from kvlane.errors import ConfigError, ProtocolError, VersionMismatchError
-from kvlane.key_file import add_key, read_keys
+from kvlane.settings.key_file import add_key, read_keys
 
 OLD, NEW = {1: bytes(32)}, {2: bytes(range(32))}
 LINE = key_line(2, NEW[2])

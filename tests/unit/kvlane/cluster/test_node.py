@@ -5,16 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from emulator.world.checkers import Hosts, directory_faults, membership_faults
-from emulator.world.fault_mix import chain_of
-from emulator.world.machine import Machine
-from emulator.world.world import World
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.roster import DEAD, FORGET_NS, LEFT
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane_tools.world.checkers import Hosts, directory_faults, membership_faults
+from kvlane_tools.world.fault_mix import chain_of
+from kvlane_tools.world.machine import Machine
+from kvlane_tools.world.world import World
 
 PLACED = SharedSettings(mirror_members=0)
 KEYS = chain_of(0, 40)

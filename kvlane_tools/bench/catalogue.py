@@ -1,0 +1,68 @@
+"""The benchmarks by name, in the order in which ``kvlane bench all`` runs them, and studies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from kvlane_tools.bench import (
+    breakdown,
+    charts,
+    cluster,
+    compression,
+    connections,
+    engine,
+    first_start,
+    host_cpu,
+    idle,
+    index,
+    latency,
+    lmcache_l2,
+    lookup,
+    moves,
+    nvme,
+    offload,
+    perftest,
+    policy,
+    recovery,
+    security,
+)
+from kvlane_tools.bench.report import Printable, Report
+from kvlane_tools.bench.rounds import Progress
+
+Run = Callable[[int, Progress, str], Report]
+"""A benchmark's entry point: takes the number of rounds, a progress callback and a link."""
+
+
+def _of_its_own_link(run: Callable[[int, Progress], Report]) -> Run:
+    """Adapt a benchmark that takes no link argument."""
+    return lambda rounds, progress, _link: run(rounds, progress)
+
+
+BENCHES: Mapping[str, Run] = {
+    **{move.name: _of_its_own_link(partial(moves.run, move)) for move in moves.MOVES},
+    "exist": lookup.run_exist,
+    "match": lookup.run_match,
+    latency.NAME: latency.run,
+    host_cpu.NAME: host_cpu.run,
+    connections.NAME: connections.run,
+    idle.NAME: idle.run,
+    index.NAME: index.run,
+    engine.NAME: _of_its_own_link(engine.run),
+    perftest.NAME: _of_its_own_link(perftest.run),
+    policy.NAME: _of_its_own_link(policy.run),
+    nvme.NAME: _of_its_own_link(nvme.run),
+    recovery.NAME: _of_its_own_link(recovery.run),
+    compression.NAME: _of_its_own_link(compression.run),
+    offload.NAME: _of_its_own_link(offload.run),
+    cluster.NAME: _of_its_own_link(cluster.run),
+    security.NAME: security.run,
+    lmcache_l2.NAME: _of_its_own_link(lmcache_l2.run),
+}
+
+STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
+    charts.NAME: charts.run,
+    breakdown.BREAKDOWN: breakdown.run,
+    first_start.NAME: first_start.run,
+}
+"""Measurements without a goal, which ``all`` leaves out."""

@@ -1,0 +1,81 @@
+"""Mooncake Store over TCP: a master, a client that holds the memory and one that uses it.
+
+The benchmark times one batched put or get on registered memory, until every key has its result.
+Earlier keys are removed before puts, untimed. These were no faster: the connection pool
+(MC_TCP_ENABLE_CONNECTION_POOL), other slice sizes, and MC_STORE_MEMCPY, which only applies within a
+process.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
+from kvlane_tools.bench.peers.interface import Keys, PeerUnavailableError, Store
+from kvlane_tools.bench.peers.processes import PeerProcess, free_port
+
+MOONCAKE = "mooncake store over TCP"
+_MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
+_ENVIRONMENT = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
+_SEGMENT_BYTES = 2 << 30
+_BUFFER_BYTES = 64 << 20
+_LEASE_MS = 5000
+_CLIENT_TTL_S = 3600
+"""Longer than any pause, or the master would forget the memory of a paused client."""
+_BATCH_KEYS = 1000
+
+
+class MooncakeStore(Store):
+    """The three processes. Keys are sent as hex, and the using client has its own buffers."""
+
+    name = MOONCAKE
+
+    def __init__(self, block_bytes: int, depth: int) -> None:
+        master = PEERS_FOLDER / "bin" / "mooncake_master"
+        if not master.exists():
+            raise PeerUnavailableError(f"no {master}; run make bench-peers")
+        port, metrics_port = free_port(), free_port()
+        command = [
+            *(str(master), f"--rpc_port={port}", f"--metrics_port={metrics_port}"),
+            *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={_LEASE_MS}"),
+            f"--client_ttl={_CLIENT_TTL_S}",
+        ]
+        address = ("127.0.0.1", port)
+        with self._starting():
+            self._own(PeerProcess("mooncake", lambda _: command)).connect(address).close()
+            self._holder = self._child(port, _SEGMENT_BYTES)
+            self._user = self._child(port, 0)
+            self._user.call("allocate", blocks=depth, block_bytes=block_bytes)
+        self._keys: list[str] = []
+
+    def _child(self, port: int, segment_bytes: int) -> Child:
+        child = self._own(Child(_MODULE, _ENVIRONMENT))
+        child.call(
+            "connect",
+            master=f"127.0.0.1:{port}",
+            segment_bytes=segment_bytes,
+            buffer_bytes=_BUFFER_BYTES,
+        )
+        return child
+
+    def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:  # noqa: ARG002
+        """Time ``batch_put_from`` on the client's buffers."""
+        names = [key.hex() for key in keys]
+        self._keys += names
+        return float(self._user.call("put", keys=names))
+
+    def get(self, keys: Keys, rows: NDArray[np.uint8]) -> float:  # noqa: ARG002
+        """Time ``batch_get_into`` on the client's buffers."""
+        return float(self._user.call("get", keys=[key.hex() for key in keys]))
+
+    def exist(self, keys: Keys) -> tuple[int, float]:
+        """Time ``batch_is_exist``."""
+        there, seconds = self._user.call("exist", keys=[key.hex() for key in keys])
+        return there, seconds
+
+    def clear(self) -> None:
+        """Remove all stored keys."""
+        for first in range(0, len(self._keys), _BATCH_KEYS):
+            self._user.call("clear", keys=self._keys[first : first + _BATCH_KEYS])
+        self._keys.clear()

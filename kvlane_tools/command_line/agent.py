@@ -1,0 +1,124 @@
+"""``kvlane agent``: run an agent from its configuration file."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+import click
+
+from dpu_agent.config import AgentConfig
+from dpu_agent.descriptors import LACKS, WITHOUT_DESCRIPTORS
+from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
+from dpu_agent.runtime.service_manager import ServiceManager
+from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
+from kvlane.jit import folder, shipped
+from kvlane.settings.config import load_mapping, read_mapping
+from kvlane_tools.command_line import options
+from kvlane_tools.command_line.overrides import add_settings
+
+
+class CannotStartError(click.ClickException):
+    """The configuration, address or device is unusable. Exits with 2, like a usage error."""
+
+    exit_code = 2
+
+
+def run_command(
+    config: Callable[[], AgentConfig],
+    *,
+    announce: Callable[[Ready], None],
+    stop_at_stdin_eof: bool = False,
+    manager: ServiceManager | None = None,
+    reloads: bool = False,
+) -> None:
+    """Run an agent and exit with its code. A failure to start prints one line and exits with 2."""
+    _log_to_stderr()
+    try:
+        code = run_agent(
+            config(),
+            announce=announce,
+            stop_at_stdin_eof=stop_at_stdin_eof,
+            manager=manager,
+            read_again=config if reloads else None,
+        )
+    except (CapacityError, ConfigError, StorageError, VerbsError) as error:
+        raise CannotStartError(str(error)) from error
+    except OSError as error:
+        if error.errno in LACKS:
+            raise CannotStartError(WITHOUT_DESCRIPTORS) from error
+        raise
+    sys.exit(code)
+
+
+def warm_command(config: Callable[[], AgentConfig]) -> NoReturn:
+    """Compile an agent's kernels, then exit with 0 on success and 1 otherwise."""
+    _log_to_stderr()
+    try:
+        compiled = compile_ahead(config())
+    except (ConfigError, VerbsError) as error:
+        raise CannotStartError(str(error)) from error
+    if folder.has_lost_entries():
+        raise click.ClickException("the kernels were not kept; set KVLANE_CACHE_DIR")
+    if compiled:
+        click.echo(f"compiled; kept in {shipped.folder() or folder.wanted()}")
+    sys.exit(0 if compiled else 1)
+
+
+def log_ready(ready: Ready) -> None:
+    """Log the addresses at which an agent has begun to serve."""
+    log = logging.getLogger(__name__)
+    log.info("serving at %s on %s, boot id %s", ready.control, ready.device, ready.boot_id.hex())
+    if ready.metrics:
+        log.info("metrics at http://%s/metrics", ready.metrics)
+
+
+def _log_to_stderr() -> None:
+    layout = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+    logging.basicConfig(level=logging.INFO, stream=sys.stderr, format=layout)
+
+
+@click.command()
+@options.config
+@click.option("--listen", help="host:port of the control plane; overrides control.listen.")
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="SECTION.NAME=VALUE",
+    help="Override a setting of the file.",
+)
+@click.option("--warm", is_flag=True, help="Compile the agent's kernels and exit.")
+@click.option("--notify-socket", envvar="NOTIFY_SOCKET", default="", hidden=True)
+@click.option("--started-pid", envvar="SYSTEMD_EXEC_PID", type=int, hidden=True)
+def agent(
+    path: Path | None,
+    listen: str | None,
+    settings: tuple[str, ...],
+    warm: bool,
+    notify_socket: str,
+    started_pid: int | None,
+) -> None:
+    """Serve a block store to hosts over RDMA. SIGHUP reloads the file of --config."""
+    had_settings = False
+
+    def config() -> AgentConfig:
+        nonlocal had_settings
+        mapping = read_mapping(path) if path else {}
+        if had_settings and not mapping:  # an editor may be writing it
+            raise ConfigError(f"{path} is empty now; write it whole, and reload again")
+        had_settings = bool(mapping)
+        add_settings(mapping, settings)
+        loaded = load_mapping(AgentConfig, mapping, str(path or "--set"))
+        if listen is None:
+            return loaded
+        return replace(loaded, control=replace(loaded.control, listen=listen))
+
+    if warm:
+        warm_command(config)
+    manager = ServiceManager(notify_socket, started_pid)
+    run_command(config, announce=log_ready, manager=manager, reloads=bool(path and path.is_file()))

@@ -1,0 +1,85 @@
+"""``kvlane bench NAME``: run one benchmark, all benchmarks, or one study."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kvlane.errors import KvlaneError
+from kvlane_tools.bench import policy
+from kvlane_tools.bench.catalogue import BENCHES, STUDIES
+from kvlane_tools.bench.charts import Curves
+from kvlane_tools.bench.report import FailedBench, Form, Report, show
+from kvlane_tools.bench.workload import LINKS, PCIE
+from kvlane_tools.command_line import options
+
+ALL = "all"
+
+
+@click.command()
+@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES]))
+@click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
+@click.option("--link", type=click.Choice(LINKS), default=PCIE, help="Link, unless NAME sets one.")
+@click.option(
+    "--trace",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Trace for the policy benchmark.  [default: synthetic chat]",
+)
+@options.as_json
+@click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
+@click.option(
+    "--charts-folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("docs/charts"),
+    help="Folder for the SVG files of the charts study.",
+)
+def bench(
+    name: str,
+    rounds: int,
+    link: str,
+    trace: Path | None,
+    as_json: bool,
+    as_markdown: bool,
+    charts_folder: Path,
+) -> None:
+    """Measure kvlane against a hardware limit or a peer system in the same run.
+
+    Missing peers are reported; make bench-peers installs them. "all" leaves out three studies:
+    charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes) and
+    first-start (from an empty cache to the first block).
+    """
+    if as_json and as_markdown:
+        raise click.UsageError("--json and --markdown exclude each other")
+    form = Form.JSON if as_json else Form.MARKDOWN if as_markdown else Form.TEXT
+    if name in STUDIES:
+        study = STUDIES[name](rounds, _say)
+        for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
+            _say(f"written: {path}")
+        show(study, form)
+        return
+    report = Report()
+    for each in BENCHES if name == ALL else [name]:
+        _say(each)
+        report.extend(_outcome(each, trace, rounds, link))
+    show(report, form)
+    if report.failed:
+        raise click.exceptions.Exit(1)
+
+
+def _outcome(name: str, trace: Path | None, rounds: int, link: str) -> Report:
+    """Run a benchmark. A failure goes into the report, so that the other benchmarks still run."""
+    try:
+        if name == policy.NAME and trace is not None:
+            return policy.run(rounds, _say, trace)
+        return BENCHES[name](rounds, _say, link)
+    except Exception as error:
+        reason = (
+            str(error) if isinstance(error, KvlaneError) else f"{type(error).__name__}: {error}"
+        )
+        _say(f"{name} failed: {reason}")
+        return Report(failed=[FailedBench(name, reason)])
+
+
+def _say(text: str) -> None:
+    click.echo(text, err=True)

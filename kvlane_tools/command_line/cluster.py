@@ -1,0 +1,167 @@
+"""``kvlane cluster``: see and change a cluster through any of its agents."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.table import Table
+
+from host_driver.cluster import ClusterClient
+from host_driver.control import ControlClient
+from kvlane.cluster.roster import STATE_NAMES
+from kvlane.cluster.v1.gossip_pb2 import Member
+from kvlane.errors import AgentUnreachableError, ConfigError
+from kvlane.limits import KEY_BYTES
+from kvlane.report.terminal import cell, terminal_text
+from kvlane.settings.config import parse_endpoint
+from kvlane.settings.key_file import add_key
+from kvlane_tools.command_line import options
+from kvlane_tools.command_line.status import DEFAULT_TARGET
+
+_STATUS = {
+    "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "
+    "{left_members} left",
+    "blocks": "{held_blocks:,} held, {fetched_blocks_total:,} fetched, {sent_blocks_total:,} sent",
+    "directory": "{directory_entries:,} entries here, each on {directory_replicas} members; "
+    "lag {lag_seconds:.2f} s",
+    "searches": "{searches_total:,} with {hops_total:,} hops; {hits_total:,} hits, "
+    "{misses_total:,} misses; {wants_total:,} direct fetches",
+    "trouble": "{unanswered_total:,} requests unanswered, {refused_messages_total:,} messages "
+    "refused, awareness {awareness}",
+}
+_COLUMNS = ("address", "state", "control", "zone", "capacity_blocks")
+_INNER_FIELDS = ("accuser", "shared_sums")
+
+
+@click.group()
+def cluster() -> None:
+    """See and change a cluster through any of its agents."""
+
+
+def _command(function: Callable[..., None]) -> click.Command:
+    """Register a subcommand with TARGET, --target, --tls-directory and --json."""
+    # Every argument of join is a seed, and a seed looks like a target.
+    target = options.target(DEFAULT_TARGET, has_argument=function.__name__ != "join")
+    return cluster.command()(target(options.tls_directory(options.as_json(function))))
+
+
+def _show(facts: Mapping[str, Any], as_json: bool, rows: Iterable[Iterable[object]] = ()) -> None:
+    table = Table.grid(padding=(0, 2))
+    for row in rows or facts.items():
+        texts = (", ".join(each) or "none" if isinstance(each, list) else each for each in row)
+        table.add_row(*(cell(str(text)) for text in texts))
+    click.echo(json.dumps(facts, indent=2) if as_json else terminal_text(table).rstrip())
+
+
+@_command
+def status(target: str, tls_directory: str, as_json: bool) -> None:
+    """Show members, directory and remote hits as one agent sees them."""
+    view = ClusterClient(target, tls_directory=tls_directory).view()
+    figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
+    figures.setdefault("wants_total", 0)  # older agents lack it
+    source = "the agent's file"
+    if revision := figures["settings_revision"]:
+        source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
+    with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        conditions = dict(sorted(client.stats().conditions.items()))
+    rows = [
+        ("agent", view.address),
+        *(("condition", f"{name}: {text}") for name, text in conditions.items()),
+        *((name, line.format(**figures)) for name, line in _STATUS.items()),
+        ("settings", f"from {source}"),
+        ("keys", f"{figures['keys']}, sealing with epoch {figures['key_epoch']}"),
+    ]
+    facts = {"address": view.address, **figures, "settings": json.loads(view.settings)}
+    _show(facts | {"conditions": conditions}, as_json, rows)
+
+
+@_command
+def members(target: str, tls_directory: str, as_json: bool) -> None:
+    """List all members with their state."""
+    listed = [
+        _facts_of(member)
+        for member in ClusterClient(target, tls_directory=tls_directory).view().members
+    ]
+    shown = [each | {"state": each["state"] + ", draining" * each["draining"]} for each in listed]
+    _show({"members": listed}, as_json, [_COLUMNS, *([e[c] for c in _COLUMNS] for e in shown)])
+
+
+def _facts_of(member: Member) -> dict[str, Any]:
+    names = (field.name for field in Member.DESCRIPTOR.fields if field.name not in _INNER_FIELDS)
+    facts = {name: getattr(member, name) for name in names}
+    ids = {"boot": f"{member.boot:016x}", "files_id": f"{member.files_id:016x}"}
+    return facts | ids | {"state": STATE_NAMES[member.state]}
+
+
+@_command
+@click.argument("key")
+def where(key: str, target: str, tls_directory: str, as_json: bool) -> None:
+    """Name the members that hold the block of KEY, 64 hexadecimal digits; exit 1 for none."""
+    if not (digits := re.fullmatch(rf"(?:0x)?([0-9a-f]{{{2 * KEY_BYTES}}})", key.strip().lower())):
+        raise ConfigError(f"{key!r} is not a key; write the 64 digits of bytes(key).hex()")
+    found = ClusterClient(target, tls_directory=tls_directory).locate(bytes.fromhex(digits[1]))
+    _show({"holders": list(found.holders), "homes": list(found.homes)}, as_json)
+    raise click.exceptions.Exit(0 if found.holders else 1)
+
+
+@_command
+@click.argument("seeds", nargs=-1, required=True)
+def join(seeds: tuple[str, ...], target: str, tls_directory: str, as_json: bool) -> None:
+    """Have an agent join the cluster of SEEDS, the cluster.listen of other agents."""
+    for seed in seeds:
+        parse_endpoint(seed)
+    if not (reached := ClusterClient(target, tls_directory=tls_directory).join(seeds)):
+        raise AgentUnreachableError(
+            "no seed has answered; name the cluster.listen of another agent with the same keys, "
+            "and see the conditions in kvlane status"
+        )
+    _show({"reached": reached}, as_json)
+
+
+@_command
+@click.option("--cancel", is_flag=True, help="End a drain: the agent takes sessions again.")
+def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
+    """Hand an agent's blocks to the others, before you stop it; exit 1 when some are left.
+
+    The agent refuses new sessions until --cancel or a restart. Move its hosts away first: blocks
+    that they store during the handover stay behind.
+    """
+    if cancel:
+        with closing(ControlClient(target, tls_directory=tls_directory)) as control:
+            control.cancel_drain()
+        _show({"state": "serving"}, as_json)
+        return
+    done = ClusterClient(target, tls_directory=tls_directory).drain()
+    _show({field.name: getattr(done, field.name) for field in done.DESCRIPTOR.fields}, as_json)
+    if done.left_persistent_blocks:
+        click.echo(
+            f"{done.left_persistent_blocks:,} persistent blocks are in no other member's files; "
+            "keep this agent, or add a member with room in its files and drain again",
+            err=True,
+        )
+    raise click.exceptions.Exit(1 if done.left_blocks else 0)
+
+
+@_command
+@click.argument("address")
+def forget(address: str, target: str, tls_directory: str, as_json: bool) -> None:
+    """Declare that the member at ADDRESS never returns with its blocks.
+
+    While a member is away, no DELETE is confirmed. Stop it and empty its directories first: blocks
+    that were deleted meanwhile would return with it.
+    """
+    ClusterClient(target, tls_directory=tls_directory).forget(address)
+    _show({"forgotten": address}, as_json)
+
+
+@cluster.command()
+@click.argument("file", type=options.FILE)
+def keygen(file: Path) -> None:
+    """Write a key FILE, or add the key of the next epoch to it."""
+    click.echo(f"added the key of epoch {add_key(file)}; give every agent this file")

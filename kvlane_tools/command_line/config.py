@@ -1,0 +1,31 @@
+"""``kvlane config``: show the agent's effective settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from dpu_agent.config import AgentConfig
+from kvlane.settings.config import load_file, load_mapping, render
+from kvlane.verbs.backends import options_type
+from kvlane_tools.command_line import options
+
+
+@click.group()
+def config() -> None:
+    """Show the agent's settings."""
+
+
+@config.command()
+@options.config
+def show(path: Path | None) -> None:
+    """Print the effective settings as YAML, each under its documentation.
+
+    The NIC's options are included and checked. The output is a valid configuration file.
+    """
+    effective = load_file(AgentConfig, path) if path else AgentConfig()
+    device = effective.device
+    where = f"{path or 'defaults'}: device.options"
+    nic: object = load_mapping(options_type(device.verbs), device.options, where)
+    click.echo(render(effective, {"device.options": nic}), nl=False)

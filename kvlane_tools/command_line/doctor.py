@@ -1,0 +1,57 @@
+"""``kvlane doctor``: check a machine, and say how to mend each finding."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+from rich.table import Table
+from rich.text import Text
+
+from dpu_agent.config import AgentConfig
+from kvlane.report.terminal import cell, terminal_text
+from kvlane.settings.config import load_file, load_mapping
+from kvlane.verbs.backends import options_type
+from kvlane_tools.command_line import options
+from kvlane_tools.diagnosis.checkup import examine
+from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, ExaminedMachine, Finding
+
+_STYLES = {OK: "green", NOTE: "cyan", WARNING: "yellow", PROBLEM: "bold red"}
+
+
+@click.command()
+@options.config
+@options.as_json
+def doctor(path: Path | None, as_json: bool) -> None:
+    """Check this machine for an agent with the settings of --config, or the defaults.
+
+    The exit code is 1 if a finding is a problem. Limits are those of this shell.
+    """
+    config = load_file(AgentConfig, path) if path else AgentConfig()
+    load_mapping(options_type(config.device.verbs), config.device.options, "device.options")
+    findings = examine(ExaminedMachine(config))
+    click.echo(
+        findings_json(findings) if as_json else terminal_text(findings_table(findings)).rstrip()
+    )
+    sys.exit(int(any(finding.level == PROBLEM for finding in findings)))
+
+
+def findings_json(findings: Sequence[Finding]) -> str:
+    """Return the findings as a JSON list."""
+    return json.dumps([asdict(finding) for finding in findings], indent=1)
+
+
+def findings_table(findings: Sequence[Finding]) -> Table:
+    """Return a row for each finding, with its remedy below it."""
+    table = Table.grid(padding=(0, 2))
+    for each in findings:
+        table.add_row(
+            Text(each.level, _STYLES[each.level]), Text(each.check, "bold"), cell(each.found)
+        )
+        if each.remedy:
+            table.add_row("", "", cell(f"-> {each.remedy}"))
+    return table

@@ -1,0 +1,140 @@
+"""``kvlane keys``: manage the keys that encrypt stored blocks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dpu_agent.config import AgentConfig
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.needed_keys import NeededKeys
+from kvlane.errors import ConfigError
+from kvlane.namespace import Namespace
+from kvlane.report.plain_text import plain_text
+from kvlane.settings.config import load_file
+from kvlane_tools.command_line import options
+
+
+def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that locate the keys, and pass the command a ``KeyDirectory``.
+
+    The context's object is the agent's settings.
+    """
+
+    @options.config
+    @click.option("--key-directory", metavar="DIR", help="Overrides offload.key_directory.")
+    @click.option("--master-key-file", metavar="FILE", help="Overrides offload.master_key_file.")
+    @wraps(command)
+    def located(
+        path: Path | None, key_directory: str | None, master_key_file: str | None, **rest: Any
+    ) -> None:
+        settings = load_file(AgentConfig, path) if path else AgentConfig()
+        saved, click.get_current_context().obj = settings.offload, settings
+        config = OffloadConfig(
+            key_directory=key_directory or saved.key_directory,
+            master_key_file=master_key_file or saved.master_key_file,
+            key_service="" if master_key_file else saved.key_service,
+        )
+        if not (config.key_directory and (config.master_key_file or config.key_service)):
+            raise ConfigError(
+                "the place of the keys is unknown; pass --key-directory and --master-key-file, or "
+                "a --config that sets them"
+            )
+        command(KeyDirectory(config), **rest)
+
+    return located
+
+
+@click.group()
+def keys() -> None:
+    """Manage the keys that encrypt stored blocks.
+
+    A TENANT covers the namespace of that name, and all that begin with TENANT/.
+    The commands change files. A running agent notices a change at its next block.
+    """
+
+
+@keys.command()
+@_with_directory
+def init(directory: KeyDirectory) -> None:
+    """Create the master key and the key directory.
+
+    Keys that exist are checked and kept.
+    """
+    directory.prepare(may_create_master=True)
+    click.echo("the master key and the key directory are ready")
+
+
+@keys.command("list")
+@_with_directory
+@options.as_json
+def list_keys(directory: KeyDirectory, as_json: bool) -> None:
+    """Show each namespace's epoch and number of keys."""
+    titles = ("epoch", "keys", "destroyed", "tenant")
+    rows = [(k.epoch, len(k.wrapped), len(k.destroyed), k.tenant) for k in directory.tenants()]
+    if as_json:
+        click.echo(json.dumps([dict(zip(titles, row, strict=True)) for row in rows], indent=2))
+        return
+    for row in (titles, *rows):
+        click.echo(plain_text("{:>5}  {:>4}  {:>9}  {}".format(*row)))
+
+
+@keys.command()
+@_with_directory
+@click.argument("tenants", nargs=-1)
+@click.option("--all", "everyone", is_flag=True, help="Rotate for every tenant that has a key.")
+def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) -> None:
+    """Give TENANTS a new data key, or their first.
+
+    New blocks use the new key, and old blocks stay readable.
+    """
+    if everyone == bool(tenants):
+        raise click.UsageError("name either tenants or --all")
+    named: list[str] = []
+    for tenant in tenants:
+        named += [k.tenant for k in directory.covered_by(tenant)] or [Namespace(name=tenant).name]
+    for tenant in dict.fromkeys(named) or [
+        each.tenant for each in directory.tenants() if each.wrapped
+    ]:
+        epoch = directory.add_key(tenant)
+        click.echo(f"{'new ' * (epoch == 1)}tenant {tenant!r} is at epoch {epoch}")
+
+
+@keys.command("rotate-master")
+@_with_directory
+@click.option("--keep-old", is_flag=True, help="Let the old master keys open the data keys too.")
+@click.option("--finish", is_flag=True, help="Add no master key; use the file's newest.")
+def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None:
+    """Wrap all data keys with a new master key.
+
+    No block is rewritten. With a key service, first rotate the master key there.
+
+    In a cluster, run this with --keep-old, copy the master key file to every member, run this
+    with --finish, and copy the file again.
+    """
+    directory.rotate_master(keep_old=keep_old, add=not finish)
+    click.echo("all data keys are wrapped with the newest master key")
+    if keep_old:
+        click.echo("the old ones work too; once every agent has the new file, pass --finish")
+
+
+@keys.command()
+@_with_directory
+@click.argument("tenant")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def destroy(directory: KeyDirectory, tenant: str, yes: bool) -> None:
+    """Make TENANT's encrypted blocks unreadable for good.
+
+    With --config this includes the agent's blocks whose keys are lost, so that it starts again.
+    """
+    needed = NeededKeys(click.get_current_context().obj.nvme.directories).ids
+    names = ", ".join(repr(k.tenant) for k in directory.covered_by(tenant, needed) if k.wrapped)
+    if names and not yes:
+        click.confirm(f"Make all encrypted blocks of {names} unreadable?", abort=True)
+    click.echo(f"destroyed keys of tenant {tenant!r}: {directory.destroy(tenant, needed)}")

@@ -1,0 +1,153 @@
+"""``kvlane``: one command with subcommands that are imported when they are called."""
+
+from __future__ import annotations
+
+import io
+import sys
+import traceback
+from typing import Any
+
+import click
+
+from kvlane.errors import KvlaneError
+from kvlane.report.plain_text import plain_text
+
+EXIT_ERROR = 2
+"""Exit code of a failed command; click uses the same for a usage error."""
+
+EXIT_INTERRUPTED = 130
+"""Exit code after Ctrl-C: 128 + SIGINT, as in shells."""
+
+SUBCOMMANDS = {
+    "replay": "Replay a trace or synthetic chat, and verify every byte.",
+    "plan": "Simulate a trace's hit rates by policy and capacity.",
+    "agent": "Run the agent, the daemon on the DPU.",
+    "status": "Show an agent's state, hit rate and errors.",
+    "top": "Watch an agent's rates live.",
+    "doctor": "Check this machine, and say how to mend it.",
+    "support-bundle": "Collect the facts for a bug report.",
+    "cluster": "See and change a cluster of agents.",
+    "keys": "Manage the keys that encrypt stored blocks.",
+    "certs": "Make certificates for agents and hosts.",
+    "audit": "Make the key of an audit log, and check a log.",
+    "config": "Show the agent's settings with their documentation.",
+    "emulate": "Run an agent on an emulated SmartNIC.",
+    "run": "Run an RDMA program on emulated devices.",
+    "compile": "Compile all kernels now, for an image or CI.",
+    "bench": "Measure this machine's data path.",
+}
+"""Summaries for ``kvlane --help``, which stays quick by importing no subcommand."""
+_CONTEXT = {"help_option_names": ["-h", "--help"], "show_default": True}
+
+
+class FailedCommandError(click.ClickException):
+    """One line on stderr instead of a traceback."""
+
+    exit_code = EXIT_ERROR
+
+    def show(self, file: Any = None) -> None:
+        """Print the error."""
+        click.echo(f"error: {self.message}", file=file, err=True)
+
+
+class KvlaneGroup(click.Group):
+    """Imports a subcommand when it is called, and turns kvlane's errors into exit codes."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+        """Return the subcommands in the order of the help text."""
+        return list(SUBCOMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
+        """Import a subcommand; None when there is none of that name."""
+        command: click.Command | None = None
+        match cmd_name:
+            case "replay":
+                from kvlane_tools.command_line.replay import replay as command
+            case "plan":
+                from kvlane_tools.command_line.plan import plan as command
+            case "agent":
+                from kvlane_tools.command_line.agent import agent as command
+            case "status":
+                from kvlane_tools.command_line.status import status as command
+            case "top":
+                from kvlane_tools.command_line.top import top as command
+            case "doctor":
+                from kvlane_tools.command_line.doctor import doctor as command
+            case "support-bundle":
+                from kvlane_tools.command_line.support_bundle import support_bundle as command
+            case "cluster":
+                from kvlane_tools.command_line.cluster import cluster as command
+            case "keys":
+                from kvlane_tools.command_line.keys import keys as command
+            case "certs":
+                from kvlane_tools.command_line.certs import certs as command
+            case "audit":
+                from kvlane_tools.command_line.audit import audit as command
+            case "config":
+                from kvlane_tools.command_line.config import config as command
+            case "emulate":
+                from kvlane_tools.command_line.emulate import emulate as command
+            case "run":
+                from kvlane_tools.command_line.run import run as command
+            case "compile":
+                from kvlane_tools.command_line.compile import compile_kernels as command
+            case "bench":
+                from kvlane_tools.command_line.bench import bench as command
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """List the subcommands without importing them."""
+        with formatter.section("Commands"):
+            formatter.write_dl(list(SUBCOMMANDS.items()))
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run; a ``KvlaneError`` becomes one line and exit code 2, Ctrl-C exit code 130."""
+        _escape_unencodable()
+        try:
+            return super().invoke(ctx)
+        except KvlaneError as error:
+            if ctx.params["debug"]:
+                traceback.print_exception(error)
+            text = plain_text(" ".join(str(error).split())) or type(error).__name__
+            raise FailedCommandError(text) from error
+        except click.ClickException as error:
+            shown = "\n".join(map(plain_text, error.message.split("\n")))
+            vars(error).update(message=shown)  # click declares it final
+            raise
+        except KeyboardInterrupt:
+            ctx.exit(EXIT_INTERRUPTED)
+
+
+def _escape_unencodable() -> None:
+    """Escape characters that the terminal cannot encode, instead of raising an error."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
+
+
+@click.group("kvlane", cls=KvlaneGroup, context_settings=_CONTEXT)
+@click.option("--debug", is_flag=True, help="Show the traceback of an error.")
+@click.version_option(package_name="kvlane", prog_name="kvlane")
+def main(debug: bool) -> None:
+    """Keep the KV cache of LLM inference behind a DPU, a real or an emulated one.
+
+    A host pushes lookups and blocks to an agent on the DPU: blocks go over RoCEv2, control
+    over gRPC. Without a DPU everything runs on an emulated SmartNIC, with no hardware, no
+    kernel module and no root.
+
+    \b
+    See it work on this machine, against a private emulated agent:
+      kvlane replay --requests 200
+
+    \b
+    Run an emulated agent, and use it from another terminal:
+      kvlane emulate
+      kvlane status
+      kvlane replay --target 127.0.0.1:50057
+
+    Every command explains its options: kvlane COMMAND --help.
+    """
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,29 @@
+"""The option ``--set``, which overrides single settings of an agent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kvlane.errors import ConfigError
+from kvlane.text.yaml_text import parse_yaml
+
+
+def add_settings(mapping: dict[str, Any], settings: Iterable[str]) -> None:
+    """Put settings of the form ``section.name=value`` into a mapping of sections."""
+    for text in settings:
+        path, equals, value = text.partition("=")
+        if not equals or not all(path.partition(".")):
+            raise ConfigError(f"--set {text}: write SECTION.NAME=VALUE, as in store.policy=reuse")
+        put_setting(mapping, path, parse_yaml(value, f"--set {path}: invalid YAML value"))
+
+
+def put_setting(mapping: dict[str, Any], path: str, value: object) -> None:
+    """Put a value at its dotted path."""
+    # The NAME in tenants.NAME and cluster.shared.quotas.NAME may contain dots.
+    *sections, name = path.split(".", 1 if path.startswith("tenants.") else 3)
+    for section in sections:
+        inner = mapping.get(section)
+        mapping[section] = dict(inner) if isinstance(inner, dict) else {}  # YAML may share it
+        mapping = mapping[section]
+    mapping[name] = value

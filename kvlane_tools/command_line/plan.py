@@ -1,0 +1,124 @@
+"""``kvlane plan``: simulate a trace's hit rates by policy and capacity."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import asdict
+from itertools import pairwise
+from pathlib import Path
+
+import click
+from rich.console import Console
+from rich.markup import escape
+from rich.progress import Progress
+from rich.table import Table
+
+from kvlane.errors import ConfigError
+from kvlane.jit.ahead import compile_sets
+from kvlane.report.plain_text import plain_text
+from kvlane.report.run import RunCommand, run_of
+from kvlane.report.terminal import cell, figures_table
+from kvlane.text.saved_files import title_of
+from kvlane.trace import TraceReader
+from kvlane.trace.options import TRACE_FILE, time_unit_option
+from kvlane.warm_ups import PLAN, policy_sets
+from kvlane_tools.command_line import options
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.planner import PlannedRate, plan_rates, policy_names
+
+MAX_CAPACITY_BLOCKS = 1 << 28
+"""More blocks than one agent keeps, and few enough for the policies' 4-byte slot links."""
+_THOUSANDS = re.compile(r"[1-9]\d{0,2}(?:,\d{3})+", re.ASCII)
+"""A number with thousands separators, which looks like a list of small capacities."""
+_LIST_OF_THOUSANDS = re.compile(r"(?:\d{1,3},)+\d{3},\d{1,2}(?:,\d{1,3})*,\d{3}", re.ASCII)
+"""Several such numbers, as in 6,553,13,107."""
+_SEPARATOR = re.compile(r",(?=\d{3}\b)", re.ASCII)
+_UNLIKELY_DIGITS = 9
+"""A capacity with this many digits is at or near the limit, so a list is the likelier meaning."""
+
+
+@click.command(cls=RunCommand)
+@click.argument("trace", type=TRACE_FILE)
+@options.compared
+@click.option("--capacities", required=True, help="Capacities in blocks, such as 1000,3000,10000.")
+@time_unit_option
+@options.as_json
+def plan(trace: Path, compared: str, capacities: str, time_unit: str | None, as_json: bool) -> None:
+    """Simulate a cache over TRACE and print its hit rates.
+
+    TRACE has one JSON object per line. Only hash_ids, the blocks of a prompt, is required;
+    time-aware policies also read timestamp (ms). Related formats and compressed files work too, and
+    - is standard input.
+
+    hit_rate counts every cached block. prefix_hit_rate counts only those before a request's first
+    miss, because an engine must recompute everything after it.
+    """
+    names, sizes = policy_names(compared), parse_capacities(capacities)
+    errors = Console(stderr=True)
+    title = plain_text(title_of(trace))
+    with errors.status(escape(f"reading {title}")):
+        reader = TraceReader(trace, blocks_suffice=True, time_unit=time_unit)
+        accesses = flatten(reader)
+    for remark in reader.remarks():
+        click.echo(remark, err=True)
+    compile_sets([PLAN, *policy_sets(names)])
+    with Progress(console=errors, transient=True) as progress:
+        task = progress.add_task("simulating", total=None)
+
+        def show(rate: PlannedRate, total: int) -> None:
+            text = f"{rate.policy}, {rate.capacity_blocks:,} blocks"
+            progress.update(task, description=text, advance=1, total=total)
+
+        rates = plan_rates(accesses, names, sizes, show)
+    if as_json:
+        click.echo(json.dumps([asdict(rate) for rate in rates], indent=2))
+    else:
+        run = run_of(click.get_current_context(), trace=title)
+        console = Console()
+        console.print(_table(rates))
+        told = ", ".join(f"{name} {value}" for name, value in run.rows())
+        console.print(cell(told), soft_wrap=True)
+
+
+def _is_ambiguous(group: str) -> bool:
+    """Return whether the commas may separate thousands. 100,200,500 rises, so it is a list."""
+    if not (_THOUSANDS.fullmatch(group) or _LIST_OF_THOUSANDS.fullmatch(group)):
+        return False
+    parts = group.split(",")
+    rises = ",0" not in group and all(int(a) < int(b) for a, b in pairwise(parts))
+    return not (rises and sum(map(len, parts)) >= _UNLIKELY_DIGITS)
+
+
+def parse_capacities(text: str) -> list[int]:
+    """Parse a comma-separated list of block counts, or raise ``ConfigError``.
+
+    Commas that may separate thousands cause a warning.
+    """
+    others = [group for group in re.split(r",\s+", text.strip()) if _is_ambiguous(group)]
+    advice = "; ".join(
+        f"if {group} has thousands separators, write {_SEPARATOR.sub('', group)}"
+        for group in others
+    )
+    sizes: list[int] = []
+    for part in text.split(","):
+        word = part.strip()
+        if not (word.isascii() and word.isdigit() and 1 <= int(word[:20]) <= MAX_CAPACITY_BLOCKS):
+            raise ConfigError(
+                f"--capacities: {word!r} is not a block count from 1 to {MAX_CAPACITY_BLOCKS}; "
+                f"{advice or 'an example: 1000,3000,10000'}"
+            )
+        sizes.append(int(word))
+    if advice:
+        listed = ", ".join(map(str, sizes))
+        click.echo(f"warning: --capacities is read as the list {listed}; {advice}", err=True)
+    return list(dict.fromkeys(sizes))
+
+
+def _table(rates: list[PlannedRate]) -> Table:
+    figures = ["capacity, blocks", "hit rate", "prefix hit rate"]
+    table = figures_table("Share of block accesses", ["policy"], figures)
+    for rate in rates:
+        shares = f"{rate.hit_rate:.4f}", f"{rate.prefix_hit_rate:.4f}"
+        table.add_row(rate.policy, f"{rate.capacity_blocks:,}", *shares)
+    return table

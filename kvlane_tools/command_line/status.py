@@ -1,0 +1,221 @@
+"""``kvlane status``: show an agent's state, hit rate, free room and errors on one screen."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+
+import click
+from rich import box
+from rich.table import Table
+from rich.text import Text
+
+from host_driver.control import ControlClient
+from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
+from kvlane.errors import ConfigError
+from kvlane.limits import DEFAULT_CONTROL_PORT
+from kvlane.report.terminal import cell, terminal_lines, terminal_text
+from kvlane.report.units import bytes_text
+from kvlane.settings.config import load_file, parse_endpoint
+from kvlane_tools.command_line import options
+from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
+
+DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
+
+_OWN_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+"""The loopback address for each wildcard address."""
+_LINES_BESIDE_NAMESPACES = 16
+_LINES_OF_A_NAMESPACE = 2
+_UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
+
+
+def target_of(path: Path) -> str:
+    """Return the local address of the agent that runs with this configuration file."""
+    return _access_of(path)[0]
+
+
+def _access_of(path: Path) -> tuple[str, str]:
+    """Return that address, and the agent's TLS directory."""
+    from dpu_agent.config import AgentConfig  # slow to import, and only --config needs it
+
+    config = load_file(AgentConfig, path)
+    if parse_endpoint(config.control.listen)[1] == 0:
+        raise ConfigError(f"{path}: control.listen takes any free port; name the TARGET instead")
+    return local_address(config.control.listen), config.security.tls_directory
+
+
+def local_address(listen: str) -> str:
+    """Return the address at which this machine reaches a listener of its own."""
+    host, port = parse_endpoint(listen)
+    host = _OWN_ADDRESS.get(host, host)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def access_to(target: str | None, path: Path | None, tls_directory: str) -> tuple[str, str]:
+    """Return the address and the TLS directory that a command's options name."""
+    if target is not None and path is not None:
+        raise click.UsageError("TARGET and --config both name an agent; give one of them")
+    if path is not None:
+        target, agents_own = _access_of(path)
+        tls_directory = tls_directory or agents_own
+    elif target is None:
+        target = DEFAULT_TARGET
+    parse_endpoint(target)
+    return target, tls_directory
+
+
+def fetch_report(target: str, tls_directory: str) -> AgentReport:
+    """Ask an agent for its capabilities and counters."""
+    with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        return AgentReport.of(client.get_capabilities(), client.stats())
+
+
+@click.command()
+@options.target()
+@options.config
+@click.option("--all", "everything", is_flag=True, help="Print every figure and namespace.")
+@options.tls_directory
+@options.as_json
+def status(
+    target: str | None, path: Path | None, everything: bool, tls_directory: str, as_json: bool
+) -> None:
+    """Show state, hit rate, room and trouble of the agent at TARGET.
+
+    TARGET is the host:port of its control plane, 127.0.0.1:50057 by default. --config reads it from
+    the agent's file instead. The exit code is 0 when the agent answers.
+    """
+    report = fetch_report(*access_to(target, path, tls_directory))
+    if as_json:
+        click.echo(report.to_json())
+        return
+    parts = report.to_tables() if everything else screen(report, terminal_lines())
+    click.echo(terminal_text(*parts), nl=False)
+
+
+def screen(report: AgentReport, lines: int) -> list[Table | Text]:
+    """Return the overview, and as many namespaces as fit into ``lines`` lines."""
+    head = Table.grid(padding=(0, 2))
+    for label, text in overview(report):
+        head.add_row(Text(label, style="bold"), cell(text))
+    if not report.namespaces:
+        return [head]
+    most = max(3, (lines - _LINES_BESIDE_NAMESPACES) // _LINES_OF_A_NAMESPACE)
+    ordered = sorted(report.namespaces, key=_interest, reverse=True)
+    parts: list[Table | Text] = [head, Text(), _namespaces(ordered[:most])]
+    hidden = len(ordered) - most
+    if hidden > 0:
+        parts.append(Text(f"{hidden:,} more namespaces: see kvlane status --all"))
+    return parts
+
+
+def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each row."""
+    yield "state", _state(report.agent)
+    yield from (("condition", f"{name}: {text}") for name, text in report.conditions.items())
+    if report.members:
+        yield "cluster", _cluster(report.members)
+    yield from _security(report.agent["features"])
+    rate, found, keys = report.lookups.hit_rate, report.lookups.found, report.lookups.keys
+    counts = f"{found:,} of {keys:,} blocks looked up"
+    yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
+    yield "room", _room(report.store)
+    yield from _lower_tiers(report.device_counters)
+    stored, retrieved = _moved(report.traffic)
+    yield "moved", f"{stored} stored, {retrieved} retrieved"
+    yield (
+        "trouble",
+        ", ".join(filter(None, [*report.conditions, _listed(report.trouble)])) or "none",
+    )
+    if report.mended:
+        yield "sent again", _listed(report.mended)
+    release = report.agent["kvlane_version"]
+    named = f"kvlane {release}, " if release else ""
+    yield "agent", f"{named}control API {report.agent['version']}"
+    yield "NIC", str(report.agent["device"])
+
+
+def _cluster(members: Mapping[str, int]) -> str:
+    present = members.get("alive", 0) + members.get("suspect", 0)
+    others = (
+        f"{count:,} {state}" for state, count in members.items() if count and state != "alive"
+    )
+    return "; ".join([f"{present:,} members" if present > 1 else "this member is alone", *others])
+
+
+def _security(features: Value) -> Iterator[tuple[str, str]]:
+    names = features if isinstance(features, list) else []
+    if EXPOSED in names:
+        yield "security", "none: listens beyond loopback without TLS; see kvlane certs"
+    elif TLS in names:
+        packets = "PSP required" if PSP in names else "plain RoCEv2 allowed"
+        yield "security", f"mutual TLS; {packets}; {'a' if POLICY in names else 'no'} policy"
+
+
+def _listed(counters: Mapping[str, int]) -> str:
+    return ", ".join(f"{name} {count:,}" for name, count in counters.items())
+
+
+def _state(agent: Mapping[str, Value]) -> str:
+    state = "draining, takes no new sessions" if agent["draining"] else "serving"
+    sessions = number(agent, "sessions")
+    noun = "session" if sessions == 1 else "sessions"
+    return f"{state}; {sessions:,} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"
+
+
+def _room(store: Mapping[str, Value]) -> str:
+    blocks, capacity = number(store, "blocks"), number(store, "capacity_blocks")
+    share = f" ({blocks / capacity:.0%})" if capacity else ""
+    used = f"{blocks:,} of {capacity:,} blocks used{share}, {bytes_text(number(store, 'bytes'))}"
+    return f"{used}; {number(store, 'evicted'):,} evicted"
+
+
+def _lower_tiers(counters: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
+    for tier in ("memory", "nvme"):
+        if f"{tier}_blocks" in counters:
+            blocks, evicted = (number(counters, f"{tier}_{name}") for name in ("blocks", "evicted"))
+            free = counters.get(f"{tier}_free_bytes")
+            room = f", {bytes_text(free)} free" if isinstance(free, int) else ""
+            yield tier, f"{blocks:,} blocks{room}; {evicted:,} evicted"
+
+
+def duration_text(milliseconds: int) -> str:
+    """The two largest units of a duration, such as 3 d 4 h."""
+    parts: list[str] = []
+    for unit, length in _UNITS_MS:
+        count, milliseconds = divmod(milliseconds, length)
+        if count or parts:
+            parts.append(f"{count} {unit}")
+    return " ".join(parts[:2]) or "0 s"
+
+
+def _interest(namespace: Mapping[str, Value]) -> tuple[int, int]:
+    moved = number(namespace, "stored_bytes") + number(namespace, "retrieved_bytes")
+    return number(namespace, "sessions"), moved
+
+
+def _namespaces(namespaces: Sequence[Mapping[str, Value]]) -> Table:
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
+    table.add_column("namespace, model")
+    for title in ("sessions", "hit rate", "stored", "retrieved"):
+        table.add_column(title, justify="right", no_wrap=True)
+    for namespace in namespaces:
+        name = cell(str(namespace["name"]))
+        if namespace["model"]:
+            name.append("\n  ").append_text(cell(str(namespace["model"])))
+        table.add_row(name, *_traffic(namespace))
+    return table
+
+
+def _traffic(namespace: Mapping[str, Value]) -> tuple[str, ...]:
+    """Format a namespace's session count, and its traffic if the agent counts that separately."""
+    sessions = f"{number(namespace, 'sessions'):,}"
+    if "keys_looked_up" not in namespace:
+        return sessions, "", "", ""
+    rate = LookupCounts.of(namespace).hit_rate
+    return sessions, "-" if rate is None else f"{rate:.1%}", *_moved(namespace)
+
+
+def _moved(traffic: Mapping[str, Value]) -> tuple[str, str]:
+    stored, retrieved = number(traffic, "stored_bytes"), number(traffic, "retrieved_bytes")
+    return bytes_text(stored), bytes_text(retrieved)

@@ -1,0 +1,123 @@
+"""All checks of ``kvlane doctor``. They leave the machine as it is, and send no packet."""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from kvlane.jit import folder, shipped
+from kvlane.report.units import bytes_text
+from kvlane.system.descriptors import pidfd_open
+from kvlane.system.memory_left import memory_left_bytes, numbers_in
+from kvlane.system.processors import text_of
+from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
+from kvlane_tools.diagnosis.rdma import check_rdma
+
+BESIDE_BLOCKS_BYTES = 512 << 20
+"""The memory that an agent needs for Python, its tables and its sessions."""
+_BESIDE_FILES = 128
+_SOCKET_BYTES = 4 << 20
+_CACHE_BYTES = 20_000_000
+_UDP_OPTIONS = {"UDP_SEGMENT": 103, "UDP_GRO": 104}
+
+
+def examine(machine: ExaminedMachine) -> list[Finding]:
+    """Run all checks."""
+    from kvlane_tools.diagnosis.start import check_start  # it imports most of the agent
+
+    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache, check_start
+    return [finding for check in checks for finding in check(machine)]
+
+
+def _memory(machine: ExaminedMachine) -> Iterator[Finding]:
+    store, hbm = machine.config.store, machine.config.hbm
+    emulated_bytes = hbm.capacity_bytes if hbm.memory == "host" else 0
+    wanted = store.capacity_bytes + emulated_bytes + BESIDE_BLOCKS_BYTES
+    left = memory_left_bytes(machine.root) or 0
+    found = f"{bytes_text(left)} left, the agent needs {bytes_text(wanted)}"
+    sizes = "store.capacity_bytes" + (" or hbm.capacity_bytes" if emulated_bytes else "")
+    remedy = f"lower {sizes}, unless the agent runs already"
+    yield judged(left >= wanted, WARNING, "memory", found, remedy)
+    switch = "sys/kernel/mm/transparent_hugepage/enabled"
+    mode = "".join(re.findall(r"\[(\w+)]", text_of(machine.root / switch))) or "never"
+    reserved = numbers_in(machine.root / "proc/meminfo").get("HugePages_Free", 0)
+    found = f"transparent: {mode}; reserved and free: {reserved}"
+    yield judged(mode != "never", WARNING, "huge pages", found, f"echo madvise > /{switch}")
+
+
+def _limits(machine: ExaminedMachine) -> Iterator[Finding]:
+    config, (locked, _) = machine.config, resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    is_free = locked == resource.RLIM_INFINITY
+    yield judged(
+        is_free or locked >= config.store.capacity_bytes + BESIDE_BLOCKS_BYTES,
+        PROBLEM if machine.uses_hardware else NOTE,
+        "memlock",
+        "unlimited" if is_free else f"{bytes_text(locked)}; RDMA hardware pins all blocks",
+        "ulimit -l unlimited; the systemd unit has LimitMEMLOCK=infinity",
+    )
+    segments = len(_directories(machine)) * config.nvme.capacity_bytes // config.nvme.segment_bytes
+    wanted = segments + config.sessions.max_sessions + _BESIDE_FILES
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    found = f"{most:,} allowed, the agent needs {wanted:,}"
+    yield judged(most >= wanted, PROBLEM, "open files", found, "raise ulimit -n, or LimitNOFILE=")
+
+
+def _linux(machine: ExaminedMachine) -> Iterator[Finding]:
+    lacking = [name for name in (*_UDP_OPTIONS, "pidfd") if not _has_feature(name)]
+    found = f"lacks {', '.join(lacking)}" if lacking else "has UDP_SEGMENT, UDP_GRO and pidfd"
+    yield judged(
+        not lacking, WARNING, "Linux", found, "use Linux 5.3 or newer for the emulated NIC"
+    )
+    if not machine.uses_hardware:
+        most = int(text_of(machine.root / "proc/sys/net/core/rmem_max") or 0)
+        remedy = f"sysctl net.core.rmem_max={_SOCKET_BYTES} net.core.wmem_max={_SOCKET_BYTES}"
+        yield judged(most >= _SOCKET_BYTES, WARNING, "UDP buffers", bytes_text(most), remedy)
+
+
+def _has_feature(name: str) -> bool:
+    try:
+        if name in _UDP_OPTIONS:
+            with socket.socket(type=socket.SOCK_DGRAM) as probe:
+                probe.setsockopt(socket.IPPROTO_UDP, _UDP_OPTIONS[name], 0)
+        else:
+            os.close(pidfd_open(os.getpid()))
+    except OSError:
+        return False
+    return True
+
+
+def _directories(machine: ExaminedMachine) -> list[Path]:
+    return [Path(name) for name in machine.config.nvme.directories.split(":") if name]
+
+
+def _folders(machine: ExaminedMachine) -> Iterator[Finding]:
+    disks = [path.stat().st_dev for path in _directories(machine) if os.path.isdir(path)]
+    for path in _directories(machine):
+        try:
+            tempfile.TemporaryFile(dir=path).close()
+            free = shutil.disk_usage(path).free // max(1, disks.count(path.stat().st_dev))
+            room = free + sum(p.stat().st_size for p in path.glob("segment-*"))
+        except OSError as error:
+            remedy = "create the directory for the agent's user, and run this as that user or root"
+            yield Finding(PROBLEM, "nvme", f"{path}: {error.strerror}", remedy)
+            continue
+        found, remedy = f"{path} has {bytes_text(room)}", "make room, or lower nvme.capacity_bytes"
+        yield judged(room >= machine.config.nvme.capacity_bytes, WARNING, "nvme", found, remedy)
+
+
+def _kernel_cache(_: ExaminedMachine) -> Iterator[Finding]:
+    trouble = folder.refusal()
+    if not trouble and shutil.disk_usage(folder.wanted()).free < _CACHE_BYTES:
+        trouble = "the disk is full"
+    found = f"{folder.wanted()}: {trouble}" if trouble else "writable"
+    remedy = "set KVLANE_CACHE_DIR to a writable folder with 20 MB free"
+    yield judged(not trouble, WARNING, "cache folder", found, remedy)
+    found = "from the wheel" if shipped.folder() else shipped.misfit() or "compiled on this machine"
+    remedy = "install a wheel that fits, or run `kvlane compile` before the first start"
+    yield judged(not shipped.misfit(), WARNING, "kernels", found, remedy)

@@ -1,0 +1,86 @@
+"""Checks of RDMA devices and their network: ports, GIDs, MTU, PFC and ECN."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from shlex import quote
+
+from kvlane.system.processors import text_of
+from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
+
+_FULL_MTU_BYTES = 4200
+"""An interface's MTU that takes 4096 bytes of payload with all headers."""
+
+
+def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
+    """Check the port that the agent would open."""
+    needed = PROBLEM if machine.uses_hardware else NOTE
+    options = machine.config.device.options if machine.uses_hardware else {}
+    devices = sorted(machine.root.glob("sys/class/infiniband/*"))
+    named = [each for each in devices if options.get("device") in (None, "", each.name)]
+    ports = [each / "ports" / str(options.get("port", 1)) for each in named]
+    remedy = "load the NIC's driver, and name a listed device in device.options.device"
+    if not machine.uses_hardware:
+        remedy = "the emulated NIC needs none"
+    found = ", ".join(each.name for each in devices) or "none"
+    yield judged(ports, needed, "RDMA devices", found, remedy)
+    if machine.uses_hardware:
+        has = find_spec("pyverbs") is not None
+        remedy = "apt install python3-pyverbs, and make the venv with --system-site-packages"
+        yield judged(has, PROBLEM, "pyverbs", "installed" if has else "missing", remedy)
+    if ports:
+        port = max(ports, key=_is_active)
+        found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
+        yield judged(_is_active(port), needed, "port", found, "check the cable and `ip link`")
+        yield from _check_gids(machine, port, str(options.get("gid_index")), needed)
+
+
+def _is_active(port: Path) -> bool:
+    return text_of(port / "state").endswith("ACTIVE")
+
+
+def _check_gids(
+    machine: ExaminedMachine, port: Path, wanted: str, needed: str
+) -> Iterator[Finding]:
+    gids = {
+        path.name: ipaddress.IPv6Address(text_of(path) or "::")
+        for path in sorted(port.glob(f"gids/{wanted if wanted.isdecimal() else '*'}"))
+        if text_of(port / "gid_attrs/types" / path.name) == "RoCE v2"
+    }
+    remedy = "give the port's interface an IP address, and leave gid_index at auto"
+    if not gids:
+        yield Finding(needed, "GID", "no GID of type RoCE v2", remedy)
+        return
+    index = min(gids, key=lambda each: (not gids[each].ipv4_mapped, gids[each].is_link_local))
+    gid, interface = gids[index], text_of(port / "gid_attrs/ndevs" / index)
+    found = f"index {index} is {gid.ipv4_mapped or gid} on {interface}"
+    yield judged(not gid.is_link_local, WARNING, "GID", found, remedy)
+    yield from _check_interface(machine, interface)
+
+
+def _check_interface(machine: ExaminedMachine, name: str) -> Iterator[Finding]:
+    """The agent sets no traffic class, so its packets have priority 0 unless the NIC marks them."""
+    folder = machine.root / "sys/class/net" / name
+    mtu_bytes = int(text_of(folder / "mtu") or 0)
+    remedy = f"ip link set {quote(name)} mtu {_FULL_MTU_BYTES}, also on the hosts and switches"
+    yield judged(mtu_bytes >= _FULL_MTU_BYTES, WARNING, "MTU", f"{mtu_bytes} on {name}", remedy)
+    if pfc := machine.ask("dcb", "pfc", "show", "dev", name, "prio-pfc"):
+        paused = re.findall(r"(\d):on", pfc)
+        found = f"on for priorities: {', '.join(paused) or 'none'}"
+        remedy = f"for a lossless network: dcb pfc set dev {quote(name)} prio-pfc 0:on"
+        yield judged(
+            "0" in paused, WARNING, "PFC", found, f"{remedy}; or mark RoCE with a paused one"
+        )
+    else:
+        yield Finding(NOTE, "PFC", f"unknown on {name}", "run `dcb pfc show dev` on the uplink")
+    if switches := sorted(folder.glob("ecn/roce_[nr]p/enable/0")):
+        off = [quote(f"/{p.relative_to(machine.root)}") for p in switches if text_of(p) != "1"]
+        yield judged(
+            not off, WARNING, "ECN", "off" if off else "on", f"echo 1 | tee {' '.join(off)}"
+        )
+    else:
+        yield Finding(NOTE, "ECN", f"unknown on {name}", "check the uplink with the vendor's tools")

@@ -1,0 +1,302 @@
+"""All that would stop an agent's start, found by its own checks wherever those only read."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Callable, Iterator
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+from dpu_agent.cluster import sockets
+from dpu_agent.cluster.etcd import require_etcd_client
+from dpu_agent.cluster.known_members import KnownMembers
+from dpu_agent.config import AgentConfig
+from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
+from dpu_agent.offload.needed_keys import NeededKeys
+from dpu_agent.offload.profile import Accelerators
+from dpu_agent.runtime.process import workers_for
+from dpu_agent.security.audit_file import end_of_chain
+from dpu_agent.security.audit_keys import read_signing_key
+from dpu_agent.security.guard import Guard
+from dpu_agent.security.policy import parse_policy, read_policy_file
+from dpu_agent.segments import layout
+from dpu_agent.segments.opening import agree_on_log
+from dpu_agent.segments.volume import DirectoryVolume
+from dpu_agent.tenants import Tenants
+from dpu_agent.tiers.nvme import log_config_of
+from emulator.nic.links import RAW, UDP
+from emulator.nic.options import NicOptions
+from kvlane.control.choices import require_protection
+from kvlane.errors import ConfigError, KvlaneError
+from kvlane.settings.config import load_mapping, parse_endpoint
+from kvlane.settings.key_file import read_keys
+from kvlane.system.processors import usable_processors
+from kvlane.tls import TlsDirectory
+from kvlane.verbs.backends import options_type
+from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
+
+_Check = tuple[str, Callable[[], object]]
+"""A name, and a function that raises an error or may return a finding."""
+_IN_USE = os.strerror(errno.EADDRINUSE)
+
+
+def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
+    """Yield a finding for each cause; one failed check does not hide the next."""
+    for part in _security, _offload, _cluster, _nic, _addresses, _storage, _extras:
+        for name, check in part(machine.config):
+            try:
+                if isinstance(result := check(), Finding):
+                    yield result
+            except OSError as error:
+                found = f"{error.filename or name}: {error.strerror or error}"
+                yield Finding(PROBLEM, name, found, "correct the setting, or the permissions")
+            except KvlaneError as error:
+                found, _, remedy = str(error).partition("; ")
+                if _IN_USE in found:
+                    yield Finding(WARNING, name, found, f"{remedy}, unless the agent runs already")
+                else:
+                    yield Finding(PROBLEM, name, found, remedy or "correct the setting")
+
+
+def _security(config: AgentConfig) -> Iterator[_Check]:
+    security, audit = config.security, config.audit
+    if security.tls_directory:
+        yield "TLS", partial(_certificate, config)
+    else:
+        for listen in config.control.listen, config.cluster.listen:
+            yield "TLS", partial(Guard(security).check_address, listen)
+    if path := security.policy_file:
+        yield "policy", lambda: parse_policy(read_policy_file(path), path)
+    if audit.file:
+        yield "audit key", partial(read_signing_key, Path(audit.signing_key_file))
+        yield "audit log", partial(_audit_log, config)
+
+
+def _certificate(config: AgentConfig) -> Finding:
+    is_member = bool(config.cluster.listen)
+    files = TlsDirectory(config.security.tls_directory, of_agent=True, of_member=is_member).files
+    if not files.is_listed:
+        found = "ca.pem does not list the issuer of cert.pem"
+        return Finding(WARNING, "TLS", found, "add it, unless only the hosts' ca.pem is to list it")
+    end, names = files.near_end(), ", ".join(files.addresses)
+    return judged(not end, WARNING, "TLS", end or f"for {names} until {files.expires}", "renew it")
+
+
+def _audit_log(config: AgentConfig) -> None:
+    _require_writable_file(path := Path(os.path.realpath(config.audit.file)))
+    if path.exists() and not path.is_file():
+        raise ConfigError(f"{path} is no regular file; set audit.file to one")
+    try:
+        key = read_signing_key(Path(config.audit.signing_key_file))
+    except ConfigError:
+        return  # it has a finding of its own
+    end_of_chain(path, key.public_key())
+
+
+def _offload(config: AgentConfig) -> Iterator[_Check]:
+    yield "profile", partial(Accelerators, config.offload.profile, model_rates=False)
+    yield "stored keys", partial(_needed_keys, config)
+    if config.offload.key_directory:
+        yield "keys", partial(_keys, config)
+        if not os.path.exists(path := Path(config.offload.key_directory)):
+            yield "keys", partial(_require_folder, path)
+
+
+def _needed_keys(config: AgentConfig) -> None:
+    needed = NeededKeys(config.nvme.directories)
+    if config.offload.key_directory:
+        needed.require_all(KeyDirectory(config.offload))
+    else:
+        needed.require_none()
+
+
+def _keys(config: AgentConfig) -> None:
+    if isinstance(service := open_key_service(config.offload), MasterKeyFile):
+        service.read()
+    if os.path.exists(path := Path(config.offload.key_directory)):
+        directory = KeyDirectory(config.offload)
+        own = directory.read("")
+        for keys in own, *directory.tenants():
+            for key_id in keys.wrapped:
+                directory.unwrap(keys, key_id)
+        if not own.wrapped:
+            _require_folder(path)
+
+
+def _cluster(config: AgentConfig) -> Iterator[_Check]:
+    if (cluster := config.cluster).listen:
+        shares = {name: quota.share for name, quota in cluster.shared.quotas.items()}
+        yield "cluster keys", partial(read_keys, Path(cluster.key_file))
+        yield "members", partial(KnownMembers, config)
+        yield "etcd", partial(require_etcd_client, cluster)
+        yield "quotas", partial(Tenants(config.tenants).set_shares, shares, ())
+        yield "cluster NIC", partial(_cluster_nic, config)
+        yield "address", lambda: sockets.bind(cluster).close()
+
+
+def _cluster_nic(config: AgentConfig) -> None:
+    kind, given = options_type(config.device.verbs), config.cluster.device_options
+    nic: object = load_mapping(kind, given, "cluster.device_options")
+    if isinstance(nic, NicOptions) and (nic.link == RAW or nic.pcap or nic.trace):
+        raise ConfigError(
+            "cluster.device_options allow one port, and a member needs two; use neither the raw "
+            "link nor pcap or trace there"
+        )
+
+
+def _emulated_nic(config: AgentConfig) -> NicOptions | None:
+    if config.device.verbs != "emulator":
+        return None
+    return load_mapping(NicOptions, config.device.options, "device.options")
+
+
+def _nic(config: AgentConfig) -> Iterator[_Check]:
+    """Opening the NIC itself would compile kernels and replace its captures."""
+    nic = _emulated_nic(config)
+    if config.security.requires_psp() and (nic is None or nic.link == RAW):
+        yield "data path", partial(require_protection, "none", "security.data_path")
+    if nic is not None:
+        for name in filter(None, (nic.pcap, nic.trace)):
+            yield "capture", partial(_require_writable_file, Path(name))
+        if nic.link == RAW:
+            yield "raw link", partial(_require_raw_link, nic.interface)
+
+
+def _require_raw_link(interface: str) -> None:
+    if interface not in (name for _, name in socket.if_nameindex()):
+        raise ConfigError(f"there is no interface {interface!r}; name one that `ip link` lists")
+    try:
+        socket.socket(socket.AF_PACKET, socket.SOCK_RAW).close()
+    except PermissionError:
+        raise ConfigError("the raw link needs CAP_NET_RAW; grant it, or use the udp link") from None
+
+
+def _addresses(config: AgentConfig) -> Iterator[_Check]:
+    listens = {
+        "control.listen": config.control.listen,
+        "control.health_listen": config.control.health_listen,
+        "metrics.listen": config.metrics.listen,
+    }
+    for name in "endpoint", "replay_endpoint":
+        scheme, _, rest = getattr(config.events, name).partition("://")
+        host, _, port = rest.replace("*", "0").rpartition(":")
+        if scheme == "tcp" and host not in (each for _, each in socket.if_nameindex()):
+            listens[f"events.{name}"] = f"{host}:{port}"
+        elif scheme not in ("", "tcp", "ipc", "inproc", "ws"):
+            yield "address", partial(_refuse, f"events.{name} is no endpoint; write tcp://*:PORT")
+    taken: dict[str, str] = {}
+    if config.cluster.listen:
+        taken["cluster.listen"] = config.cluster.listen
+    for name, listen in listens.items():
+        if listen:
+            yield "address", partial(_require_tcp_port, name, listen, taken)
+    if (nic := _emulated_nic(config)) and nic.link == UDP:
+        workers = config.data.workers or workers_for(usable_processors())
+        ports = 1 if nic.pcap or nic.trace else workers
+        yield "address", partial(_require_udp_ports, nic.listen, ports)
+
+
+def _require_tcp_port(name: str, listen: str, taken: dict[str, str]) -> None:
+    host, port = parse_endpoint(listen)
+    for other, (other_host, other_port) in ((n, parse_endpoint(at)) for n, at in taken.items()):
+        overlaps = host == other_host or {host, other_host} & {"0", "0.0.0.0", "::"}
+        if port and port == other_port and overlaps:
+            raise ConfigError(f"{name} and {other} both have port {port}; change one")
+    taken[name] = listen
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    _try_address(f"{name} {listen}", lambda: socket.create_server((host, port), family=family))
+
+
+def _require_udp_ports(listen: str, count: int) -> None:
+    host, first = parse_endpoint(listen)
+    if ":" in host:
+        raise ConfigError(f"device.options.listen is {listen}; the udp link needs IPv4")
+    for port in range(first, first + count) if first else [0]:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            _try_address(f"device.options.listen {host}:{port}", partial(probe.bind, (host, port)))
+
+
+def _try_address(what: str, bind: Callable[[], socket.socket | None]) -> None:
+    try:
+        if opened := bind():
+            opened.close()
+    except (OSError, OverflowError, TypeError, UnicodeError) as error:
+        cause = str(getattr(error, "strerror", None) or error).partition(" (while")[0]
+        raise ConfigError(f"{what}: {cause}; choose a free address of this machine") from None
+
+
+class _UnlockedVolume(DirectoryVolume):
+    """A directory of the log that is only read, so that its agent may run."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._flags, self._lock_fd = path, os.O_RDONLY, -1
+
+    def path_of(self, number: int) -> Path:
+        return self._segment_path(number)
+
+
+def _storage(config: AgentConfig) -> Iterator[_Check]:
+    if config.state.directory:
+        yield "state", partial(_require_folder, Path(config.state.directory))
+    if config.nvme.directories:
+        yield "nvme log", partial(_segment_log, config)
+    if config.hbm.capacity_bytes and config.hbm.memory == "cuda" and _emulated_nic(config):
+        text = "the emulated NIC cannot access GPU memory; set device.verbs, or hbm.memory: host"
+        yield "hbm", partial(_refuse, text)
+
+
+def _segment_log(config: AgentConfig) -> None:
+    log = log_config_of(config.nvme, config.store.block_bytes)
+    if not all(map(os.path.isdir, log.directories)):
+        return  # each has a finding of its own
+    volumes = [*map(_UnlockedVolume, log.directories)]
+    agree_on_log(volumes, b"")
+    for volume in volumes:
+        for number in volume.segments():
+            with volume.path_of(number).open("rb") as file:
+                made = layout.current_superblock(file.read(layout.FIRST_BATCH))
+            if made and made.segment_bytes != log.segment_bytes:
+                raise ConfigError(
+                    f"{volume.name} was made with segment_bytes {made.segment_bytes}; set that, "
+                    f"or empty all directories to begin anew"
+                )
+
+
+def _extras(config: AgentConfig) -> Iterator[_Check]:
+    on_gpu = config.hbm.capacity_bytes and config.hbm.memory == "cuda"
+    for is_used, extra, modules in (
+        (config.events.endpoint, "events", ("zmq", "msgspec")),
+        (config.tracing.endpoint, "otel", ("opentelemetry.sdk", "opentelemetry.exporter.otlp")),
+        (on_gpu, "cuda", ("cupy",)),
+    ):
+        if is_used and (missing := [name for name in modules if not _is_installed(name)]):
+            yield extra, partial(_refuse, f"{missing[0]} is missing; pip install 'kvlane[{extra}]'")
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return find_spec(module) is not None
+    except ImportError:
+        return False
+
+
+def _refuse(text: str) -> None:
+    raise ConfigError(text)
+
+
+def _require_folder(path: Path) -> None:
+    """Raise ``ConfigError`` unless the folder is writable, or can be made."""
+    there = next(each for each in (path, *path.absolute().parents) if os.path.lexists(each))
+    if not (there.is_dir() and os.access(there, os.W_OK | os.X_OK)):
+        raise ConfigError(f"{there} is no writable folder; give it to the agent's user")
+
+
+def _require_writable_file(path: Path) -> None:
+    if not path.parent.is_dir():
+        raise ConfigError(f"the folder of {path} is missing; create it for the agent's user")
+    if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise ConfigError(f"{path} is no writable file; give it to the agent's user")

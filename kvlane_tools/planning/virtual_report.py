@@ -1,0 +1,283 @@
+"""The HTML report of a virtual replay."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.tiers.prefetch import PrefetchMode
+from kvlane.report.page import (
+    Section,
+    Text,
+    charts,
+    facts,
+    note,
+    page,
+    paragraph,
+    run_line,
+    run_section,
+    table,
+)
+from kvlane.report.units import amount_text, bytes_text, ms_text, share_text
+from kvlane_tools.planning import virtual_charts
+from kvlane_tools.planning.sizing import LeastCapacity, WorthwhileCapacity
+from kvlane_tools.planning.virtual_figures import as_figures, prefetch_figures, windows_of
+from kvlane_tools.planning.virtual_replay import VirtualReplay, remarks
+
+_WASTE = (
+    ("hits behind a gap", "stranded_hits", "Stored blocks that follow a miss and are recomputed."),
+    ("orphaning evictions", "orphaning_evictions", "Blocks dropped while a successor stayed."),
+    ("orphans at the end", "orphaned_blocks_at_end", "Stored blocks that no prefix reaches."),
+    ("orphans, mean share", "orphaned_share", "Orphans per stored block, over all windows."),
+    ("dropped", "dropped_blocks", "Blocks whose last copy was evicted."),
+    ("dropped unread", "dropped_unread_blocks", "Dropped blocks that were never a prefix hit."),
+    ("refused", "refused_blocks", "New blocks that no tier admitted."),
+)
+"""Label, JSON key and explanation of each row of the waste table."""
+
+
+def as_page(replay: VirtualReplay) -> str:
+    """Return a self-contained HTML page."""
+    figures = as_figures(replay)
+    rates = [virtual_charts.capacity_chart(replay), virtual_charts.hits_chart(figures["windows"])]
+    sections = [
+        _summary(replay),
+        Section("Hit rates", [charts(rates)]),
+        _tiers(replay, figures),
+        _prefill(replay),
+        _waste(figures),
+        _prefetch(replay),
+        _sizing(replay),
+        _profile(replay),
+        *run_section(replay.job.run),
+    ]
+    return page(f"Replay in virtual time: {replay.job.trace}", sections)
+
+
+def _summary(replay: VirtualReplay) -> Section:
+    outcome, prefill = replay.outcome, replay.prefill
+    tiers = ", ".join(
+        f"{tier.name} {replay.job.size_text(tier)} ({tier.capacity_blocks:,} blocks, {tier.policy})"
+        for tier in replay.job.tiers
+    )
+    accesses = replay.accesses
+    return Section(
+        "In short",
+        [
+            *run_line(replay.job.run),
+            paragraph(f"Tiers, top first: {tiers}."),
+            facts(
+                [
+                    ("hit rate", share_text(outcome.hit_rate)),
+                    ("prefix hit rate", share_text(outcome.prefix_hit_rate)),
+                    ("prefill tokens saved", amount_text(prefill.tokens_saved, "")),
+                    ("operations saved", amount_text(prefill.flops_saved, "FLOP")),
+                    ("tokens left, P90", f"{prefill.tokens_left.p90 or 0:,.0f}"),
+                    ("tokens left, P99", f"{prefill.tokens_left.p99 or 0:,.0f}"),
+                ]
+            ),
+            note(
+                f"{len(accesses.request_ends):,} requests for {outcome.total('asked'):,} blocks, "
+                f"{len(accesses.keys):,} of them distinct, of "
+                f"{bytes_text(replay.job.block_bytes)} each. The hit rate counts every block that "
+                f"was in any tier; the prefix hit rate counts only hits before a request's first "
+                f"miss. No payload was moved."
+            ),
+            *map(paragraph, remarks(replay)),
+        ],
+    )
+
+
+def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
+    moved = ("served_bytes", "stored_bytes", "promoted_bytes", "demoted_bytes")
+    rows = [
+        [
+            tier.name,
+            replay.job.size_text(tier),
+            f"{tier.capacity_blocks:,}",
+            share_text(counts["hit_rate"]),
+            *(amount_text(counts[name], "B") for name in moved),
+            *(ms_text(counts["load_ms"][name]) for name in ("p50", "p90", "p99")),
+            counts["latency_source"],
+        ]
+        for tier, counts in zip(replay.job.tiers, figures["tiers"], strict=True)
+    ]
+    headings = ["tier", "capacity", "blocks", "hits", "served", "stored here", "promoted from"]
+    headings += ["demoted to", "load P50", "P90", "P99", "latency is"]
+    loads = virtual_charts.load_chart(replay)
+    moves = virtual_charts.bytes_chart(figures["windows"], replay.job.block_bytes)
+    return Section("Tiers", [table(headings, rows), charts([loads, moves])])
+
+
+def _prefill(replay: VirtualReplay) -> Section:
+    prefill = replay.prefill
+    saved_s = prefill.seconds_saved
+    rows = [
+        [
+            name,
+            *(f"{value or 0:,.0f}" for value in (tokens.p50, tokens.p90, tokens.p99)),
+            *(ms_text(value) for value in (first.p50, first.p90, first.p99)),
+        ]
+        for name, tokens, first in (
+            ("with the tiers", prefill.tokens_left, replay.first_token_ms),
+            (
+                "without a cache",
+                prefill.tokens_left_without_cache,
+                replay.first_token_without_cache_ms,
+            ),
+        )
+    ]
+    headings = ["", "tokens left P50", "P90", "P99", "first token P50", "P90", "P99"]
+    computed = "" if saved_s is None else f", or {saved_s:,.0f} s of the accelerator"
+    return Section(
+        "Prefill",
+        [
+            paragraph(
+                f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,} tokens "
+                f"({share_text(prefill.tokens_saved / max(1, prefill.tokens_asked))}) need not be "
+                f"computed: {amount_text(prefill.flops_saved, 'FLOP')}{computed}."
+            ),
+            table(headings, rows),
+            note(
+                "The time to the first token is estimated: loading from one tier after the other, "
+                "then prefill of what is left, without waiting for other requests."
+            ),
+            charts([virtual_charts.tokens_chart(replay)]),
+        ],
+    )
+
+
+def _waste(figures: dict[str, Any]) -> Section:
+    texts = {key: f"{count:,}" for key, count in figures["waste"].items()}
+    texts["orphaned_share"] = share_text(figures["waste"]["orphaned_share"])
+    rows: list[list[str | Text]] = [[name, texts[key], Text(text)] for name, key, text in _WASTE]
+    chart = virtual_charts.waste_chart(figures["windows"])
+    return Section("Waste", [table(["what", "blocks", "meaning"], rows), charts([chart])])
+
+
+def _prefetch(replay: VirtualReplay) -> Section:
+    prefetch, guessing = replay.job.prefetch, replay.guessing
+    guesses = prefetch_figures(guessing.outcome, replay.job.block_bytes)
+    accuracy, limit = guesses["accuracy"], prefetch.bytes_per_s
+    rate = f"up to {bytes_text(limit)} a second" if limit else "any rate"
+    parts = [
+        facts(
+            [
+                ("accuracy", "no data" if accuracy is None else share_text(accuracy)),
+                ("wasted", amount_text(guesses["wasted_bytes"], "B")),
+                ("hit rate with guesses", share_text(guessing.outcome.hit_rate)),
+                ("without", share_text(guessing.hit_rate_without)),
+            ]
+        ),
+        table(["what", "blocks", "bytes", "meaning"], _prefetch_rows(guesses)),
+        charts([virtual_charts.prefetch_chart(windows_of(guessing.outcome))]),
+        note(
+            f"Half a think time after a prompt, its blocks are promoted to the top tier at "
+            f"{rate}, unless that would drop another block. "
+            f"Accuracy is useful / (useful + wasted)."
+        ),
+    ]
+    if prefetch.mode is not PrefetchMode.NEXT_TURN:
+        parts.insert(
+            0,
+            paragraph(
+                f"This is what --prefetch next_turn would do. In the rest of this report prefetch "
+                f"is {prefetch.mode.value}. Prefetch on a match gains nothing in virtual time, "
+                f"because the blocks are retrieved at once."
+            ),
+        )
+    return Section("Prefetch", parts)
+
+
+def _prefetch_rows(guesses: dict[str, Any]) -> list[list[str | Text]]:
+    meanings = {
+        "prefetched": "Blocks promoted to the top tier before they were requested.",
+        "useful": "Prefetched blocks that were then hit there.",
+        "wasted": "Prefetched blocks that were evicted without a hit.",
+        "open": "Prefetched blocks that were neither hit nor evicted by the end of the trace.",
+    }
+    rows: list[list[str | Text]] = [
+        [
+            name,
+            f"{guesses[f'{name}_blocks']:,}",
+            amount_text(guesses[f"{name}_bytes"], "B"),
+            Text(meaning),
+        ]
+        for name, meaning in meanings.items()
+    ]
+    skipped = Text("Guesses that were not followed: too late, too many, or no room without loss.")
+    return [*rows, ["skipped", f"{guesses['skipped_blocks']:,}", "-", skipped]]
+
+
+def _sizing(replay: VirtualReplay) -> Section:
+    parts = []
+    if replay.least:
+        parts += [
+            table(
+                ["tier", "wanted", "least capacity", "blocks", "hit rate there", "just below"],
+                [_least_row(answer, replay.job.block_bytes) for answer in replay.least],
+            ),
+            note(
+                "One tier is sized while the others stay fixed. Each capacity shown reached the "
+                "target in a simulation, and one at most 1 % smaller did not. "
+                "Under some policies the hit rate can fall as capacity grows, "
+                "so a smaller capacity may reach it as well."
+            ),
+        ]
+    if replay.worthwhile:
+        parts += [
+            table(
+                ["tier", "gain wanted for a GiB", "worth it up to", "blocks", "hit rate there"],
+                [_worth_row(answer, replay.job.block_bytes) for answer in replay.worthwhile],
+            ),
+            note("Larger capacities gain less per GiB. Gains that vanish again do not count."),
+            charts([virtual_charts.sizing_chart(replay)]),
+        ]
+    if not parts:
+        parts = [note("To size the tiers, pass --want-hit-rate or --worth-per-gib.")]
+    return Section("Sizing", parts)
+
+
+def _least_row(answer: LeastCapacity, block_bytes: int) -> list[str]:
+    wanted = f"{answer.wanted_hit_rate:g}"
+    if answer.reached is None:
+        return [answer.tier, wanted, "none", "-", f"at most {answer.most_hit_rate:.4f}", "-"]
+    blocks = answer.reached.capacity_blocks
+    below = f"{answer.below.hit_rate:.4f}" if answer.below else "-"
+    found = f"{answer.reached.hit_rate:.4f}"
+    return [answer.tier, wanted, bytes_text(blocks * block_bytes), f"{blocks:,}", found, below]
+
+
+def _worth_row(answer: WorthwhileCapacity, block_bytes: int) -> list[str]:
+    wanted = f"{answer.least_gain_per_gib:g}"
+    blocks = answer.capacity_blocks
+    if blocks is None or answer.hit_rate is None:
+        return [answer.tier, wanted, "nothing", "-", "-"]
+    size = bytes_text(blocks * block_bytes)
+    return [answer.tier, wanted, size, f"{blocks:,}", f"{answer.hit_rate:.4f}"]
+
+
+def _profile(replay: VirtualReplay) -> Section:
+    profile = replay.job.profile
+    model, accelerator = profile.model, profile.accelerator
+    rows: list[list[str | Text]] = []
+    for tier in replay.job.tiers:
+        figures = profile.of(tier.name)
+        speed = f"{figures.latency_us:g} us, {figures.gigabytes_per_second:,g} GB/s"
+        rows.append([tier.name, speed, figures.source, Text(figures.basis)])
+    rate = f"{accelerator.prefill_tflops:,g} TFLOP/s"
+    rows.append(["prefill", rate, accelerator.source, Text(accelerator.basis)])
+    cost = (
+        f"{bytes_text(model.kv_bytes_per_token)} and {amount_text(model.flops_per_token, 'FLOP')}"
+    )
+    rows.append(["a token", cost, "stated", Text(model.basis)])
+    return Section(
+        "Figures that this rests on",
+        [
+            paragraph(f"Profile {replay.job.profile_name}: {model.name}."),
+            table(["of", "figures", "they are", "basis"], rows),
+            note(
+                f"The sweep simulated {replay.simulated_accesses:,} block accesses in "
+                f"{replay.seconds:,.2f} s."
+            ),
+        ],
+    )

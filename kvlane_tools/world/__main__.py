@@ -1,0 +1,85 @@
+"""``python -m kvlane_tools.world``: simulate a cluster in virtual time."""
+
+from __future__ import annotations
+
+import gc
+import json
+
+import click
+
+from kvlane_tools.world import experiments
+from kvlane_tools.world.fault_mix import run_seed
+
+_seed = click.option("--seed", default=0, show_default=True, help="The first seed.")
+_nodes = click.option("--nodes", type=click.IntRange(2, 9999), default=1024, show_default=True)
+
+
+def _show(figures: experiments.Figures) -> None:
+    click.echo(json.dumps({name: float(f"{value:.4g}") for name, value in figures.items()}))
+
+
+@click.group()
+def main() -> None:
+    """Run the cluster's real protocol in virtual time. The same seed gives the same run."""
+
+
+@main.command()
+@_seed
+@click.option("--seeds", type=click.IntRange(1), default=200, show_default=True)
+def faults(seed: int, seeds: int) -> None:
+    """Play stories of crashes, freezes, loss and partitions, and check every promise."""
+    failed = calls = hits = 0
+    for verdict in map(run_seed, range(seed, seed + seeds)):
+        failed += bool(verdict.faults)
+        calls, hits = calls + verdict.calls, hits + verdict.remote_hits
+        if verdict.faults or seeds == 1:
+            click.echo(verdict)
+    click.echo(f"{calls} calls, {hits} remote hits\n{seeds - failed} passed, {failed} failed")
+    raise click.exceptions.Exit(bool(failed))
+
+
+@main.command()
+@_seed
+@_nodes
+@click.option("--loss", type=click.FloatRange(0, 1), default=0.0, help="Part of all datagrams.")
+def spread(seed: int, nodes: int, loss: float) -> None:
+    """Measure how fast 200 updates reach every member."""
+    _show(experiments.spread(seed, nodes, loss))
+
+
+@main.command()
+@_seed
+@click.option("--nodes", type=click.IntRange(2, 9999), default=128, show_default=True)
+@click.option("--seeds", type=click.IntRange(1), default=3, show_default=True)
+def starve(seed: int, nodes: int, seeds: int) -> None:
+    """Count healthy members that are declared dead while a tenth lose their processor."""
+    figures = dict.fromkeys(("plain_swim", "lifeguard"), 0.0)
+    for each in range(seed, seed + seeds):
+        for name in figures:
+            figures[name] += experiments.false_deaths(
+                each, nodes, 180, lifeguard=name == "lifeguard"
+            )
+    _show(figures)
+
+
+@main.command()
+@_seed
+@_nodes
+@click.option("--replicas", type=click.IntRange(1, 8), default=2, show_default=True)
+def placement(seed: int, nodes: int, replicas: int) -> None:
+    """Measure the balance of a million keys, and the part that one more member moves."""
+    _show(experiments.balance(seed, nodes, 1_000_000, replicas))
+
+
+@main.command()
+@_seed
+@_nodes
+@click.option("--blocks-per-s", type=click.IntRange(64, 20_000), default=1000, show_default=True)
+def directory(seed: int, nodes: int, blocks_per_s: int) -> None:
+    """Measure traffic, staleness and hops of the directory."""
+    _show(experiments.directory_costs(seed, nodes, blocks_per_s))
+
+
+if __name__ == "__main__":
+    gc.set_threshold(200_000, 100, 100)  # a large world has millions of objects that stay
+    main()

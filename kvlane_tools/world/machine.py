@@ -1,0 +1,175 @@
+"""A simulated agent: a real node, on a processor and a clock that can fail, over a model store."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
+from kvlane.cluster.node import Node
+from kvlane.cluster.placement import rows_of
+from kvlane.cluster.requests import MemberRequest
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane_tools.world.network import Network
+
+_IP_AND_UDP_BYTES = 28
+_SOCKET_DATAGRAMS = 256
+_BACKLOG_NS = MS // 10
+"""The time for one datagram that has waited while the machine was frozen."""
+
+
+def key_rows(keys: Iterable[bytes]) -> KeyArray:
+    """Keys as a node takes them."""
+    return rows_of(b"".join(keys))
+
+
+class Machine:
+    """One run of an agent, from its start to its crash."""
+
+    node: Node
+
+    def __init__(self, address: str, network: Network, machines: Mapping[str, Machine]) -> None:
+        self.address = address
+        self._network, self._machines = network, machines
+        self.blocks: dict[bytes, bytes] = {}
+        """The store, oldest block first."""
+        self.arrived: dict[bytes, bytes] = {}
+        """Every block that was ever in the store."""
+        self.is_up = True
+        self.clock_offset_ns, self.clock_rate = 0, 1.0
+        self.frozen_until = 0
+        self.slowness_ns = 0
+        """The time that each incoming message takes."""
+        self.traffic_bytes = 0
+        """Bytes sent and received, with IP and UDP headers."""
+        self._timer_at = NEVER
+        self._backlog: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
+
+    @property
+    def now(self) -> int:
+        """The time on this machine's clock."""
+        return self.clock_offset_ns + int(self._network.now * self.clock_rate)
+
+    def exist(self, keys: KeyArray) -> NDArray[np.uint8]:
+        """The status of each key in the store."""
+        found = [key.tobytes() in self.blocks for key in keys]
+        return np.array([KeyStatus.OK if each else KeyStatus.NOT_FOUND for each in found], np.uint8)
+
+    def store(self, blocks: Mapping[bytes, bytes]) -> None:
+        """Keep blocks, and evict the oldest beyond the capacity."""
+        new = {key: block for key, block in blocks.items() if key not in self.blocks}
+        self.blocks |= new
+        self.arrived |= new
+        self.node.publish(key_rows(new), key_rows([]), self.now)
+        excess = len(self.blocks) - self.node.roster.me.member.capacity_blocks
+        if excess > 0:
+            self.remove(list(self.blocks)[:excess])
+
+    def remove(self, keys: Iterable[bytes]) -> None:
+        """Delete blocks."""
+        removed = [key for key in keys if self.blocks.pop(key, None) is not None]
+        self.node.publish(key_rows([]), key_rows(removed), self.now)
+
+    def flush(self) -> None:
+        """Do an edge's work after a call of the node."""
+        node, network = self.node, self._network
+        if node.mail.datagrams:
+            for address, datagram in node.take_datagrams(self.now):
+                assert len(datagram) <= MAX_DATAGRAM_BYTES, f"a datagram of {len(datagram)} bytes"
+                self.traffic_bytes += len(datagram) + _IP_AND_UDP_BYTES
+                if (peer := self._machines.get(address)) is not None:
+                    network.datagram(self.address, address, peer._run, peer._receive, datagram)
+        while node.mail.exchanges:
+            self._push(node.mail.exchanges.pop(), pull=True)
+        while node.requests.transfers:
+            request = node.requests.transfers.pop()
+            self._tell(self._machines[request.peer.address], "_serve", self, request)
+        due_at = math.ceil((node.due_at() - self.clock_offset_ns) / self.clock_rate) + 1
+        if due_at < self._timer_at:
+            self._set_timer(max(due_at, network.now))
+
+    def _set_timer(self, time: int) -> None:
+        self._timer_at = time
+        self._network.at(time, self._tick)
+
+    def _tick(self) -> None:
+        """After a freeze the overdue timer fires before the socket is read, as in asyncio."""
+        if not self.is_up or self._network.now != self._timer_at:
+            return
+        if self._network.now < self.frozen_until:
+            self._set_timer(self.frozen_until)
+            return
+        self._timer_at = NEVER
+        self.node.tick(self.now)
+        self.flush()
+
+    def _run(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Handle an incoming message now, or when the processor has time."""
+        if self._backlog or self.slowness_ns or self._network.now < self.frozen_until:
+            if not self._backlog:
+                self._await_processor()
+            if len(self._backlog) < _SOCKET_DATAGRAMS:
+                self._backlog.append((function, arguments))
+        elif self.is_up:
+            function(*arguments)
+            self.flush()
+
+    def _await_processor(self) -> None:
+        start = max(self._network.now, self.frozen_until)
+        self._network.at(start + max(self.slowness_ns, _BACKLOG_NS), self._work_off)
+
+    def _work_off(self) -> None:
+        if self.is_up and self._network.now >= self.frozen_until:
+            function, arguments = self._backlog.popleft()
+            function(*arguments)
+            self.flush()
+        if self.is_up and self._backlog:
+            self._await_processor()
+
+    def _tell(self, peer: Machine, method: str, *arguments: Any) -> None:
+        call = (peer._run, getattr(peer, method), *arguments)
+        self._network.message(self.address, peer.address, *call)
+
+    def _receive(self, datagram: bytes) -> None:
+        self.traffic_bytes += len(datagram) + _IP_AND_UDP_BYTES
+        self.node.receive(datagram, self.now)
+
+    def _push(self, address: str, *, pull: bool) -> None:
+        if (peer := self._machines.get(address)) is not None:
+            sealed = self.node.mail.seal(self.node.all_members())
+            self.traffic_bytes += len(sealed)
+            self._tell(peer, "_merge", sealed, pull)
+
+    def _merge(self, sealed: bytes, pull: bool) -> None:
+        self.traffic_bytes += len(sealed)
+        packet = self.node.mail.open(sealed)
+        self.node.merge(packet, self.now)
+        if pull:
+            self._push(packet.sender, pull=False)
+
+    def _serve(self, asker: Machine, request: MemberRequest) -> None:
+        """Answer a fetch or a removal."""
+        rows = rows_of(request.packet.fetch or request.packet.remove)
+        if request.packet.fetch:
+            self._tell(asker, "_read", self, request.packet.number, rows)
+            return
+        answer = Packet(found=self.exist(rows).tobytes())
+        self.remove(row.tobytes() for row in rows)
+        self._tell(asker, "_settle", request.packet.number, answer)
+
+    def _read(self, holder: Machine, number: int, rows: KeyArray) -> None:
+        """Copy blocks in one instant, so that no send is under way when a holder deletes."""
+        keys = [row.tobytes() for row in rows]
+        answer = Packet(found=holder.exist(rows).tobytes())
+        if holder.is_up:
+            self.store({key: holder.blocks[key] for key in keys if key in holder.blocks})
+            self._settle(number, answer)
+
+    def _settle(self, number: int, answer: Packet) -> None:
+        self.node.requests.settle(number, answer, self.now)

@@ -1,0 +1,1 @@
+"""Settings as people write them: the loader, the agent's shared sections and key files."""

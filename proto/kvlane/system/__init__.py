@@ -1,0 +1,1 @@
+"""Facts and descriptors of this process and its machine."""

@@ -1,0 +1,1 @@
+"""Readers of files, numbers, sizes and YAML as people write them."""

@@ -1,0 +1,19 @@
+"""The perftest benchmark runs both of its sides."""
+
+from __future__ import annotations
+
+import shutil
+
+from kvlane_tools.bench import perftest
+from tests.support.requirements import lacking
+from tests.support.verbs_checks import require_headers
+
+
+def test_each_program_gets_a_ratio_and_no_target() -> None:
+    require_headers()
+    if not shutil.which("ib_write_bw"):
+        lacking("install perftest")
+    report = perftest.run(1, lambda _: None, messages=200, seconds=0.2)
+    names = [*perftest.PROGRAMS, "word-copies"]
+    assert [row.name for row in report.results] == [f"perftest-{name}" for name in names]
+    assert all(row.ratio > 0 and row.target is None for row in report.results)
