@@ -8,8 +8,7 @@ import runpy
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from kvlane_tools.testing.workspace import FixtureWorkspace
 from tests.support.process_ends import has_ended
 from tests.support.repository import ROOT, run_python
 from tests.support.requirements import lacking
+from tests.support.waiting import wait_until
 from tests.warm.sample_project import SAMPLE
 
 
@@ -35,13 +35,6 @@ def run_project(folder: Path, source: str) -> subprocess.CompletedProcess[str]:
     options = ["-pkvlane.pytest_plugin", "--strict-markers", "-Werror", "--basetemp=a b"]
     alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return run_python(["-m", "pytest", *options], cwd=folder, env=alone)
-
-
-def eventually(holds: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.01)
 
 
 @pytest.fixture
@@ -101,7 +94,7 @@ def test_a_killed_pytest_leaves_nothing(tmp_path: Path) -> None:
     done = run_project(tmp_path, KILLED)
     assert done.returncode == -signal.SIGKILL, done.stdout
     assert [has_ended(int(pid)) for pid in (tmp_path / "pids").read_text().split()] == [True] * 5
-    eventually(lambda: not os.listdir(tmp_path / "a b"))
+    wait_until(lambda: not os.listdir(tmp_path / "a b"), 60)
 
 
 def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspace) -> None:
@@ -113,13 +106,13 @@ def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspa
     command = ("ibv_rc_pingpong", "-g0", "-e", "-n", 1 << 30, "-p", port, "-d")
     devices.start(*command, first.name).wait_for_port(port)
     client = devices.start(*command, second.name, "127.0.0.1")
-    eventually(lambda: isinstance(devices.server.ports[0].nic.link, CompiledLink))
+    wait_until(lambda: isinstance(devices.server.ports[0].nic.link, CompiledLink), 60)
     assert len(read_capture(first.capture)) == 20
     first.set_faults("drop=0.02")
-    eventually(lambda: first.counters()["link_dropped_sending"])
+    wait_until(lambda: first.counters()["link_dropped_sending"], 60)
     first.set_faults("")
     later = first.start_capture(30)
-    eventually(lambda: len(read_capture(later)) == 30)
+    wait_until(lambda: len(read_capture(later)) == 30, 60)
     assert first.counters()["link_dropped_sending"]
     assert client.returncode is None
 

@@ -38,7 +38,8 @@ from kvlane.tls import make_certificates
 from kvlane_tools.command_line.main import main
 from tests.support.agent_process import AgentProcess
 from tests.support.repository import ROOT
-from tests.support.secured_agent import HOST, PATIENCE_S, POLICY, SecuredAgent, until
+from tests.support.secured_agent import HOST, POLICY, SecuredAgent
+from tests.support.waiting import PATIENCE_S, wait_until
 
 SERVICE = "/kvlane.control.v1.AgentService/"
 BLOCK = bytes(range(256)) * 32
@@ -270,7 +271,7 @@ def test_slow_and_oversized_requests_end(agent: SecuredAgent) -> None:
         assert "no request came" in details
         assert mute.recv(1) == b""
     wanted = {"identity": HOST + "bob", "action": "GetCapabilities", "kind": "control_refusal"}
-    until(lambda: len(agent.records(**wanted)) == 3)
+    wait_until(lambda: len(agent.records(**wanted)) == 3)
 
 
 def test_text_cannot_pose_as_a_log_line_or_markup(agent: SecuredAgent) -> None:
@@ -299,7 +300,7 @@ def test_members_fetch_over_tls_and_psp(agent: SecuredAgent) -> None:
         def fetches_by_want() -> bool:
             """The first fetch is a search, and the new member's share may bring a block unasked."""
             here.store(keys := keys_of(next(numbers)), [BLOCK[::-1]])
-            until(lambda: there.match(keys))
+            wait_until(lambda: there.match(keys))
             before, into = figures(), bytearray(len(BLOCK))
             there.retrieve(keys, [into])
             assert into == BLOCK[::-1]
@@ -311,15 +312,15 @@ def test_members_fetch_over_tls_and_psp(agent: SecuredAgent) -> None:
             return f" {figures()[1]:,.0f} fetched" in status
 
         numbers = itertools.count(6000)
-        until(fetches_by_want)
-        until(shows_the_fetched)
+        wait_until(fetches_by_want)
+        wait_until(shows_the_fetched)
         assert "Traceback" not in second.end()[2]
 
 
 def block_of(agent: SecuredAgent, host: str, number: int) -> bytes:
     into = bytearray(len(BLOCK))
     with agent.connect(host) as dpu:
-        until(lambda: dpu.match(keys_of(number)))
+        wait_until(lambda: dpu.match(keys_of(number)))
         dpu.retrieve(keys_of(number), [into])
     return bytes(into)
 
@@ -393,5 +394,5 @@ def test_rejected_packets_are_audited(agent: SecuredAgent) -> None:
         for address in (nic, member_address(agent)):
             sender.sendto(bytes(100), parse_endpoint(address))
     agent.await_record(action="Receive", target="refused_messages_total")
-    until(lambda: len({each["target"] for each in agent.records(action="Receive")}) >= 2)
+    wait_until(lambda: len({each["target"] for each in agent.records(action="Receive")}) >= 2)
     assert agent.counters()["security_refused_packets"] >= 2

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,8 +13,8 @@ from dpu_agent.security.audit_keys import make_key_pair
 from host_driver.control import ControlClient
 from kvlane.tls import make_certificates
 from tests.support.agent_process import AgentProcess
+from tests.support.waiting import PATIENCE_S, wait_until
 
-PATIENCE_S = 30
 HOST = "spiffe://kvlane/host/"
 POLICY = f"""\
 rules:
@@ -30,13 +28,6 @@ rules:
     operations: [read, write]
     service_class: batch
 """
-
-
-def until(holds: Callable[[], object], patience_s: float = PATIENCE_S) -> None:
-    deadline_s = time.monotonic() + patience_s
-    while not holds():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
 
 
 class SecuredAgent(AgentProcess):
@@ -80,12 +71,12 @@ class SecuredAgent(AgentProcess):
         return [each for each in records if wanted.items() <= each.items()]
 
     def await_record(self, **wanted: str) -> dict[str, Any]:
-        until(lambda: self.records(**wanted))
+        wait_until(lambda: self.records(**wanted))
         return self.records(**wanted)[-1]
 
     def change_policy(self, text: str) -> dict[str, Any]:
         """Write the policy, and return the audit record of its reload."""
         before = len(self.records(action="ReloadPolicy"))
         self.policy.write_text(text)
-        until(lambda: len(self.records(action="ReloadPolicy")) > before)
+        wait_until(lambda: len(self.records(action="ReloadPolicy")) > before)
         return self.records(action="ReloadPolicy")[-1]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.engines.manual import aimed_at, printed, printed_agent, running
 from tests.support.ports import free_port
-from tests.support.secured_agent import until
+from tests.support.waiting import wait_until
 
 PROMPT_TOKENS = 1000
 
@@ -48,4 +48,4 @@ def test_the_printed_server_loads_what_it_has_stored(
 
     with printed_agent(emulate) as target, running(aimed_at(target, serve), is_ready):
         assert loaded_tokens() == 0
-        until(lambda: loaded_tokens() > PROMPT_TOKENS // 2)
+        wait_until(lambda: loaded_tokens() > PROMPT_TOKENS // 2)
