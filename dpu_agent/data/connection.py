@@ -25,7 +25,7 @@ from kvlane.cluster.limits import WANTS
 from kvlane.errors import VerbsError
 from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.verbs.enums import AccessFlags, SendFlags
-from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions, ViewingQueuePair
+from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions
 from kvlane.verbs.records import new_records
 
 _OFFLOAD_FIELDS = ["number", "row", "buffer", "key_count", "opcode", "command_flags", "part_offset"]
@@ -76,7 +76,6 @@ class Connection:
                 protected=protects,
             )
             self.qp = device.create_qp(cq, options)
-            self._view = self.qp.view if isinstance(self.qp, ViewingQueuePair) else None
             # Closed in reverse order: the queue pair goes before the memory that it uses.
             resources.callback(self.qp.close)
             self._fill_record(session_id, queue_depth, count)
@@ -149,7 +148,6 @@ class Connection:
                 post=partial(self._post_offload, server, offload_work_id(serial, index)),
                 finish=partial(self._note_moved, server, commands[row]),
                 tenant=tenant,
-                view=self._view,
             )
 
     def _note_moved(self, server: Any, command: Any) -> None:

@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
 from kvlane.limits import MAX_OFFLOAD_THREADS
-from kvlane.verbs.protocols import View
 
 SPARE_WORKSPACES = 2
 """Workspaces beyond one for each thread: one is filled and one is sent while the others compute."""
@@ -37,8 +36,6 @@ class OffloadedCommand:
     finish: Callable[[], None]
     """Gives the command the input MOVED."""
     tenant: str = ""
-    view: View | None = None
-    """The queue pair's ``view``, if it has one. Any thread may call it."""
 
 
 class Offloader(Protocol):

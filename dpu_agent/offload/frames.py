@@ -16,7 +16,6 @@ from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
 from kvlane.codecs.steps import (
     ALGORITHMS,
     DTYPES,
-    KEY_BYTES,
     KIND_OF,
     KINDS,
     NONCE_BYTES,
@@ -87,10 +86,6 @@ class Recipe:
         if recipe.pack() != packed:
             raise damaged("its steps are malformed")
         return recipe
-
-
-ONLY_ENCRYPTED = {Recipe(encrypt=name).pack(): name for name in KEY_BYTES}
-"""The algorithm of each packed recipe that has no other step."""
 
 
 def damaged(cause: str) -> CodecError:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -48,7 +47,7 @@ class _WorkingKey:
 
 
 class TenantCipher:
-    """One tenant's keys in an agent. Each block, or batch of decryptions, checks them by a stat."""
+    """One tenant's keys in an agent. Each block checks them by a stat."""
 
     def __init__(self, directory: KeyDirectory, tenant: str, needed: NeededKeys) -> None:
         self._needed = needed
@@ -74,30 +73,17 @@ class TenantCipher:
         return end
 
     def decrypt(self, algorithm: str, key: bytes, frame: Bytes, body: Bytes) -> None:
-        """Decrypt a frame into ``body``, which has the exact size."""
-        (gcm,) = self.working_keys(algorithm, [frame.data])
-        self.decrypt_frame(gcm, key, frame.data, body.data)
-
-    def working_keys(self, algorithm: str, frames: Iterable[memoryview]) -> Iterator[AESGCM]:
-        """Yield each frame's working key. This may wait for files and for the key service."""
-        stamp, origin, gcm = self._stat(), b"", None
-        for frame in frames:
-            if (own := frame[HEADER.size : NONCE_AT].tobytes()) != origin or gcm is None:
-                origin = own
-                with self._lock:
-                    if stamp != self._stamp:
-                        self._reload()
-                    gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
-            yield gcm
-
-    @staticmethod
-    def decrypt_frame(gcm: AESGCM, key: bytes, frame: memoryview, body: memoryview) -> None:
-        """Decrypt the frame of the block ``key``; a wrong tag wipes ``body``."""
-        header = frame[:BODY_AT].tobytes()
+        """Decrypt the frame of the block ``key`` into ``body``, which has the exact size."""
+        stamp, header = self._stat(), frame[:BODY_AT].tobytes()
+        origin = header[HEADER.size : NONCE_AT]
+        with self._lock:
+            if stamp != self._stamp:
+                self._reload()
+            gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
         try:
-            gcm.decrypt_into(header[NONCE_AT:], frame[BODY_AT:], header + key, body)
+            gcm.decrypt_into(header[NONCE_AT:], frame.data[BODY_AT:], header + key, body.data)
         except InvalidTag:
-            body[:] = bytes(len(body))
+            body.fill(0)
             raise AuthenticationError("a stored block has a wrong tag; store it again") from None
 
     def _next_nonce(self, algorithm: str, nbytes: int) -> tuple[_WorkingKey, bytes]:

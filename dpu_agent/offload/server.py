@@ -1,7 +1,7 @@
 """One lane's offload server: it passes batches of items through registered workspaces.
 
 A batch is read, computed and written in turn, and several batches overlap. Only the lane's thread
-posts requests, and closing a queue pair waits for its views. So nothing reaches a host after that.
+posts requests, so nothing reaches a host after its queue pair is closed.
 """
 
 from __future__ import annotations
@@ -28,9 +28,8 @@ from dpu_agent.offload.batches import (
     OffloadBatch,
     item_batches,
 )
-from dpu_agent.offload.decryption import decryption_batches
 from dpu_agent.offload.pipelines import Pipeline
-from dpu_agent.offload.work import WORK_OF, Means, RetrieveWork, Work
+from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.errors import KvlaneError
 from kvlane.system.processors import keep_apart
 from kvlane.verbs.enums import AccessFlags, WrOpcode
@@ -79,7 +78,6 @@ class OffloadServer:
         self.charge: Callable[[str, int], None] = lambda _tenant, _spent_ns: None
         """Is told the tenant and the duration of each batch, by the thread that computed it."""
         self._waiting: dict[int, deque[OffloadBatch]] = {}
-        self._computed: deque[tuple[_Workspace, OffloadBatch]] = deque()
         self._workspaces = [_Workspace(number) for number in range(threads + SPARE_WORKSPACES)]
         # Threads start on demand, so each lane's first thread gets another share of processors.
         numbers = itertools.count(lane_number)
@@ -91,17 +89,13 @@ class OffloadServer:
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
         work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
-        batches = decryption_batches(work) if isinstance(work, RetrieveWork) else None
-        self._queue(work, item_batches(work, work.items()) if batches is None else batches)
-        if work.open_batches:
-            self._take_computed()
+        batches = item_batches(work)
+        work.open_batches = len(batches)
+        if batches:
+            self._waiting.setdefault(command.session_id, deque()).extend(batches)
+            self._start_waiting()
         else:
             self._finish(work)
-
-    def _queue(self, work: Work, batches: list[OffloadBatch]) -> None:
-        work.open_batches += len(batches)
-        if batches:
-            self._waiting.setdefault(work.command.session_id, deque()).extend(batches)
 
     def note_transfers(self, workspaces: int) -> None:
         """Go on with the workspaces whose requests have completed."""
@@ -155,7 +149,6 @@ class OffloadServer:
         self._transfer(space, batch, WrOpcode.RDMA_READ, batch.reads(), self._submit)
 
     def _submit(self, space: _Workspace, batch: OffloadBatch) -> None:
-        batch.work.computing.add(space.number)
         self._threads.submit(self._compute, space, batch)
 
     def _compute(self, space: _Workspace, batch: OffloadBatch) -> None:
@@ -164,24 +157,15 @@ class OffloadServer:
         if (wait_s := self._means.accelerators.occupy(work.ways, nbytes, begun_s)) > 0:
             self._closing.wait(wait_s)
         self.charge(work.command.tenant, int((time.monotonic() - begun_s) * 1e9))
-        self._computed.append((space, batch))
-        work.computing.discard(space.number)
-        # Waking the lane costs much, and the command's next batch will do it anyway.
-        if not (batch.is_delivered and work.computing) or self._waiting:
-            self._call_in_lane(self._take_computed)
-
-    def _take_computed(self) -> None:
-        while self._computed:
-            self._write(*self._computed.popleft())
-        self._start_waiting()
+        self._call_in_lane(partial(self._write, space, batch))
 
     def _write(self, space: _Workspace, batch: OffloadBatch) -> None:
         if batch.work.is_cancelled:
             space.batch = None
         else:
-            writes, following = batch.conclude(space.memory)
-            self._queue(batch.work, following)
+            writes = batch.conclude(space.memory)
             self._transfer(space, batch, WrOpcode.RDMA_WRITE, writes, self._end)
+        self._start_waiting()
 
     def _end(self, space: _Workspace, batch: OffloadBatch) -> None:
         space.batch = None

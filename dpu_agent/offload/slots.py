@@ -24,8 +24,6 @@ class SlotBytes:
         self._store, self._arena, self._lower = blocks.store, blocks.pool.arena, lower
         self._lengths = blocks.store.arrays.table["length"]
         self._copy = None if self._arena.copier == SEEN else PROTOTYPE(self._arena.copier)
-        self.view = self._arena.buffer.data if self._copy is None else None
-        """All slots, unless they lie in device memory."""
         self.block_bytes = blocks.store.block_bytes
         self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
 

@@ -1,17 +1,16 @@
 """The three kinds of offloaded commands: a job, a STORE through a pipeline, a RETRIEVE of frames.
 
 A command is a list of items. Each item is read from the host, computed in a thread, concluded in
-the lane, and written to the host. ``compute`` changes only its item, and its workspace or view. So
-a session may end at any time: closing its queue pair waits for the views.
+the lane, and written to the host. ``compute`` changes only its item and its workspace. So a session
+may end at any time, and a host gets no byte before its tag is verified.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -27,7 +26,7 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
-from kvlane.codecs.steps import CHECKSUM, ENCRYPT, unpack_steps
+from kvlane.codecs.steps import unpack_steps
 from kvlane.errors import (
     AuthenticationError,
     CodecError,
@@ -35,12 +34,9 @@ from kvlane.errors import (
     OutputTooSmallError,
     StorageError,
 )
-from kvlane.verbs.protocols import RemoteRange
 
 Bytes = NDArray[np.uint8]
 _HEADER_BYTES = 256
-_IN_PLACE_KINDS = (ENCRYPT, CHECKSUM)
-"""No byte steers these steps' memory accesses, so a host that changes its buffers does no harm."""
 
 
 class HostRange(NamedTuple):
@@ -49,13 +45,6 @@ class HostRange(NamedTuple):
     addr: int = 0
     rkey: int = 0
     length: int = 0
-
-
-def overlap(ranges: list[RemoteRange]) -> bool:
-    """Return whether any two ranges share a byte."""
-    return any(
-        addr + length > later for (addr, _, length), (later, _, _) in pairwise(sorted(ranges))
-    )
 
 
 @dataclass(slots=True)
@@ -96,11 +85,7 @@ class Work:
         self.unreadable: list[int] = []
         """Positions of the blocks to delete before the response."""
         self.open_batches = 0
-        self.computing: set[int] = set()
-        """The workspaces whose batches the threads have not finished."""
         self.is_cancelled = False
-        self.runs_in_place = False
-        """True if ``compute`` may get the host's own memory; ``items`` sets this."""
 
     @cached_property
     def _ranges(self) -> list[HostRange]:
@@ -132,8 +117,6 @@ class JobWork(Work):
         except ConfigError:
             self._steps = ()
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
-        is_simple = len(self._steps) == 1 and self._steps[0].kind in _IN_PLACE_KINDS
-        self.runs_in_place = is_simple and self._seems_viewable()
         is_offered = self.ways and all(way in offered.bytes_per_s for way in self.ways)
         for position in range(1, len(self._ranges), 2):
             source, target = self._ranges[position - 1 : position + 1]
@@ -144,14 +127,6 @@ class JobWork(Work):
                 item.status = KeyStatus.UNSUPPORTED
             if any(source) or any(target):
                 yield item
-
-    def _seems_viewable(self) -> bool:
-        """Try the first pair, because a batch without a view passes its thread in vain."""
-        source, target = self._ranges[:2]
-        if self.command.view is None or overlap([source, target]):
-            return False
-        with self.command.view([(*source[:2], 0)], [(*target[:2], 0)]) as lent:
-            return lent is not None
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Run the steps."""
@@ -227,13 +202,9 @@ class RetrieveWork(Work):
 
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
-        return self.items_at(range(len(self.slots)))
-
-    def items_at(self, positions: Iterable[int]) -> Iterator[WorkItem]:
-        """List the pinned blocks among some keys."""
         self._sums = self.command.results["checksum"].tolist()
-        for position in positions:
-            if self.slots[position] >= 0:
+        for position, slot in enumerate(self.slots):
+            if slot >= 0:
                 item = WorkItem(position, HostRange(), self._ranges[position], 0)
                 try:
                     self._measure(item)

@@ -11,8 +11,7 @@ from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
 from kvlane.jit import kernel
 from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.native.rawmem import words_at
-from kvlane.verbs.enums import AccessFlags, QpState, WcStatus
+from kvlane.verbs.enums import AccessFlags, WcStatus
 
 _REGION_BYTES = int(layout.REGION.itemsize)
 _ADDR, _LENGTH, _ACCESS, _MAP_ID, _MAP_OFFSET = 8, 16, 24, 32, 40
@@ -25,7 +24,6 @@ assert (layout.REGION.names or ())[:6] == (
     "map_offset",
 )
 _MAX_WORD = (1 << 63) - 1
-_RANGE_BYTES = 24
 
 UNREACHABLE = foreign.UNREACHABLE
 LATER = -2
@@ -85,32 +83,6 @@ def _place(peer: Any, wanted: tuple[int, int, int], writes: bool) -> tuple[bool,
         return False, 0, 0
     map_id, map_offset = load_acquire(region + _MAP_ID), load_acquire(region + _MAP_OFFSET)
     return True, int(map_id), mapped_at(peer, map_id, map_offset, addr - start, length)
-
-
-@kernel
-def open_view(context: int, handle: int, number: int, mark: int, ranges: int) -> int:
-    """Announce a view as ``move`` announces a copy, and give each range its address here.
-
-    ``ranges`` has rows of three words: the numbers of sources and of all ranges, then the ranges.
-    Return the address of the word that ends the view, or 0 if any range is out of reach.
-    """
-    device = layout.context_at(context, 0)
-    qp = layout.qp_at(device.qps, handle & layout.QUEUE_INDEX_MASK)
-    if qp.number != handle or qp.state != QpState.RTS.value or qp.attached == 0:
-        return 0
-    peer, counts = layout.peer_at(device.peers, qp.peer), words_at(ranges, 2)
-    word = qp.outbound + layout.CHANNEL_VIEWS + 8 * number
-    store_release(word, mark)
-    full_fence()
-    is_open = load_acquire(qp.outbound + layout.CHANNEL_VERDICT) == WcStatus.SUCCESS.value
-    is_open &= load_acquire(qp.outbound + layout.CHANNEL_AWAITS_VIEWS) == 1
-    for index in range(counts[1] if is_open else 0):
-        row = words_at(ranges + (1 + index) * _RANGE_BYTES, 3)
-        row[0] = _place(peer, (row[0], row[1], row[2]), index >= counts[0])[2]
-        is_open &= row[0] != 0
-    if not is_open:
-        store_release(word, 0)
-    return int(word) if is_open else 0
 
 
 @kernel

@@ -14,7 +14,6 @@ from emulator.pcie import _progress_kernels as turns
 from emulator.pcie import _receive_kernels as receives
 from emulator.pcie import _send_kernels as sends
 from emulator.pcie import _sleep_kernels as sleeping
-from emulator.pcie._access_kernels import open_view
 from emulator.pcie._sleep_kernels import kick
 from emulator.pcie.layout import PROGRESS_BYTES, QUEUE_INDEX_MASK, News, context_at, cq_at, qp_at
 from kvlane.jit import JIT_ENABLED, kernel
@@ -163,5 +162,5 @@ def compile_kernels() -> None:
     verbs: Any = (progress, poll_cq, post_send, post_recv, forget, give_up_peer)
     sleeps = (prepare_sleep, doze, end_sleep, notify, kick_sleepers)
     if JIT_ENABLED:
-        for function in verbs + sleeps + (load_word, store_word, add_to_word, open_view):
+        for function in verbs + sleeps + (load_word, store_word, add_to_word):
             function.compile((types.int64,) * function.py_func.__code__.co_argcount)

@@ -16,14 +16,13 @@ from emulator.pcie.messages import Message, MessageKind, Refusal, is_local, refu
 from emulator.pcie.peers import Copy, Introduction, PeerDevice, Peers, QpLink, Reach
 from emulator.pcie.regions import Allocation, Allocations, Board
 from emulator.pcie.state import State, index_of
-from emulator.pcie.views import Views
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
 from kvlane.verbs.enums import QpState
 from kvlane.verbs.protocols import QpEndpoint
 
 _log = logging.getLogger(__name__)
 QUIET_TIMEOUT_S = 2.0
-"""A peer that needs longer for one copy of 256 KiB, or for one view, is considered stopped."""
+"""A peer that needs longer for one copy of 256 KiB is considered stopped."""
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 10e-6, 1e-3
 
 
@@ -55,7 +54,6 @@ class Connections:
         self._epoll = select.epoll()
         self._epoll.register(self._socket.fileno(), select.EPOLLIN)
         self._peers = Peers(reach)
-        self.views = Views(state.address)
         self.qps: dict[int, QpLink] = {}
         """Open queue pairs by index."""
         self.parting: list[QpLink] = []
@@ -191,11 +189,9 @@ class Connections:
         if peer is None or peer.pid != received.pid:
             return
         if message.kind is MessageKind.UNMAP:
-            with self.views.closed():
-                peer.unmap(message.first)
+            peer.unmap(message.first)
         elif received.fds:
-            with self.views.closed():  # a mapping may replace another
-                peer.map(message.first, received.fds[0])
+            peer.map(message.first, received.fds[0])
         else:
             self._note_lost_memory(received)
 

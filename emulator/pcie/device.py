@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 import numpy as np
@@ -26,7 +26,7 @@ from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.native.calls import PROTOTYPE
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.enums import AccessFlags, QpState
-from kvlane.verbs.protocols import QpEndpoint, QpOptions, RemoteRange, require_registrable
+from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_registrable
 from kvlane.verbs.records import RecordArray
 
 _MTU_BYTES = 4096
@@ -112,12 +112,6 @@ class PcieQp(QpLink):
         with self._device.lock:
             if self.is_open and self.outbound is not None:
                 kernels.notify(self._device.state.address, index_of(self.handle))
-
-    def view(
-        self, sources: Sequence[RemoteRange], targets: Sequence[RemoteRange]
-    ) -> AbstractContextManager[list[memoryview] | None]:
-        """See ``ViewingQueuePair``."""
-        return self._device._connections.views.open(self.handle, sources, targets)
 
     def _post(self, kernel: Callable[..., int], requests: RecordArray) -> None:
         requests = np.ascontiguousarray(requests)
@@ -262,8 +256,7 @@ class PcieDevice:
                 qp.is_open = False
                 self._connections.disconnect(qp)
                 kernels.forget(self.state.address, index_of(qp.cq_handle), qp.handle)
-                with self._connections.views.closed():
-                    self.state.remove_qp(qp.handle)
+                self.state.remove_qp(qp.handle)
             elif self._released:
                 return
         # Wait even if another thread closed it, so that no write lands after this returns.
@@ -315,8 +308,8 @@ class PcieDevice:
     def counters(self) -> dict[str, int]:
         """Return the counters, named like the emulated NIC's where possible."""
         with self.lock:
-            viewed = {"viewed_bytes": self._connections.views.viewed_bytes}
-            return self.state.counters() | self._channels.counters() | viewed
+            # Nothing counts viewed_bytes, but it is a released name.
+            return self.state.counters() | self._channels.counters() | {"viewed_bytes": 0}
 
     def _attend(self) -> int:
         """Handle control messages, dead peers and freed memory. Kernels call this.

@@ -53,10 +53,7 @@ CHANNEL_HEAD = 128
 """Written by the receiver: bytes ever taken out of the ring."""
 CHANNEL_VERDICT = 136
 """Written by the receiver: the ``WcStatus`` that the sender's oldest request ends with; 0: open."""
-CHANNEL_AWAITS_VIEWS = 144
-"""Written by the receiver: 1 if it waits for views as for copies. An older release leaves 0."""
-CHANNEL_VIEWS, MAX_VIEWS = 192, 8
-"""Written by the sender: one word for each view, which is odd and unique while the view is open."""
+# The word at 144 stays 0: with a 1 there, a released agent would work in this end's memory.
 CHANNEL_RING = PAGE_BYTES
 RING_BYTES = 256 << 10
 CHANNEL_LANDING = CHANNEL_RING + RING_BYTES
@@ -103,8 +100,6 @@ MAX_MESSAGE_BYTES = 1 << 31
 CHUNK_BYTES = 256 << 10
 """Bytes copied between two checks of the key."""
 assert CHUNK_BYTES <= LANDING_BYTES
-VIEW_BYTES = 32 << 20
-"""Bytes of one view, for which a closing peer may have to wait."""
 QUANTUM_BYTES = 256 << 10
 """Bytes that one queue pair moves before the next has its turn."""
 PROGRESS_BYTES = 512 << 10

@@ -27,10 +27,6 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 _log = logging.getLogger(__name__)
 _AF_UNIX = np.uint16(1).tobytes()  # the first field of a sockaddr_un
-_ACCESS_WORDS = (
-    layout.CHANNEL_ACTIVE,
-    *range(layout.CHANNEL_VIEWS, layout.CHANNEL_VIEWS + 8 * layout.MAX_VIEWS, 8),
-)
 
 Reach = Callable[[int, int], int]
 """The type of ``why_not_reached``."""
@@ -214,7 +210,6 @@ class QpLink:
     def __init__(self, state: State, cq: int, options: QpOptions) -> None:
         self.cq_handle = cq
         self.channel = SharedFile("kvlane-channel", layout.CHANNEL_BYTES)
-        store_word(self.channel.mapping.address + layout.CHANNEL_AWAITS_VIEWS, 1)
         self.outbound: Mapping | None = None
         """The channel into the peer's queue pair."""
         self.peer: PeerDevice | None = None
@@ -259,20 +254,20 @@ class QpLink:
 
 
 class Copy:
-    """A snapshot of a peer's running copy and open views on one queue pair."""
+    """A snapshot of a peer's running copy on one queue pair."""
 
     def __init__(self, channel: SharedFile, peer: PeerDevice) -> None:
         self._channel = channel
         self.peer = peer
-        self._words = {at: word for at in _ACCESS_WORDS if (word := self._load(at)) & 1}
+        self._word = self._load()
 
-    def _load(self, offset: int) -> int:
-        return load_word(self._channel.mapping.address + offset)
+    def _load(self) -> int:
+        return load_word(self._channel.mapping.address + layout.CHANNEL_ACTIVE)
 
     def has_ended(self) -> bool:
-        """Return True once the copy and all views have ended, or their process has."""
-        if not self._words or self.peer.is_dead():
+        """Return True once the copy has ended, or its process has."""
+        if not self._word & 1 or self.peer.is_dead():
             return True
         if not self._channel.mapping.nbytes:  # closed by a thread that waited for the same copy
             return not self.peer.given_up
-        return all(self._load(at) != word for at, word in self._words.items())
+        return self._load() != self._word

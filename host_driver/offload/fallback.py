@@ -13,6 +13,7 @@ from host_driver.offload.request import UNSUPPORTED, OffloadRequest
 from host_driver.results import bytes_of
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.run import run_steps, warm_up
+from kvlane.codecs.steps import ENCRYPT
 from kvlane.errors import AuthenticationError, CodecError, KvlaneError, OutputTooSmallError
 
 _THREADS = 2
@@ -69,9 +70,15 @@ def run_on_host(request: OffloadRequest) -> None:
 
 def _run_buffer(request: OffloadRequest, index: int) -> KeyStatus:
     source, out = bytes_of(request.sources.owners[index]), bytes_of(request.targets.owners[index])
+    # GCM checks its tag last, and the caller's buffer must never hold unverified plain text.
+    decrypts = any(step.undo and step.kind == ENCRYPT for step in request.steps[-1:])
+    written = np.empty_like(out) if decrypts else out
     try:
-        request.lengths[index] = run_steps(request.steps, source, out, index)
+        request.lengths[index] = nbytes = run_steps(request.steps, source, written, index)
+        if decrypts:
+            out[:nbytes] = written[:nbytes]
     except AuthenticationError:
+        out.fill(0)
         return KeyStatus.BAD_TAG
     except OutputTooSmallError:
         return KeyStatus.BAD_LENGTH

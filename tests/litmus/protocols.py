@@ -40,12 +40,6 @@ _OFFER = f"{_HELP}:publish: _TICKET"
 _COUNT = "dpu_agent/data/_tier_kernels.py:_has_blocks: return"
 _POLLED = f"{_POLL}:take: page->tail"
 
-REVOKED_VIEW = Protocol(
-    MEETS,
-    (f"{_ACCESS}:open_view: store_release(word, mark)", _GET_KEY),
-    (_SET_KEY, f"{_WORDS}:load_word: return"),
-)
-"""A view announces itself as a copy does, so the verdict on ``pcie-revoked-key`` covers it."""
 
 PROTOCOLS = {
     "lock-writes": Protocol(PUBLISHES, (USER, _LEAVE), (_ENTER, USER)),

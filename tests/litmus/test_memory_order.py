@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.litmus import assembly
-from tests.litmus.protocols import PROTOCOLS, REVOKED_VIEW
+from tests.litmus.protocols import PROTOCOLS
 from tests.support.repository import copy_listed, run_python
 
 RECORDED = json.loads(assembly.VERDICTS.read_text())
@@ -36,10 +36,6 @@ print(backend.emit_assembly(module))
 def test_arm_forbids_the_bad_outcome(name: str) -> None:
     rows = assembly.rows_of(PROTOCOLS[name])
     assert RECORDED[name] == {"rows": rows, "seen": "Never", "control": "Sometimes"}
-
-
-def test_a_view_has_the_judged_order_of_a_copy() -> None:
-    assert assembly.rows_of(REVOKED_VIEW) == RECORDED["pcie-revoked-key"]["rows"]
 
 
 def test_llvm_emits_the_instructions_that_the_tests_assume(tmp_path: Path) -> None:

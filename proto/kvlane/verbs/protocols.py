@@ -157,17 +157,9 @@ View = Callable[
 
 @runtime_checkable
 class ViewingQueuePair(Protocol):
-    """A queue pair of a device that maps its peer's memory, as a DPU's engines reach the host's."""
+    """A queue pair that lends its peer's memory. No device has one; the name is released."""
 
-    def view(
-        self, sources: Sequence[RemoteRange], targets: Sequence[RemoteRange]
-    ) -> AbstractContextManager[list[memoryview] | None]:
-        """Lend ranges to read, then ranges to write; give None if any needs a READ or WRITE.
-
-        Both ends wait for an open view before they close a region or queue pair. So the thread must
-        end the view soon, and call nothing of the device meanwhile. The buffers are raw memory,
-        which nothing may touch after the view has ended.
-        """
+    view: View
 
 
 class Device(Protocol):

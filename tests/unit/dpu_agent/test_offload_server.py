@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import os
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -21,7 +19,6 @@ from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import BODY_AT
-from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.summing import crc32_of
@@ -32,7 +29,6 @@ from kvlane.namespace import Namespace
 from kvlane.native.calls import Callbacks
 from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import RemoteRange
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 from tests.support.pipelines import AES, KeyPlace
 
@@ -100,11 +96,10 @@ def test_each_pair_has_its_own_status(rig: OffloadRig) -> None:
 @pytest.mark.parametrize(
     "first", [None, (0, 0, 0), ((1 << 64) - 1, 0xFFFFFFFF, 0xFFFFFFFF)], ids=["sound", "0", "most"]
 )
-def test_a_job_whose_first_pair_gets_no_view_asks_for_no_other(
-    rig: OffloadRig, first: RemoteRange | None
+def test_a_pair_outside_all_regions_costs_only_itself(
+    rig: OffloadRig, first: tuple[int, int, int] | None
 ) -> None:
-    host, asked = rig.host(5), []
-    rig.server._by_id[5]._view = lambda *ranges: asked.append(ranges) or nullcontext()
+    host = rig.host(5)
     host.fill([0])
     pairs = host.descriptors(0, 1, 0, 2)
     if first is not None:
@@ -112,8 +107,6 @@ def test_a_job_whose_first_pair_gets_no_view_asks_for_no_other(
     statuses = rig.statuses(host, *job(pairs))[1::2]
     assert statuses == [KeyStatus.OK if first is None else KeyStatus.BAD_REGION, KeyStatus.OK]
     assert host.block(2)[:32].tobytes() == hashlib.sha256(host.block(0)).digest()
-    assert len(asked) <= 1
-    assert not any(length for ranges in asked for ((_, _, length),) in ranges)
 
 
 def test_malformed_jobs_are_answered(rig: OffloadRig) -> None:
@@ -203,19 +196,12 @@ def test_modelled_accelerators_are_shared(tmp_path: Path, monkeypatch: pytest.Mo
         Accelerators(str(path), model_rates=False)
 
 
-def view_of_this_process(_sources: Any, targets: list[RemoteRange]) -> Any:
-    arrays = [(ctypes.c_uint8 * length).from_address(addr) for addr, _, length in targets]
-    return nullcontext([memoryview(array).cast("B") for array in arrays])
-
-
-@pytest.mark.parametrize("view", [None, view_of_this_process], ids=["workspace", "in place"])
 @pytest.mark.parametrize("damaged", [None, 0, 1, 2])
 def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
-    rig: OffloadRig, tmp_path: Path, damaged: int | None, view: Any
+    rig: OffloadRig, tmp_path: Path, damaged: int | None
 ) -> None:
     rig.parts = Offload(OffloadConfig(**KeyPlace(tmp_path).settings))
     host, lengths = rig.host(5, AES), [100, 1, 133]
-    rig.server._by_id[5]._view = view
     host.fill([0, 1, 2])
     short = host.descriptors(0, 1, 2)
     short["length"] = lengths
@@ -234,25 +220,6 @@ def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
     assert results[3]["status"] == KeyStatus.NOT_FOUND
     sound = 3 if damaged is None else 2
     assert rig.offload.counts["decoded_blocks"] == rig.store.stats().blocks == sound
-
-
-def test_the_key_service_is_asked_before_a_view_opens(
-    rig: OffloadRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config, events, unwrap = OffloadConfig(**KeyPlace(tmp_path).settings), [], KeyDirectory.unwrap
-    rig.parts = Offload(config)
-    (writer := rig.host(5, AES)).fill([0])
-    pair = writer.descriptors(0)
-    pair["length"] = 100
-    assert rig.statuses(writer, Opcode.STORE, key_array(1), pair) == [KeyStatus.OK]
-    KeyDirectory(config).add_key(Namespace().name, only_first=False)
-    rig.parts = Offload(config)  # it knows only the new key
-    reader = rig.host(6, AES)
-    rig.server._by_id[6]._view = lambda *at: events.append("view") or view_of_this_process(*at)
-    monkeypatch.setattr(KeyDirectory, "unwrap", lambda *of: events.append("key") or unwrap(*of))
-    statuses = rig.statuses(reader, Opcode.RETRIEVE, key_array(1), reader.descriptors(0))
-    assert statuses == [KeyStatus.OK]
-    assert events == (["key"] if rig.offload._means.slots.view is None else ["key", "view"])
 
 
 def test_a_retrieve_of_two_ciphers_and_epochs_notices_a_destroyed_key(

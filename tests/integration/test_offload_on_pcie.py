@@ -1,4 +1,4 @@
-"""On pcie the agent works in the host's shared memory, with the same outcomes as in a workspace."""
+"""On pcie, offload has the same outcomes for shared and for private memory of the host."""
 
 from __future__ import annotations
 
@@ -41,16 +41,9 @@ def connected(agent: AgentProcess, tenant: str = "a") -> SyncDpu:
 
 def rows_of(dpu: SyncDpu, nbytes: int, *, is_shared: bool) -> np.ndarray:
     if is_shared:
-        rows = dpu.alloc(COUNT * nbytes).reshape(COUNT, nbytes)
-        dpu.compress(rows[:1, :1], rows[1:2])  # unlike a view, a copy waits for the new mapping
-        rows[:] = 0
-        return rows
+        return dpu.alloc(COUNT * nbytes).reshape(COUNT, nbytes)
     dpu.register(rows := np.zeros((COUNT, nbytes), np.uint8))
     return rows
-
-
-def viewed_bytes(dpu: SyncDpu) -> int:
-    return dpu.stats().device_counters["viewed_bytes"]
 
 
 @MEMORY
@@ -61,13 +54,13 @@ def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_share
             payload(COUNT, NBYTES),
         )
         assert dpu.store(keys, blocks).ok.all()
-        into, before = rows_of(dpu, NBYTES + 8, is_shared=is_shared), viewed_bytes(dpu)
+        into = rows_of(dpu, NBYTES + 8, is_shared=is_shared)
         result = dpu.retrieve(keys, into)
         assert np.array_equal(into[:, :NBYTES], blocks)
         assert not into[:, NBYTES:].any()
         assert result.checksums.tolist() == [zlib.crc32(block) for block in blocks]
         assert result.lengths.tolist() == [NBYTES] * COUNT
-        assert viewed_bytes(dpu) - before == blocks.size * is_shared
+        assert dpu.stats().device_counters["viewed_bytes"] == 0
 
 
 def test_a_destroyed_key_leaves_no_byte_in_the_host(agent: AgentProcess, place: KeyPlace) -> None:
@@ -86,32 +79,30 @@ def test_a_destroyed_key_leaves_no_byte_in_the_host(agent: AgentProcess, place: 
 def test_jobs_give_the_libraries_bytes(agent: AgentProcess, is_shared: bool) -> None:
     with connected(agent) as dpu:
         plain, sealed = (rows_of(dpu, n, is_shared=is_shared) for n in (NBYTES, NBYTES + 28))
-        plain[:], before = payload(COUNT, NBYTES), viewed_bytes(dpu)
+        plain[:] = payload(COUNT, NBYTES)
         for row, output in zip(plain, dpu.encrypt(plain, sealed, key=KEY).outputs, strict=True):
             assert AESGCM(KEY).decrypt(output[:12].data, output[12:].data, b"") == row.tobytes()
-        assert viewed_bytes(dpu) - before == (plain.size + sealed.size) * is_shared
         digests = dpu.checksum(plain, sealed, algorithm="sha256").outputs
         assert list(map(bytes, digests)) == [hashlib.sha256(row).digest() for row in plain]
         assert dpu.counters()["offload_host_buffers"] == 0
 
 
-def test_overlapping_buffers_and_other_steps_take_a_workspace(agent: AgentProcess) -> None:
+def test_source_and_target_may_overlap(agent: AgentProcess) -> None:
     with connected(agent) as dpu:
         rows, other = (rows_of(dpu, NBYTES + 28, is_shared=True) for _ in range(2))
-        plain, before = rows[:, 5 : 5 + NBYTES], viewed_bytes(dpu)
+        plain = rows[:, 5 : 5 + NBYTES]
         plain[:] = expected = payload(COUNT, NBYTES)
         assert dpu.encrypt(plain, rows, key=KEY).ok.all()
         assert dpu.decrypt(rows, plain, key=KEY).ok.all()
         assert np.array_equal(plain, expected)
         assert dpu.compress(plain[:, :999], other).ok.all()
         assert dpu.offload([Step("crc32c"), Step(AES, key=KEY)], plain[:, :999], other).ok.all()
-        assert viewed_bytes(dpu) == before
 
 
-def test_failures_in_place_have_the_workspaces_statuses(agent: AgentProcess) -> None:
+def test_each_buffer_fails_by_itself(agent: AgentProcess) -> None:
     with connected(agent) as dpu:
         plain, summed, out = (rows_of(dpu, 68, is_shared=True)[:4] for _ in range(3))
-        plain[:], before = payload(4, 68), viewed_bytes(dpu)
+        plain[:] = payload(4, 68)
         sources = [plain[0, :64], plain[1, :64], plain[2, :0], plain[3, :65]]
         result = dpu.offload(Step("crc32c"), sources, summed)
         assert result.statuses.tolist() == [KeyStatus.OK] * 3 + [KeyStatus.BAD_LENGTH]
@@ -127,7 +118,6 @@ def test_failures_in_place_have_the_workspaces_statuses(agent: AgentProcess) -> 
         assert caught.value.results.ok.tolist() == [True, True, False, True]
         assert not out[2].any()
         assert np.array_equal(out[3, :40], plain[3, :40])
-        assert viewed_bytes(dpu) - before == 193 + 4 * 68 + 4 * 68 + 4 * 108 + 8 * 68
 
 
 def test_the_batches_of_many_long_jobs_all_end(agent: AgentProcess) -> None:
@@ -140,7 +130,7 @@ def test_the_batches_of_many_long_jobs_all_end(agent: AgentProcess) -> None:
         list(threads.map(sum_repeatedly, (one, one, other), (3, 5, 12)))
 
 
-def test_a_later_private_buffer_sends_its_batch_to_a_workspace(agent: AgentProcess) -> None:
+def test_one_job_takes_shared_and_private_buffers(agent: AgentProcess) -> None:
     with connected(agent) as dpu:
         shared, private = (rows_of(dpu, NBYTES, is_shared=each) for each in (True, False))
         sources = [shared[0], private[0]]
@@ -148,3 +138,24 @@ def test_a_later_private_buffer_sends_its_batch_to_a_workspace(agent: AgentProce
         result = dpu.checksum(sources, shared[1:3], algorithm="sha256")
         assert list(map(bytes, result.outputs)) == [hashlib.sha256(s).digest() for s in sources]
         assert not result.on_host.any()
+
+
+@pytest.mark.parametrize("profile", ["emulator", "bluefield-2"], ids=["agent", "host"])
+def test_a_target_never_holds_unverified_plain_text(profile: str) -> None:
+    """GCM writes all plain text before it checks the tag, so a watching thread would see it."""
+    with host_driver.connect_sync(f"emulated:?link=pcie&offload.profile={profile}") as dpu:
+        sealed, target = dpu.alloc(16 << 20).reshape(2, 1, -1)
+        assert dpu.encrypt([b"\xff" * (sealed.size - 28)], sealed, key=KEY).ok.all()
+        sealed[0, -1] ^= 1
+
+        def decrypt_in_vain() -> None:
+            for _ in range(10):
+                with pytest.raises(AuthenticationError):
+                    dpu.decrypt(sealed, target, key=KEY)
+
+        with ThreadPoolExecutor(1) as thread:
+            calls = thread.submit(decrypt_in_vain)
+            while not calls.done():
+                assert not target[0, :: 1 << 16].any()
+            calls.result()
+        assert (dpu.counters()["offload_host_buffers"] > 0) == (profile != "emulator")
