@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import numpy as np
+import zstandard
 
 from dpu_agent.segments.direct_file import memory_at
 from dpu_agent.segments.layout import PAGE_BYTES, padded
 from dpu_agent.tiers._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.encoded_block import HEADER_BYTES, BlockHeader
-from kvlane.errors import ConfigError, StorageFormatError
+from kvlane.errors import StorageFormatError
 from kvlane.native.rawmem import crc32
 
 _LEAST_SAVED = 16
@@ -22,23 +23,11 @@ _FAST_LEVEL, _FAST_HASH_LOG = 1, 10
 """A small table of matches at the fastest level, for the same reason."""
 
 
-def require_zstandard(why: str) -> None:
-    """Raise ``ConfigError`` if zstandard is not installed."""
-    try:
-        import zstandard  # noqa: F401
-    except ImportError as error:
-        raise ConfigError(
-            f"{why}, and zstandard is not installed; pip install 'kvlane[compression]'"
-        ) from error
-
-
 class BlockCodec:
     """Compresses and decompresses blocks. Not thread-safe: it has one scratch buffer."""
 
     def __init__(self, level: int, element_bytes: int, block_bytes: int) -> None:
         """``block_bytes`` is the largest block size; the other arguments affect only encoding."""
-        import zstandard
-
         self._error = zstandard.ZstdError
         self._frame_parameters = zstandard.get_frame_parameters
         self._element_bytes = element_bytes

@@ -21,7 +21,7 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.block_codec import BlockCodec, require_zstandard
+from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
 from dpu_agent.tiers.encoded_block import RAW, as_blocks
@@ -164,16 +164,12 @@ class NvmeTier:
         self._above = above
         self._compaction: CompactionThread | None = None
         size, compresses = above.block_bytes, config.compression != "none"
-        if compresses:
-            require_zstandard(f"nvme.compression is {config.compression}")
         log_config = log_config_of(config, size)
         self._segments = log = SegmentLog.open(log_config)
         with ExitStack() as undo:
             undo.callback(self._segments.close)
             kept = list(self._segments.records())
             compressed = sum(each.encoding != RAW for each in kept)
-            if compressed:
-                require_zstandard(f"{compressed} blocks in {config.directories} are compressed")
             mean_bytes = min(config.mean_block_bytes or MAX_BLOCK_BYTES, size)
             slots = max(1, config.capacity_bytes // mean_bytes) * len(log_config.directories)
             if compresses or compressed:

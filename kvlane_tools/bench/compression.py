@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
+import zstandard
 from numpy.typing import NDArray
 
-from dpu_agent.tiers.block_codec import BlockCodec, require_zstandard
-from kvlane.errors import ConfigError, KvlaneError
+from dpu_agent.tiers.block_codec import BlockCodec
+from kvlane.errors import KvlaneError
 from kvlane.native.rawmem import copy, crc32
 from kvlane_tools.bench.kv_blocks import kv_block
-from kvlane_tools.bench.report import MissingPeer, Report, summarise
+from kvlane_tools.bench.report import Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb
 from kvlane_tools.bench.workload import MIB, Memcpy, random_bytes
 
@@ -90,8 +91,6 @@ class ZstdTurns:
     """Plain zstd over the same blocks."""
 
     def __init__(self, blocks: list[_Block], turn_blocks: int) -> None:
-        import zstandard
-
         self._compressor = zstandard.ZstdCompressor(level=LEVEL)
         self._decompressor = zstandard.ZstdDecompressor()
         self._turn = [blocks[number % len(blocks)] for number in range(turn_blocks)]
@@ -124,11 +123,6 @@ def _address(block: _Block) -> int:
 def run(rounds: int, progress: Progress, turn_blocks: int = TURN_BLOCKS) -> Report:
     """Run the benchmark."""
     report = Report()
-    try:
-        require_zstandard("this compresses blocks")
-    except ConfigError as error:
-        report.miss([MissingPeer("zstandard", str(error))])
-        return report
     progress("making blocks")
     blocks = [kv_block(MIB, seed) for seed in range(BLOCKS)]
     ours, plain = CodecTurns(blocks, turn_blocks), CodecTurns(blocks, 1, element_bytes=1)

@@ -100,7 +100,7 @@ def _read(source: IO[bytes], size: int) -> bytes:
     except Exception as error:
         if (
             isinstance(error, (EOFError, gzip.BadGzipFile, zlib.error, lzma.LZMAError))
-            or type(error).__name__ == "ZstdError"  # zstandard may not be installed
+            or type(error).__name__ == "ZstdError"  # only zstd files import zstandard
             or (type(error) is OSError and not error.errno)  # bz2 has no error class
         ):
             problem = f"the compressed file is damaged or cut off ({error})"
@@ -109,13 +109,8 @@ def _read(source: IO[bytes], size: int) -> bytes:
 
 
 def _open_zstd(stream: IO[bytes]) -> IO[bytes]:
-    try:
-        import zstandard
-    except ImportError as error:
-        raise UnreadableFileError(
-            "this is zstd, but zstandard is not installed; pip install 'kvlane[compression]', or "
-            "unpack it through a pipe: zstdcat FILE | kvlane ... -"
-        ) from error
+    import zstandard
+
     return cast(IO[bytes], _ZstdFrames(stream, zstandard.ZstdDecompressor().decompressobj))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,8 +17,7 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.nvme import NvmeTier, Room
-from kvlane.capsule import KeyStatus
-from kvlane.errors import ConfigError, StorageFormatError
+from kvlane.errors import StorageFormatError
 from tests.support.cold_payloads import BlockMemory, numbers
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
 
@@ -107,28 +105,6 @@ def test_files_hold_blocks_that_are_shorter_than_slots(tmp_path: Path) -> None:
 def test_a_block_is_never_longer_than_a_slot_on_average(tmp_path: Path) -> None:
     with opened(tmp_path, "none", mean_block_bytes=2 * BLOCK_BYTES) as tier:
         assert tier.store.capacity_blocks == SEGMENTS * SEGMENT_BYTES // BLOCK_BYTES
-
-
-def test_compressed_blocks_are_refused_where_the_library_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write(tmp_path, "zstd")
-    with monkeypatch.context() as patch:
-        patch.setitem(sys.modules, "zstandard", None)
-        for setting in ("none", "zstd"):
-            with pytest.raises(ConfigError, match="pip install"), opened(tmp_path, setting):
-                pass
-    with opened(tmp_path, "none") as tier:
-        assert (tier.store.exist(keys()) == KeyStatus.OK).all()
-
-
-def test_without_compressed_blocks_the_library_may_be_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write(tmp_path, "none")
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    with opened(tmp_path, "none") as tier:
-        assert (tier.store.exist(keys()) == KeyStatus.OK).all()
 
 
 def test_a_tier_that_cannot_read_its_blocks_gives_the_directory_back(tmp_path: Path) -> None:

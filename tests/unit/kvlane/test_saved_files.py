@@ -100,16 +100,6 @@ def test_an_archive_is_named(tmp_path: Path) -> None:
         read_text(tmp_path / "trace.tar.gz")
 
 
-def test_without_zstandard_there_is_another_way(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = tmp_path / "file.zst"
-    path.write_bytes(zstandard.compress(b"text"))
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    with pytest.raises(UnreadableFileError, match=r"pip install .*zstdcat FILE \| kvlane"):
-        read_text(path)
-
-
 def test_bytes_of_other_encodings_are_refused_or_kept(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes("model: Müller".encode("latin-1"))

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-
 import numpy as np
-import pytest
 
 from kvlane_tools.bench import compression
 from kvlane_tools.bench.kv_blocks import kv_block
@@ -20,13 +17,6 @@ def test_it_reports_ratio_and_rates_without_a_goal() -> None:
     assert ratio.value > 1.25
     assert ratio.ratio is not None
     assert ratio.ratio > 1.05, "the shuffle is worth its while"
-
-
-def test_without_the_library_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    report = compression.run(1, lambda _: None)
-    assert report.results == []
-    assert "kvlane[compression]" in report.missing["zstandard"].needs
 
 
 def test_kv_blocks_are_numbers_as_described() -> None:
