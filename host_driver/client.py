@@ -15,13 +15,12 @@ from host_driver.command_queue.single_job import DELETE, EXIST, MATCH, RETRIEVE,
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.client_base import Client
-from host_driver.connection.loop_turns import LoopTurns
+from host_driver.connection.endings import Endings
 from host_driver.connection.opening import Opening
 from host_driver.connection.short_path import NO_BLOCKS
-from host_driver.offload.awaiting import LEAST_CALLER_BYTES, await_writer
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.dispatch import ShortCall
-from host_driver.offload.request import OffloadRequest, Steps
+from host_driver.offload.fallback import await_writer
+from host_driver.offload.request import Steps
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
@@ -41,7 +40,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
     @cached_property
     def _local(self) -> threading.local:
-        """Holds ``turns``, the ``LoopTurns`` of each thread's event loop."""
+        """Holds ``endings``, the ``Endings`` of each thread's event loop."""
         return threading.local()
 
     async def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
@@ -100,19 +99,10 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
         A cancelled call first waits for the work that has begun, so it writes nothing afterwards.
         """
-        session, jobs = self._session, self._session.jobs
-        session.require_open()
-        is_alone = not (jobs.caller.is_taken or session.poller.is_busy)
-        is_traced = self._short_path.spans is not None  # a span needs this task
-        call = jobs.plan_short(steps, sources, into) if is_alone and not is_traced else None
-        request = await self._offload_in_caller_thread(call) if call else None
-        if isinstance(request, OffloadResult):
-            return request
-        if request is None:
-            operation = session.offload(steps, sources, into, call)
-            request, (_, ended) = operation.request, self._end_of(operation)
-            session.start(operation)
-            await await_writer(ended, request)
+        jobs, operation = self._session.jobs, self._session.offload(steps, sources, into)
+        request, ended = operation.request, self._end_of(operation)
+        self._session.start(operation)
+        await await_writer(ended, request)
         if request.needs_host:
             await await_writer(jobs.fallback.start(request), request)
         return jobs.conclude(request)
@@ -141,40 +131,30 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _offload_in_caller_thread(
-        self, call: ShortCall
-    ) -> OffloadResult | OffloadRequest | None:
-        """Run a long call on the short path; return None if it needs the general path."""
-        (nbytes, _, arguments, _), jobs = call, self._session.jobs
-        if nbytes < LEAST_CALLER_BYTES:
-            return None
-        loaded = self._short_path.offload(*arguments, is_deferred=True)
-        return await jobs.caller.run(partial(jobs.run_short, loaded, call)) if loaded else None
-
     async def _run_short(self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS) -> Any:
         operation = self._short_path.operation(opcode, keys, blocks)
         if operation is None:
             return None
-        turns, ended = self._end_of(operation)
-        turns.submit(operation)
+        ended = self._end_of(operation)
+        self._session.poller.submit(operation)
         await ended
         return self._short_path.result_of(operation)
 
     async def _run(self, operation: Operation[T]) -> T:
-        _, ended = self._end_of(operation)
+        ended = self._end_of(operation)
         self._session.start(operation)
         await ended
         operation.raise_error()
         return operation.result()
 
-    def _end_of(self, operation: Operation[Any]) -> tuple[LoopTurns, asyncio.Future[None]]:
+    def _end_of(self, operation: Operation[Any]) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
-        turns = getattr(self._local, "turns", None)
-        if turns is None or turns.loop is not loop:
-            turns = self._local.turns = LoopTurns(loop, self._session.poller)
+        endings = getattr(self._local, "endings", None)
+        if endings is None or endings.loop is not loop:
+            endings = self._local.endings = Endings(loop)
         ended: asyncio.Future[None] = loop.create_future()
-        operation.when_ended(partial(turns.tell, ended))
-        return turns, ended
+        operation.when_ended(partial(endings.tell, ended))
+        return ended
 
 
 async def connect(

@@ -100,7 +100,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         self._session.require_open()
         jobs = self._session.jobs
         call = jobs.plan_short(steps, sources, into)
-        loaded = call and self._short_path.offload(*call[2])
+        loaded = call and self._short_path.offload(*call[1])
         if call and loaded and (short := jobs.run_short(loaded, call)):
             return short if isinstance(short, OffloadResult) else jobs.finish(short)
         operation = self._session.offload(steps, sources, into, call)

@@ -64,11 +64,9 @@ class Poller:
         """The operation whose caller has the turn; ``_turn`` guards it."""
         self._turn_thread = 0
         self._kept_until_ns = 0
-        """Until then the thread leaves the queue to the caller of ``post`` or ``lend``."""
+        """Until then the thread leaves the queue to the caller of ``post``."""
         self._in_direct_call = self._had_direct_call = False
         self._is_parked_long = False
-        self._is_lending = False
-        """True while ``lend`` waits for the lock, which a direct call would hold for long."""
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -110,39 +108,9 @@ class Poller:
         """True while a command is in flight or waits."""
         return bool(self._inbox) or not self._queue.idle
 
-    @property
-    def may_lend(self) -> bool:
-        """True if the settings allow spinning, and transfers go on between turns of ``lend``."""
-        return self._spin_ns > 0 and self._device.moves_alone
-
-    def submit(self, operation: Operation[Any], *, wake: bool = True) -> None:
-        """Hand an operation to the driving thread; its callbacks come from there.
-
-        Without ``wake``, a parked thread is left alone: it looks by itself if no ``lend`` follows.
-        """
+    def submit(self, operation: Operation[Any]) -> None:
+        """Hand an operation to the driving thread; its callbacks come from there."""
         self._accept(operation)
-        if wake or self._clock() >= self._kept_until_ns:
-            self._wake()
-
-    def lend(self, limit_ns: int) -> None:
-        """Drive in the caller for one short turn; the thread stays parked for ``STAY_LIMIT_NS``."""
-        now, kept_until_ns = self._clock(), self._kept_until_ns
-        self._kept_until_ns = now + STAY_LIMIT_NS
-        self._is_lending = True  # first: a direct call either sees this or is woken
-        if now >= kept_until_ns or self._turn_of is not None or self._in_direct_call:
-            self._wake()
-        with self._gate, self._lock:
-            self._is_lending = False  # a loop that stops never calls ``end_lending``
-            self._queue.clear_interrupt()
-            self._guarded(self._take_inbox)
-            if self._queue.operations and self._queue.failure is None:
-                self._queue.run(limit_ns, limit_ns, may_sleep=False, wake_fd=-1)
-                self._guarded(self._settle)
-
-    def end_lending(self) -> None:
-        """Let the thread drive again at once."""
-        self._kept_until_ns = 0
-        self._unparked.set()
         self._wake()
 
     def has_room(self) -> bool:
@@ -165,7 +133,7 @@ class Poller:
                 self._in_direct_call = self._had_direct_call = True
                 if self._is_woken:
                     self._clear_wake()
-                if self._inbox or self._is_lending:
+                if self._inbox:
                     self._wake()
                     return Left.DECLINED
                 return self._queue.call_directly(job, opcode, count, rows, regions)

@@ -111,7 +111,7 @@ class Session:
         self._why_closed = _CLOSED
         self._close_lock = threading.Lock()
         undo.callback(self.memory.close)
-        undo.callback(self.jobs.close)
+        undo.callback(self.jobs.fallback.close)
         undo.callback(self.executor.shutdown)
         undo.callback(self._oversized_thread.shutdown)
         undo.callback(poller.stop, SessionError("closed before the operation ended"))

@@ -71,24 +71,18 @@ class ShortPath:
         keys: Keys,
         blocks: Blocks = NO_BLOCKS,
         loaded: SingleJob | None = None,
-        placed_in: Any = None,
     ) -> Any:
-        """Run a blocking call, and return its result. ``loaded`` is a job from ``_load``.
-
-        ``placed_in`` is a snapshot of regions with all buffers. A call with one is never declined.
-        """
+        """Run a blocking call, and return its result. ``loaded`` is a job from ``_load``."""
         job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
         if job is None:
             return None
-        count, regions = len(keys), self._memory.snapshot if placed_in is None else placed_in
+        count, regions = len(keys), self._memory.snapshot
         left = self._poller.call_directly(job, opcode, count, rows, regions)
         if left == _DONE:
             result = job.result(opcode, count)
         elif left != _DECLINED:
             return self.result_of(self._poller.finish_direct(job, left))
-        elif placed_in is not None or (
-            self._poller.has_room() and prepare(job.address, opcode, count, rows, regions, False)
-        ):
+        elif self._poller.has_room() and prepare(job.address, opcode, count, rows, regions, False):
             self._poller.run(operation := SingleOperation(job))
             return self.result_of(operation)
         else:
@@ -98,13 +92,10 @@ class ShortPath:
         self._free.append(job)
         return result
 
-    def offload(
-        self, packed_steps: bytes, sources: Any, targets: Any, *, is_deferred: bool = False
-    ) -> Callable[[], Any] | None:
+    def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Callable[[], Any] | None:
         """Load an OFFLOAD over two arrays of byte rows, or two ``BlockList``; return its call.
 
         The call blocks and returns statuses and lengths; an error carries both in ``results``.
-        A deferred call keeps the present regions: after a ``free`` it fails, and stages nothing.
         """
         count = 2 * len(sources)
         if len(packed_steps) > count * KEY_BYTES or count > MAX_KEYS_PER_CAPSULE:
@@ -119,11 +110,7 @@ class ShortPath:
             job.name_rows(sources, targets)
         else:
             job.name_pairs(sources, targets)
-        regions: Any = self._memory.snapshot if is_deferred else None
-        if is_deferred and not prepare(job.address, OFFLOAD, count, NO_BLOCKS, regions, False):
-            self._decline(job)
-            return None
-        return partial(self.call, OFFLOAD, keys, NO_BLOCKS, job, regions)
+        return partial(self.call, OFFLOAD, keys, NO_BLOCKS, job)
 
     def operation(self, opcode: int, keys: Keys, blocks: Blocks) -> SingleOperation | None:
         """Prepare a call for the poller's thread; ``result_of`` follows its end."""

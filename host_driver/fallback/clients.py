@@ -18,9 +18,8 @@ from host_driver.fallback.config import FallbackConfig, FallbackHealth
 from host_driver.fallback.pool import HostPool
 from host_driver.fallback.supervisor import Supervisor
 from host_driver.fallback.switch import LOSSES, RETURNED, AgentRoute
-from host_driver.offload.awaiting import await_writer
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.fallback import run_on_host
+from host_driver.offload.fallback import await_writer, run_on_host
 from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult

@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.connection.short_path import MOST_LISTED_BLOCKS
-from host_driver.offload.awaiting import CallerThread
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
 from host_driver.offload.operation import COMMAND_BYTES, OPEN_COMMANDS, OffloadOperation
@@ -34,11 +33,10 @@ from kvlane.limits import MAX_BLOCK_BYTES
 _COUNTERS = ("offload_agent_buffers", "offload_host_buffers", "offload_bad_tags")
 _BYTES = np.dtype(np.uint8)
 _SHORT_BYTES = OPEN_COMMANDS * COMMAND_BYTES
-"""A cancelled call waits for as many bytes on either path."""
+"""An interrupted call leaves as many bytes in flight on either path."""
 
-ShortCall = tuple[int, tuple[Step, ...], tuple[bytes, Any, Any], OffloadRequest | None]
-"""A bound of the sources' bytes, the steps, the arguments of ``ShortPath.offload``, and the request
-if the buffers are lists."""
+ShortCall = tuple[tuple[Step, ...], tuple[bytes, Any, Any], OffloadRequest | None]
+"""The steps, the arguments of ``ShortPath.offload``, and the request if the buffers are lists."""
 
 
 class OffloadDispatch:
@@ -49,7 +47,6 @@ class OffloadDispatch:
     ) -> None:
         self._memory, self._staging = memory, staging
         self.fallback = HostFallback(why_ended)
-        self.caller = CallerThread()
         self.counters = dict.fromkeys(_COUNTERS, 0)
         self._counting = threading.RLock()
         self.set_offered(OffloadCapabilities())
@@ -84,10 +81,9 @@ class OffloadDispatch:
             longest = request.sources.lengths.max()
         else:
             return None
-        nbytes = longest * len(sources)
-        if longest > self._limit_bytes(steps) or nbytes > _SHORT_BYTES:
+        if longest > self._limit_bytes(steps) or longest * len(sources) > _SHORT_BYTES:
             return None
-        return nbytes, steps, (packed, *pair), request
+        return steps, (packed, *pair), request
 
     def run_short(
         self, loaded: Callable[[], Any], call: ShortCall
@@ -97,7 +93,7 @@ class OffloadDispatch:
         Return a request that needs ``finish``, unless all went well. Return None if the call needs
         the general path after all, as unregistered memory does.
         """
-        _, steps, (_, sources, targets), request = call
+        steps, (_, sources, targets), request = call
         error = None
         try:
             results = loaded()
@@ -116,11 +112,6 @@ class OffloadDispatch:
         request.error = error
         request.take_results(0, statuses, lengths)
         return request
-
-    def close(self) -> None:
-        """End the threads, and wait for the buffers that the host is writing."""
-        self.caller.close()
-        self.fallback.close()
 
     def finish(self, request: OffloadRequest) -> OffloadResult:
         """Run the buffers that the agent has left, in this thread, and conclude the call."""

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import numpy as np
 
@@ -58,6 +59,18 @@ class HostFallback:
         for lock in self._running.copy():
             with lock:
                 pass
+
+
+async def await_writer(writer: asyncio.Future[None], request: OffloadRequest) -> None:
+    """Await a part of a call. A cancellation stops it, and is raised only after its last write."""
+    try:
+        await asyncio.shield(writer)
+    except asyncio.CancelledError:
+        request.is_cancelled = True
+        while not writer.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([writer])
+        raise
 
 
 def run_on_host(request: OffloadRequest) -> None:

@@ -1,10 +1,8 @@
-"""A long awaited offload call runs in the caller thread, and keeps the promises of any other."""
+"""A long awaited offload call writes nothing after it has ended, however it ends."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from typing import Any
@@ -14,16 +12,12 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from host_driver import Dpu, KeyStatus, Step
-from host_driver.command_queue.poller import Poller
-from host_driver.connection.session import Session
-from host_driver.offload.dispatch import OffloadDispatch
-from host_driver.offload.request import OffloadRequest
 from kvlane.errors import AuthenticationError, ConfigError, KvlaneError
 from tests.soak.offload import agent_on, connect
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import frozen, payload
 from tests.support.pipelines import KEY
-from tests.support.waiting import PATIENCE_S, until, wait_until
+from tests.support.waiting import until, wait_until
 
 NBYTES = 1 << 20
 Linked = tuple[AgentProcess, str]
@@ -50,15 +44,11 @@ async def registered(dpu: Dpu) -> tuple[np.ndarray, np.ndarray]:
     return sources[:, :NBYTES], targets
 
 
-def forbid_the_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Session, "offload", lambda *_: pytest.fail("the general path was taken"))
-
-
 async def begin_encrypting(dpu: Dpu, sources: np.ndarray, targets: np.ndarray) -> asyncio.Task[Any]:
-    """Return the call when the caller thread has taken it to a frozen agent."""
+    """Return the call when it is on its way to a frozen agent."""
     poller = dpu._session.poller
     call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
-    await until(lambda: dpu._session.jobs.caller.is_taken and poller.is_busy)
+    await until(lambda: poller.is_busy and not poller._inbox)
     return call
 
 
@@ -68,11 +58,8 @@ def require_sealed(sources: np.ndarray, targets: np.ndarray, key: bytes = KEY) -
 
 
 @pytest.mark.parametrize("form", [np.asarray, list], ids=["array", "list"])
-async def test_the_call_gives_its_result(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch, form: type
-) -> None:
+async def test_the_call_gives_its_result(dpu: Dpu, form: type) -> None:
     sources, targets = await registered(dpu)
-    forbid_the_general_path(monkeypatch)
     result = await dpu.encrypt(form(sources), form(targets), key=KEY)
     require_sealed(sources, result.outputs)
     assert dpu.counters()["offload_agent_buffers"] == 4
@@ -89,47 +76,21 @@ async def test_each_call_uses_its_own_key_and_direction(dpu: Dpu) -> None:
     assert not sources.any()
 
 
-async def test_the_host_finishes_what_the_agent_leaves(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_host_finishes_what_the_agent_leaves(dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
-    forbid_the_general_path(monkeypatch)
     result = await dpu.offload([Step("lz4"), Step("crc32c")], sources, targets[:, :4])
     assert result.statuses.tolist() == [KeyStatus.BAD_LENGTH] * 2
     assert result.on_host.all()
 
 
-async def test_unregistered_memory_takes_the_general_path(dpu: Dpu) -> None:
+async def test_unregistered_memory_is_staged(dpu: Dpu) -> None:
     sources, targets = (each.copy() for each in await registered(dpu))
     assert not (await dpu.encrypt(sources, targets, key=KEY)).on_host.any()
     require_sealed(sources, targets)
 
 
-async def test_a_call_that_loses_the_thread_to_another_takes_the_general_path(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_cancelled_call_ends_after_its_last_write(agent: Linked, dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
-    caller, plan_short = dpu._session.jobs.caller, OffloadDispatch.plan_short
-
-    def lose_the_thread(*given: Any) -> Any:
-        caller.is_taken = True
-        return plan_short(*given)
-
-    with monkeypatch.context() as patches:
-        patches.setattr(OffloadDispatch, "plan_short", lose_the_thread)
-        patches.setattr(OffloadDispatch, "run_short", lambda *_: pytest.fail("it ran twice"))
-        require_sealed(sources, (await dpu.encrypt(sources, targets, key=KEY)).outputs)
-    caller.is_taken, targets[:] = False, 0
-    wait_until(lambda: not dpu._session.poller.is_busy)
-    forbid_the_general_path(monkeypatch)
-    require_sealed(sources, (await dpu.encrypt(sources, targets, key=KEY)).outputs)
-
-
-async def test_a_cancelled_call_ends_after_its_last_write(
-    agent: Linked, dpu: Dpu, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sources, targets = await registered(dpu)
-    forbid_the_general_path(monkeypatch)
     with frozen(agent[0].process.pid):
         call = await begin_encrypting(dpu, sources, targets)
         for _ in range(3):
@@ -157,68 +118,36 @@ async def test_other_calls_go_on_beside_it(dpu: Dpu) -> None:
     await asyncio.gather(*(encrypt(*each) for each in buffers), match_deeply())
 
 
-async def test_closing_ends_the_call_and_the_thread(agent: Linked, dpu: Dpu) -> None:
+async def test_closing_ends_the_call(agent: Linked, dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
-    before = set(threading.enumerate())
     with frozen(agent[0].process.pid):
         call = await begin_encrypting(dpu, sources, targets)
-        (caller,) = (t for t in set(threading.enumerate()) - before if t.name == "kvlane-caller")
         await asyncio.to_thread(dpu._session.close, tell_agent=False)
         with pytest.raises(KvlaneError):
             await call
-    wait_until(lambda: not caller.is_alive())
 
 
 @pytest.mark.parametrize("is_announced", [True, False], ids=["known region", "new region"])
 async def test_a_call_that_has_begun_writes_nothing_after_free(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+    dpu: Dpu, is_announced: bool
 ) -> None:
     sources, _ = await registered(dpu)
     targets = (memory := dpu.alloc(2 * (NBYTES + 28))).reshape(2, -1)
     if is_announced:
         await dpu.checksum(sources[:, :1], targets)
         wait_until(lambda: not dpu._session.poller.is_busy)
-    is_freed, run_short = threading.Event(), OffloadDispatch.run_short
-    monkeypatch.setattr(
-        OffloadDispatch, "run_short", lambda *given: is_freed.wait(PATIENCE_S) and run_short(*given)
-    )
     call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
     await asyncio.sleep(0)
     await dpu.free(memory)
     memory[:] = 0
-    is_freed.set()
     with suppress(ConfigError):  # a new region may be freed before it is announced
         await call
     assert not memory.any()
 
 
-async def test_closing_waits_for_the_wipe_after_a_wrong_tag(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sources, targets = await registered(dpu)
-    is_answered, take_results = threading.Event(), OffloadRequest.take_results
+async def test_several_loops_share_a_client(dpu: Dpu) -> None:
+    async def work() -> None:
+        for _ in range(30):
+            assert not any(await asyncio.gather(*(dpu.match([bytes(32)]) for _ in range(12))))
 
-    def take_late(*given: Any) -> None:
-        is_answered.set()
-        wait_until(lambda: dpu._session.jobs.caller._is_closed)
-        time.sleep(0.2)
-        take_results(*given)
-
-    monkeypatch.setattr(OffloadRequest, "take_results", take_late)
-    monkeypatch.setattr("host_driver.offload.awaiting.LEAVE_LIMIT_S", PATIENCE_S)
-    call = asyncio.create_task(dpu.decrypt(sources, targets, key=KEY))
-    await until(is_answered.is_set)
-    await dpu.close()
-    targets[:] = 1
-    with pytest.raises(AuthenticationError):
-        await call
-    assert targets.all()
-
-
-async def test_a_loop_that_stops_between_its_turns_leaves_direct_calls_possible(
-    dpu: Dpu, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sources, targets = await registered(dpu)
-    dpu._session.poller.lend(0)
-    monkeypatch.setattr(Poller, "run", lambda *_: pytest.fail("the direct call was declined"))
-    assert (await dpu.encrypt(sources, targets, key=KEY)).ok.all()
+    await asyncio.gather(work(), *(asyncio.to_thread(asyncio.run, work()) for _ in range(2)))
