@@ -25,12 +25,13 @@ from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Serving, server_at
-from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode
+from kvlane.capsule import HEARTBEAT_KEY, CommandFlags, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)
+_HEARTBEAT = np.frombuffer(HEARTBEAT_KEY, np.int64)
 _KINDS = np.full(256, Input.LOOKUP, np.int64)
 """The input for each opcode."""
 _KINDS[[Opcode.STORE, Opcode.RETRIEVE, Opcode.DELETE]] = Input.STORE, Input.RETRIEVE, Input.DELETE
@@ -158,6 +159,16 @@ def _outcome(needs_tiers: bool) -> int:
 
 
 @kernel
+def _is_heartbeat(command: Any) -> bool:
+    if command.opcode != Opcode.EXIST.value or command.key_count != 1:
+        return False
+    key, differences = capsules.keys_of(command)[0], 0
+    for word in range(capsules.KEY_WORDS):
+        differences |= key[word] ^ _HEARTBEAT[word]
+    return differences == 0
+
+
+@kernel
 def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
@@ -165,6 +176,10 @@ def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
     command.status = capsules.read_command(connection, command)
     if server.marks != 0:
         read_trace(command)
+    command.is_heartbeat = command.status == CommandStatus.OK.value and _is_heartbeat(command)
+    if command.is_heartbeat:
+        capsules.statuses_of(command)[0] = _NOT_FOUND
+        return Input.HEARTBEAT.value
     if command.status == CommandStatus.OK.value and connection.denied & _BITS[command.opcode]:
         command.status = CommandStatus.DENIED.value
     if command.status == CommandStatus.OK.value and command.opcode == Opcode.OFFLOAD.value:
@@ -289,7 +304,7 @@ def _delete(serving: Serving, command: Any, reported: int) -> bool:
 def _respond(server: Any, connection: Any, command: Any, now: int) -> None:
     if command.quota != 0:
         terms.settle_quota(command, now)
-    if server.reports != 0:
+    if server.reports != 0 and not command.is_heartbeat:
         terms.note_report(server, connection, command)
     if wants.answers_want(connection, command):
         wants.end_want(server, connection, command)

@@ -36,8 +36,8 @@ def class_of(latency_ns: int) -> int:
 
 @kernel
 def note_answer(server: Any, index: int, command: Any) -> None:
-    """Note a posted response for ``count_answers``. Refused commands are not counted."""
-    if command.status != CommandStatus.OK.value:
+    """Note a posted response for ``count_answers``, but not for a refusal or a heartbeat."""
+    if command.status != CommandStatus.OK.value or command.is_heartbeat:
         return
     place = server.answers + server.answer_count * ANSWER_WORDS * _WORD_BYTES
     entry = words_at(place, ANSWER_WORDS)

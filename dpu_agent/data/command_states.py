@@ -59,6 +59,7 @@ class CommandInput(IntEnum):
     ADMITTED = auto()  # The tenant's quotas let the command start.
     OVER_QUOTA = auto()  # The wait for a quota cannot help, or has lasted too long.
     INVALID = auto()  # The capsule is malformed or denied, names another session or has no credit.
+    HEARTBEAT = auto()  # The command only asks for a sign of life, which needs no permission.
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
     NEEDS_CLUSTER = auto()  # Other members may change the answer.
     WANTED = auto()  # A want is on its way for the keys that are missing.
@@ -75,7 +76,7 @@ class CommandInput(IntEnum):
 class CommandAction(IntEnum):
     """One step of a rule."""
 
-    CHECK = auto()  # Parse the capsule and isolate keys. Returns INVALID, NEEDS_QUOTA or as START.
+    CHECK = auto()  # Parse and isolate keys. Returns INVALID, HEARTBEAT, NEEDS_QUOTA or as START.
     ASK_QUOTA = auto()  # Queue the command for its tenant's quotas.
     START = auto()  # Count the command. Returns what it must wait for, or the kind of command.
     REFUSE = auto()  # Set the status OVER_QUOTA.
@@ -115,6 +116,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     _S.FREE: {_I.ARRIVED: (_S.CHECKING, [_A.CHECK])},
     _S.CHECKING: {
         _I.INVALID: (_S.RESPONDING, [_A.RESPOND]),
+        _I.HEARTBEAT: (_S.RESPONDING, [_A.RESPOND]),
         _I.NEEDS_QUOTA: (_S.AWAITING_QUOTA, [_A.ASK_QUOTA]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_CLUSTER, [_A.ASK_CLUSTER]),
         _I.NEEDS_TIERS: (_S.AWAITING_PURGE, [_A.ASK_TIERS]),

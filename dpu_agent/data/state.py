@@ -195,6 +195,7 @@ COMMAND = int_record(
     "has_frames",  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
     "want",  # address of the WANT that fetches this RETRIEVE's missing blocks, or 0
+    "is_heartbeat",
     "matched",  # length of the prefix that a MATCH found
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",

@@ -21,15 +21,14 @@ from host_driver.offload.capabilities import pipeline_root
 from host_driver.operations.base import Operation
 from host_driver.operations.typed_buffers import quantised_type
 from host_driver.outage_causes import OutageCauses
+from kvlane.capsule import HEARTBEAT_KEY
 from kvlane.errors import CapacityError, ConfigError, TransferError
-from kvlane.limits import KEY_BYTES
 
 _AGENTS_PART = 0.75
 """The part of a call's deadline that the agent gets. The pool answers in the rest."""
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
 _FROZEN_COPY_MS = 2000
 """The pcie link waits so long for the copy of a frozen peer before it closes."""
-_HEARTBEAT = [bytes(KEY_BYTES)]
 _logger = logging.getLogger(__name__)
 
 
@@ -125,7 +124,7 @@ class Supervisor:
             route.was_trusted |= switch.route is route
             answered = session.poller.answered_commands
             if heartbeat is None or heartbeat.ended:
-                session.start(heartbeat := session.exist(_HEARTBEAT), traced=False)
+                session.start(heartbeat := session.exist([HEARTBEAT_KEY]), traced=False)
             if self._rest():
                 # Other answers count too, since a heartbeat may wait behind large transfers.
                 self._breaker.note_beat(session.poller.answered_commands > answered)

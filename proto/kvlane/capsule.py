@@ -30,6 +30,9 @@ RESPONSE_MAGIC = int.from_bytes(b"KVLR", "little")
 HEADER_BYTES = 64
 BOOT_ID_BYTES = 16
 
+HEARTBEAT_KEY = b"kvlane heartbeat".ljust(KEY_BYTES, b"\0")
+"""An EXIST of this key alone is a heartbeat: the lane answers it, and counts nothing."""
+
 
 class Opcode(IntEnum):
     """Commands; the numbers of the NVMe Key Value command set where it has the command."""
