@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.command_queue.single_job import DELETE, EXIST, MATCH, RETRIEVE, STORE
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
-from host_driver.connection.client_base import Client
+from host_driver.connection.client_base import Client, short_opcode
 from host_driver.connection.endings import Endings
 from host_driver.connection.opening import Opening
-from host_driver.connection.short_path import NO_BLOCKS
+from host_driver.connection.session import Session
+from host_driver.connection.switch import RETURNED
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.fallback import await_writer
-from host_driver.offload.request import Steps
+from host_driver.offload.fallback import await_writer, run_on_host
+from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
@@ -28,6 +28,7 @@ from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 
 T = TypeVar("T")
+D = TypeVar("D", bound="Dpu")
 
 
 class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
@@ -54,8 +55,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         ``persistent`` waits until the blocks would survive a crash of the agent; a block that would
         not is NOT_PERSISTENT. A full cache still evicts persistent blocks.
         """
-        short = None if persistent else await self._run_short(STORE, keys, blocks)
-        return short or await self._run(self._session.store(keys, blocks, persistent=persistent))
+        return await self._call(Session.store, keys, blocks, persistent=persistent)
 
     async def retrieve(
         self, keys: Keys, into: Blocks, *, offset: int | None = None
@@ -66,27 +66,23 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         ``offset``, each buffer is filled with the part that starts at that byte, and a block that
         ends earlier is BAD_LENGTH. Checksums of parts are not verified.
         """
-        short = await self._run_short(RETRIEVE, keys, into) if offset is None else None
-        return short or await self._run(self._session.retrieve(keys, into, offset))
+        return await self._call(Session.retrieve, keys, into, offset=offset)
 
     async def match(self, keys: Keys) -> int:
         """Length in keys of the longest prefix of ``keys`` that is stored."""
-        short = await self._run_short(MATCH, keys)
-        return await self._run(self._session.match(keys)) if short is None else short
+        return await self._call(Session.match, keys)
 
     async def match_each(self, chains: Sequence[Keys]) -> NDArray[np.int64]:
         """Run ``match`` for many chains at once."""
-        return await self._run(self._session.match_each(chains))
+        return await self._call(Session.match_each, chains)
 
     async def exist(self, keys: Keys) -> NDArray[np.bool_]:
         """For each key, whether it is stored now; this pins nothing."""
-        short = await self._run_short(EXIST, keys)
-        return await self._run(self._session.exist(keys)) if short is None else short
+        return await self._call(Session.exist, keys)
 
     async def delete(self, keys: Keys) -> NDArray[np.uint8]:
         """Delete blocks, and return each key's ``KeyStatus``."""
-        short = await self._run_short(DELETE, keys)
-        return await self._run(self._session.delete(keys)) if short is None else short
+        return await self._call(Session.delete, keys)
 
     async def offload(
         self, steps: Steps, sources: Blocks, into: Blocks | None = None
@@ -99,53 +95,66 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
         A cancelled call first waits for the work that has begun, so it writes nothing afterwards.
         """
-        jobs, operation = self._session.jobs, self._session.offload(steps, sources, into)
+        if (session := self._switch.session) is None:
+            request = OffloadRequest(steps, sources, into)
+            self._switch.begin_host_call()
+            job = asyncio.get_running_loop().run_in_executor(None, run_on_host, request)
+            await await_writer(job, request)
+            return request.conclude()
+        operation = session.offload(steps, sources, into)
         request, ended = operation.request, self._end_of(operation)
-        self._session.start(operation)
+        session.start(operation)
         await await_writer(ended, request)
         if request.needs_host:
-            await await_writer(jobs.fallback.start(request), request)
-        return jobs.conclude(request)
+            await await_writer(session.jobs.fallback.start(request), request)
+        return session.jobs.conclude(request)
 
     def free(self, memory: Any) -> asyncio.Future[None]:
         """Deregister memory of ``alloc`` or ``register``. Once the result is awaited, no transfer
         touches the memory."""
-        self._session.require_open()
-        region = self._session.memory.forget(memory)
-        loop = asyncio.get_running_loop()
-        return loop.run_in_executor(self._session.executor, self._session.memory.release, region)
+        self._switch.require_open()
+        regions = self._switch.memory
+        return self._in_thread(partial(regions.release, regions.forget(memory)))
 
     async def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""
-        self._session.require_open()
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._session.executor, self._session.stats)
+        return await self._in_thread(self._switch.needed_session().stats)
 
     async def close(self) -> None:
         """End the session; calls in flight fail. Closing again does nothing."""
-        await asyncio.get_running_loop().run_in_executor(None, self._session.close)
+        await asyncio.get_running_loop().run_in_executor(None, self._switch.end, True)
 
-    async def __aenter__(self) -> Dpu:
+    async def __aenter__(self: D) -> D:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _run_short(self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS) -> Any:
-        operation = self._short_path.operation(opcode, keys, blocks)
-        if operation is None:
-            return None
-        ended = self._end_of(operation)
-        self._session.poller.submit(operation)
-        await ended
-        return self._short_path.result_of(operation)
+    async def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
+        """Make a call of ``Session``; if that loses the agent, the pool answers."""
+        switch, opcode, result = self._switch, short_opcode(call, options), RETURNED
+        while result is RETURNED:
+            if (session := switch.session) is not None:
+                try:
+                    short = session.short_path.operation(opcode, *arguments) if opcode else None
+                    operation = short or call(session, *arguments, **options)
+                    ended = self._end_of(operation)
+                    (session.poller.submit if short else session.start)(operation)
+                    await ended
+                    result = session.short_path.result_of(short) if short else operation.outcome()
+                    break
+                except switch.losses as error:
+                    switch.give_up(session, error)
+            result = switch.ask_pool(call, *arguments, **options)
+        return cast("T", result)
 
-    async def _run(self, operation: Operation[T]) -> T:
-        ended = self._end_of(operation)
-        self._session.start(operation)
-        await ended
-        operation.raise_error()
-        return operation.result()
+    def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
+        """Make a control call in the session's threads, which the loop's work cannot occupy."""
+        loop, session = asyncio.get_running_loop(), self._switch.session
+        try:
+            return loop.run_in_executor(session.executor if session else None, function)
+        except RuntimeError:  # the session has closed meanwhile
+            return loop.run_in_executor(None, function)
 
     def _end_of(self, operation: Operation[Any]) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.command_queue.single_job import DELETE, EXIST, MATCH, RETRIEVE, STORE
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
-from host_driver.connection.client_base import Client
+from host_driver.connection.client_base import Client, short_opcode
 from host_driver.connection.opening import open_session
 from host_driver.connection.session import Session
+from host_driver.connection.switch import RETURNED
 from host_driver.offload.calls import OffloadCalls
-from host_driver.offload.request import Steps
+from host_driver.offload.fallback import run_on_host
+from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
@@ -23,25 +25,25 @@ from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 
 T = TypeVar("T")
+D = TypeVar("D", bound="SyncDpu")
 
 
 class Begun(Generic[T]):
     """A call that has been started and may still run."""
 
-    def __init__(self, session: Session, operation: Operation[T]) -> None:
-        self._session, self._operation = session, operation
+    def __init__(self, operation: Operation[T] | None, finish: Callable[[], T]) -> None:
+        self._operation, self._finish, self._results = operation, finish, list[T]()
 
     @property
     def ended(self) -> bool:
         """True if ``result`` would not block."""
-        return self._operation.ended
+        return self._operation is None or self._operation.ended
 
     def result(self) -> T:
         """Wait for the call, and return its result or raise its error."""
-        if not self._operation.ended:
-            self._session.poller.finish(self._operation)
-        self._operation.raise_error()
-        return self._operation.result()
+        if not self._results:  # the pool must not be asked twice
+            self._results.append(self._finish())
+        return self._results[0]
 
 
 class SyncDpu(Client, OffloadCalls[OffloadResult]):
@@ -49,63 +51,62 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
     def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
         """Publish ``blocks[i]`` under ``keys[i]``; see ``Dpu.store``."""
-        short = None if persistent else self._short_path.call(STORE, keys, blocks)
-        return short or self._run(self._session.store(keys, blocks, persistent=persistent))
+        return self._call(Session.store, keys, blocks, persistent=persistent)
 
     def retrieve(self, keys: Keys, into: Blocks, *, offset: int | None = None) -> RetrieveResult:
         """Fetch the block of ``keys[i]``, or its part from ``offset`` on, into ``into[i]``."""
-        short = self._short_path.call(RETRIEVE, keys, into) if offset is None else None
-        return short or self._run(self._session.retrieve(keys, into, offset))
+        return self._call(Session.retrieve, keys, into, offset=offset)
 
     def match(self, keys: Keys) -> int:
         """Length in keys of the longest prefix of ``keys`` that is stored."""
-        short = self._short_path.call(MATCH, keys)
-        return self._run(self._session.match(keys)) if short is None else short
+        return self._call(Session.match, keys)
 
     def match_each(self, chains: Sequence[Keys]) -> NDArray[np.int64]:
         """Run ``match`` for many chains at once."""
-        return self._run(self._session.match_each(chains))
+        return self._call(Session.match_each, chains)
 
     def exist(self, keys: Keys) -> NDArray[np.bool_]:
         """For each key, whether it is stored now; this pins nothing."""
-        short = self._short_path.call(EXIST, keys)
-        return self._run(self._session.exist(keys)) if short is None else short
+        return self._call(Session.exist, keys)
+
+    def delete(self, keys: Keys) -> NDArray[np.uint8]:
+        """Delete blocks, and return each key's ``KeyStatus``."""
+        return self._call(Session.delete, keys)
 
     def begin_exist(self, keys: Keys) -> Begun[NDArray[np.bool_]]:
         """Start an ``exist``, and block for a few milliseconds at most."""
-        operation = self._session.exist(keys)
-        self._session.poller.attempt(operation)
-        return Begun(self._session, operation)
+        return self._begin(Session.attempt, Session.exist, keys)
 
     def begin_store(self, keys: Keys, blocks: Blocks) -> Begun[StoreResult]:
         """Start a ``store``, so that one thread can keep several connections busy. Call ``result``
         soon, because it drives the transfer."""
-        return self._post(self._session.store(keys, blocks))
+        return self._begin(Session.post, Session.store, keys, blocks)
 
     def begin_retrieve(self, keys: Keys, into: Blocks) -> Begun[RetrieveResult]:
         """Start a ``retrieve``, in the manner of ``begin_store``."""
-        return self._post(self._session.retrieve(keys, into))
+        return self._begin(Session.post, Session.retrieve, keys, into)
 
     def rouse(self) -> None:
         """Wake a sleeping agent, because a call will follow soon."""
-        self._session.poller.rouse_agent()
-
-    def delete(self, keys: Keys) -> NDArray[np.uint8]:
-        """Delete blocks, and return each key's ``KeyStatus``."""
-        short = self._short_path.call(DELETE, keys)
-        return self._run(self._session.delete(keys)) if short is None else short
+        if (session := self._switch.session) is not None:
+            session.poller.rouse_agent()
 
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> OffloadResult:
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
-        self._session.require_open()
-        jobs = self._session.jobs
+        if (session := self._switch.session) is None:
+            request = OffloadRequest(steps, sources, into)
+            self._switch.begin_host_call()
+            run_on_host(request)
+            return request.conclude()
+        session.require_open()
+        jobs = session.jobs
         call = jobs.plan_short(steps, sources, into)
-        loaded = call and self._short_path.offload(*call[1])
+        loaded = call and session.short_path.offload(*call[1])
         if call and loaded and (short := jobs.run_short(loaded, call)):
             return short if isinstance(short, OffloadResult) else jobs.finish(short)
-        operation = self._session.offload(steps, sources, into, call)
+        operation = session.offload(steps, sources, into, call)
         try:
-            self._session.run(operation)
+            session.run(operation)
         except BaseException:
             operation.request.is_cancelled = True  # after Ctrl-C, the poller's thread would go on
             raise
@@ -113,35 +114,76 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
     def free(self, memory: Any) -> None:
         """Deregister memory; no transfer touches it after this returns."""
-        self._session.require_open()
-        self._session.memory.release(self._session.memory.forget(memory))
+        self._switch.require_open()
+        self._switch.memory.release(self._switch.memory.forget(memory))
 
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""
-        return self._session.stats()
+        return self._switch.needed_session().stats()
 
     def close(self) -> None:
         """End the session; other threads' calls fail. A second call does nothing."""
-        self._session.close()
+        self._switch.end(True)
 
     def abandon(self) -> None:
         """Close without waiting for the agent, which may not answer."""
-        self._session.close(tell_agent=False)
+        self._switch.end(False)
 
-    def __enter__(self) -> SyncDpu:
+    def __enter__(self: D) -> D:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _post(self, operation: Operation[T]) -> Begun[T]:
-        self._session.post(operation)
-        return Begun(self._session, operation)
+    def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
+        """Make a call of ``Session``; if that loses the agent, the pool answers."""
+        switch, opcode = self._switch, short_opcode(call, options)
+        result: T = RETURNED
+        while result is RETURNED:
+            if (session := switch.session) is not None:
+                try:
+                    short: T | None = (
+                        session.short_path.call(opcode, *arguments) if opcode else None
+                    )
+                    if short is not None:
+                        return short
+                    session.run(operation := call(session, *arguments, **options))
+                    return operation.outcome()
+                except switch.losses as error:
+                    switch.give_up(session, error)
+            result = switch.ask_pool(call, *arguments, **options)
+        return result
 
-    def _run(self, operation: Operation[T]) -> T:
-        self._session.run(operation)
-        operation.raise_error()
-        return operation.result()
+    def _begin(
+        self,
+        start: Callable[[Session, Operation[T]], None],
+        call: Callable[..., Operation[T]],
+        *arguments: Any,
+    ) -> Begun[T]:
+        switch = self._switch
+        if (session := switch.session) is not None:
+            try:
+                start(session, operation := call(session, *arguments))
+                return Begun(operation, partial(self._finish, session, operation, call, arguments))
+            except switch.losses as error:
+                switch.give_up(session, error)
+        result = self._call(call, *arguments)
+        return Begun(None, lambda: result)
+
+    def _finish(
+        self,
+        session: Session,
+        operation: Operation[T],
+        call: Callable[..., Operation[T]],
+        arguments: tuple[Any, ...],
+    ) -> T:
+        try:
+            if not operation.ended:
+                session.poller.finish(operation)
+            return operation.outcome()
+        except self._switch.losses as error:
+            self._switch.give_up(session, error)
+        return self._call(call, *arguments)
 
 
 def connect_sync(

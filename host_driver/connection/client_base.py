@@ -7,55 +7,78 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.single_job import DELETE, EXIST, MATCH, RETRIEVE, STORE
 from host_driver.connection.forking import stays_in_its_process
 from host_driver.connection.session import Session
+from host_driver.connection.switch import Call, Switch
 from host_driver.offload.capabilities import OffloadCapabilities, pipeline_root
+
+_SHORT_OPCODES: dict[Call, int] = {
+    Session.store: STORE,
+    Session.retrieve: RETRIEVE,
+    Session.match: MATCH,
+    Session.exist: EXIST,
+    Session.delete: DELETE,
+}
+
+
+def short_opcode(call: Call, options: dict[str, Any]) -> int:
+    """Return the opcode with which a call may try the short path, or 0. No option may be set."""
+    for value in options.values():
+        if value is not None and value is not False:
+            return 0
+    return _SHORT_OPCODES.get(call, 0)
 
 
 class Client:
     """The calls of a connection that never wait for the agent."""
 
-    def __init__(self, session: Session, root: bytes) -> None:
-        self._session = session
-        self._short_path = session.short_path
-        self.root_key = pipeline_root(root, session.pipeline)
+    def __init__(self, session: Session | Switch, root: bytes) -> None:
+        """A switch comes with its root key; a session's pipeline may still change ``root``."""
+        if isinstance(session, Session):
+            session, root = Switch.over(session), pipeline_root(root, session.pipeline)
+        self._switch = session
+        self.root_key = root
         """The parent of every chain: keys are ``block_chain(root_key, tokens, block_tokens)``."""
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Return zeroed registered memory; it and its views are transferred without a copy."""
-        self._session.require_open()
-        return self._session.memory.alloc(nbytes)
+        self._switch.require_open()
+        return self._switch.memory.alloc(nbytes)
 
     def register(self, memory: Any) -> None:
         """Register the caller's memory until ``free``, for transfers without a copy.
 
         Raises ``ConfigError`` if it overlaps a region, ``CapacityError`` for too many regions.
         """
-        self._session.require_open()
-        self._session.memory.register(memory)
+        self._switch.require_open()
+        self._switch.memory.register(memory)
 
     def counters(self) -> dict[str, int]:
         """Return the counters of this host's NIC and of this connection's offload jobs."""
-        return self._session.counters()
+        return self._switch.needed_session().counters()
 
     def capabilities(self) -> OffloadCapabilities:
         """Return the steps that the agent runs as jobs, with their limits and rates."""
-        return self._session.jobs.offered
+        session = self._switch.session
+        return OffloadCapabilities() if session is None else session.jobs.offered
 
     @property
     def pipeline(self) -> str:
         """The steps that the agent applies to stored blocks. A lossy one changes ``root_key``."""
-        return self._session.pipeline
+        return self._switch.pipeline
 
     @property
     def agent_metrics(self) -> str:
         """``host:port`` of a private emulated agent's metrics; empty if it serves none."""
-        return self._session.agent_metrics
+        session = self._switch.session
+        return "" if session is None else session.agent_metrics
 
     @property
     def draining(self) -> bool:
         """True while the agent drains: finish your calls, and connect elsewhere."""
-        return self._session.draining
+        session = self._switch.session
+        return session is not None and session.draining
 
     def __reduce__(self) -> NoReturn:
         raise stays_in_its_process()

@@ -63,7 +63,8 @@ _logger = logging.getLogger(__name__)
 class Session:
     """Operations, registered memory and state of one connection. Any thread may call.
 
-    The session takes over ``undo``, which releases the resources of the handshake.
+    Each method that returns an ``Operation`` is a call of the API, to which each client gives one
+    line. The session takes over ``undo``, which releases the resources of the handshake.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class Session:
         self._spans: CallSpans | None = None
         self.on_news: Callable[[], None] = lambda: None
         """Runs in the watch's thread when the agent drains or ends the session."""
+        self.require_reachable: Callable[[BlockList], None] = lambda _blocks: None
         self._closed = False
         self._why_closed = _CLOSED
         self._close_lock = threading.Lock()
@@ -185,6 +187,10 @@ class Session:
         """Send an operation's first commands; call ``finish`` next. An oversized transfer runs to
         its end here."""
         self._begin(operation, self.poller.post)
+
+    def attempt(self, operation: Operation[Any]) -> None:
+        """Drive an operation without buffers for a few milliseconds; the poller does the rest."""
+        self.poller.attempt(operation)
 
     # State
 
@@ -268,6 +274,7 @@ class Session:
     ) -> Transfer[T]:
         request = self._request(keys)
         require_one_each(len(request.keys), blocks, name)
+        self.require_reachable(blocks)
         staging = self._path.staging
         located = self.memory.locate(blocks)
         transfer = kind(

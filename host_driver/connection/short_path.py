@@ -112,7 +112,9 @@ class ShortPath:
             job.name_pairs(sources, targets)
         return partial(self.call, OFFLOAD, keys, NO_BLOCKS, job)
 
-    def operation(self, opcode: int, keys: Keys, blocks: Blocks) -> SingleOperation | None:
+    def operation(
+        self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS
+    ) -> SingleOperation | None:
         """Prepare a call for the poller's thread; ``result_of`` follows its end."""
         job, rows = self._load(opcode, keys, blocks) if self._poller.has_room() else (None, None)
         if job is None:
@@ -124,8 +126,7 @@ class ShortPath:
 
     def result_of(self, operation: SingleOperation) -> Any:
         """Return an ended operation's result or raise its error, and reuse its job."""
-        operation.raise_error()
-        result = operation.result()
+        result = operation.outcome()
         self._free.append(operation.job)
         return result
 

@@ -9,18 +9,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.config import require_whole
 from host_driver.connection.session import Session
-from host_driver.fallback.switch import LOSSES
-from host_driver.operations.buffers import Blocks, block_list, view_of
-from host_driver.regions.table import CALLER_REGIONS
+from host_driver.connection.switch import LOSSES
+from host_driver.operations.buffers import BlockList, view_of
+from host_driver.regions.table import CALLER_REGIONS, Region
 from kvlane.errors import CapacityError, ConfigError
 
 
 class LastingMemory:
     """Registers the same memory with each session.
 
-    On the pcie link it registers none. A frozen agent finishes its copy when it resumes, however
-    late, so it may reach only the staging of its own session.
+    With ``only_staging_bytes`` it registers none. On the pcie link, a frozen agent finishes its
+    copy when it resumes, however late; it then reaches only the staging of its own session.
     """
 
     def __init__(self, only_staging_bytes: int | None) -> None:
@@ -33,10 +34,18 @@ class LastingMemory:
         """Register all memory with a new session; None follows the close of a session."""
         with self._lock:
             self._session = None
-            if session is not None and self._only_staging_bytes is None:
+            if session is not None and self._only_staging_bytes is not None:
+                session.require_reachable = self.require_reachable
+            elif session is not None:
                 for view in self._views.values():
                     session.memory.register(view)
                 self._session = session
+
+    def alloc(self, nbytes: int) -> NDArray[np.uint8]:
+        """Return zeroed memory that stays registered through all outages."""
+        require_whole("nbytes", nbytes)
+        self.register(memory := np.zeros(max(nbytes, 0), np.uint8))
+        return memory
 
     def register(self, memory: Any) -> None:
         """Add memory. The checks also hold during an outage, so that each session takes it."""
@@ -54,27 +63,26 @@ class LastingMemory:
                         raise
             self._views[view.ctypes.data] = view
 
-    def free(self, memory: Any) -> None:
-        """Remove memory; no transfer touches it afterwards."""
+    def forget(self, memory: Any) -> tuple[Session, Region] | None:
+        """Remove memory; ``release`` must follow."""
         with self._lock:
             if self._views.pop(view_of(memory, "memory", writable=True).ctypes.data, None) is None:
                 raise ConfigError(
                     "this memory is not registered; pass the array of alloc or register"
                 )
-            if (session := self._session) is None:
-                return
-            try:
-                region = session.memory.forget(memory)
-            except ConfigError:
-                return  # the session has closed its regions itself
-        with suppress(*LOSSES):
-            session.memory.release(region)
+            with suppress(ConfigError):  # the session has closed its regions itself
+                if (session := self._session) is not None:
+                    return session, session.memory.forget(memory)
+        return None
 
-    def require_reachable(self, blocks: Blocks, name: str) -> None:
+    def release(self, region: tuple[Session, Region] | None) -> None:
+        """Deregister forgotten memory; no transfer touches it afterwards."""
+        if region is not None:
+            with suppress(*LOSSES):
+                region[0].memory.release(region[1])
+
+    def require_reachable(self, blocks: BlockList) -> None:
         """Refuse a buffer that a session would register because it exceeds the staging."""
-        if self._only_staging_bytes is not None:
-            lengths = block_list(blocks, name=name, writable=name == "into").lengths
-            if lengths.max(initial=0) > self._only_staging_bytes:
-                raise ConfigError(
-                    "with a fallback on pcie, a buffer must fit staging_bytes; raise it"
-                )
+        most_bytes = self._only_staging_bytes
+        if most_bytes is not None and blocks.lengths.max(initial=0) > most_bytes:
+            raise ConfigError("with a fallback on pcie, a buffer must fit staging_bytes; raise it")

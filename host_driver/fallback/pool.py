@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import zlib
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice, takewhile
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.operations.buffers import (
+    BlockList,
     Blocks,
     Keys,
     key_array,
@@ -46,6 +47,7 @@ class HostPool:
         self._sums: dict[bytes, int] = {}
         self._used_bytes = self._changes = 0
         self.takes_blocks = True
+        self.require_reachable: Callable[[BlockList], None] = lambda _blocks: None
         self.quantised_type = ""
         """The type as which the agent will quantise the blocks after the handover, if it does."""
 
@@ -56,6 +58,7 @@ class HostPool:
         """Copy blocks into the pool; none of them is persistent."""
         names, listed = _names(keys), listed_blocks(blocks, self._namespace, self.quantised_type)
         require_one_each(len(names), listed, "blocks")
+        self.require_reachable(listed)
         statuses = np.full(len(names), KeyStatus.NO_SPACE, np.uint8)
         room_bytes = self._capacity_bytes if self.takes_blocks else 0
         for index, key in enumerate(names):
@@ -80,6 +83,7 @@ class HostPool:
         """Copy blocks, or their parts from ``offset`` on, out of the pool."""
         names, listed = _names(keys), listed_buffers(into, self._namespace, offset)
         require_one_each(len(names), listed, "into")
+        self.require_reachable(listed)
         statuses = np.full(len(names), KeyStatus.NOT_FOUND, np.uint8)
         lengths, checksums = np.zeros((2, len(names)), np.uint32)
         for index, key in enumerate(names):

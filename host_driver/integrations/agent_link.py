@@ -1,24 +1,29 @@
-"""A connection for engines that turns agent failures into misses and reconnects by itself.
+"""The engines' use of a connection with a fallback: a call that fails becomes a miss.
 
-An engine can recompute any block, so a failed call returns a fallback value within its deadline.
-The link closes the connection first, so no late write reaches memory that the engine has reused.
+An engine can recompute any block, so it needs no pool, and the agent gets the whole deadline.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
+import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.config import DriverConfig
+from host_driver.connection.arguments import read_arguments
+from host_driver.connection.session import Session
+from host_driver.fallback.clients import SyncFallbackDpu
+from host_driver.fallback.config import FallbackConfig
+from host_driver.fallback.memory import LastingMemory
+from host_driver.fallback.supervisor import Supervisor
 from host_driver.integrations.engine_pipeline import require_quantisable, require_same_quantiser
-from host_driver.outage_causes import OutageCauses
-from host_driver.sync import Begun, SyncDpu, connect_sync
+from host_driver.sync import Begun, SyncDpu
 from kvlane.errors import (
     ConfigError,
     KvlaneError,
@@ -33,8 +38,7 @@ T = TypeVar("T")
 
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
-_FIRST_PAUSE_S = 0.1
-_LONGEST_PAUSE_S = 5.0
+_HEARTBEAT_MS = 500
 _SETUP_ERRORS = (ConfigError, NamespaceMismatchError, VersionMismatchError)
 """Setup errors, which a retry cannot fix."""
 
@@ -64,7 +68,7 @@ class LinkCall(Generic[T]):
 
 
 class AgentLink:
-    """A thread-safe ``SyncDpu`` that survives the loss of its agent."""
+    """Makes an engine's calls, from any thread, and counts them."""
 
     def __init__(
         self,
@@ -76,151 +80,92 @@ class AgentLink:
         deadline_ms: int = DEFAULT_DEADLINE_MS,
     ) -> None:
         """Connect, or keep trying in the background. Only setup errors are raised."""
-        self._target, self._namespace, self._salt = target, namespace, salt
-        base = config or DriverConfig()
-        require_quantisable(namespace, base.pipeline)
-        self.pipeline = base.pipeline
-        """The steps that stored blocks pass, with those that the last agent has added."""
-        self._config = replace(
-            base,
-            operation_timeout_ms=deadline_ms,
-            control_timeout_ms=min(base.control_timeout_ms, deadline_ms),
+        self._asked, self._deadline_ms = (
+            read_arguments(target, namespace, salt, config),
+            deadline_ms,
         )
-        self._lock = threading.Lock()
-        self._dpu: SyncDpu | None = None
-        self._memories: list[Any] = []
-        self._closing = threading.Event()
-        self._reconnecting: threading.Thread | None = None
-        self._refusals: set[str] = set()
-        self._causes = OutageCauses(_logger)
+        self.pipeline = self._asked.config.pipeline
+        """The steps that stored blocks pass, with those that the last agent has added."""
+        require_quantisable(namespace, self.pipeline)
         self.figures = LinkFigures()
-        try:
-            self._connect()
-        except _SETUP_ERRORS:
-            raise
-        except KvlaneError as error:
-            self._causes.is_new(error)
-            _logger.warning("kvlane: no cache until the agent answers: %s", error)
-            self._reconnect()
+        self._memories: list[Any] = []
+        self._refusals: set[str] = set()
+        self._connect()
 
     @property
     def is_up(self) -> bool:
-        """Whether the link is connected, as far as the last call showed."""
-        return self._dpu is not None
+        """Whether calls go to an agent."""
+        return self._supervisor.switch.session is not None
 
     def register(self, memory: Any) -> None:
-        """Call ``SyncDpu.register`` on this connection and on every later one."""
-        with self._lock:
-            if self._dpu is not None:
-                self._dpu.register(memory)
-            self._memories.append(memory)
+        """Call ``SyncDpu.register`` for this session and every later one."""
+        self._dpu.register(memory)
+        self._memories.append(memory)
 
     def call(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return ``operation(dpu)``, or ``otherwise`` if the agent fails. Raise ``ConfigError``."""
-        dpu = self._dpu
-        if dpu is None:
+        if self._pid not in (0, os.getpid()):  # a forked child needs a connection of its own
+            self._connect()
+        if not self.is_up:
             self.figures.skipped += 1
             return otherwise
         self.figures.calls += 1
-        return self._attempt(dpu, operation, otherwise)
+        return self._attempt(partial(operation, self._dpu), otherwise)
 
     def begin(self, operation: Callable[[SyncDpu], Begun[T]]) -> LinkCall[T | None]:
         """Start an operation without waiting. Its result is None if the agent fails."""
-        begun = self.call(lambda dpu: (dpu, operation(dpu)), None)
-        if begun is None:
+        if (begun := self.call(operation, None)) is None:
             return LinkCall(True, lambda: None)
-        dpu, call = begun
-        return LinkCall(call.ended, lambda: self._attempt(dpu, lambda _: call.result(), None))
+        return LinkCall(begun.ended, partial(self._attempt, begun.result, None))
 
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""
-        dpu = self._dpu
-        if dpu is not None:
-            try:
-                dpu.rouse()
-            except KvlaneError as error:
-                _logger.debug("kvlane: could not wake the agent: %s", error)
-
-    def _attempt(self, dpu: SyncDpu, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         try:
-            return operation(dpu)
-        except ConfigError:
-            raise
-        except (PermissionDeniedError, OverQuotaError) as error:
-            # The session is sound: an engine that may only read keeps its hits.
-            self.figures.failed += 1
-            if str(error) not in self._refusals:
-                self._refusals.add(str(error))
-                _logger.warning("kvlane: %s", error)
-            return otherwise
+            self._dpu.rouse()
         except KvlaneError as error:
-            self.figures.failed += 1
-            self._give_up(dpu, error)
-            return otherwise
+            _logger.debug("kvlane: could not wake the agent: %s", error)
 
     def close(self) -> None:
         """End the connection; no transfer touches any memory when this returns."""
-        self._closing.set()
-        with self._lock:
-            dpu, self._dpu = self._dpu, None
-            thread = self._reconnecting
-        if dpu is not None:
-            dpu.close()
-        if thread is not None:
-            thread.join()
+        self._pid = 0
+        self._dpu.close()
 
     def _connect(self) -> None:
-        dpu = connect_sync(
-            self._target, namespace=self._namespace, salt=self._salt, config=self._config
+        self._pid, memory = os.getpid(), LastingMemory(None)
+        for each in self._memories:
+            memory.register(each)
+        # An agent that answers nothing for a call's deadline is lost, also between calls.
+        missed = max(3, -(-self._deadline_ms // _HEARTBEAT_MS))
+        self._supervisor = Supervisor(
+            self._asked,
+            FallbackConfig(
+                policy="fail", heartbeat_ms=_HEARTBEAT_MS, missed_beats=missed, good_beats=1
+            ),
+            memory,
+            self._deadline_ms,
+            accept=self._accept,
+            may_pass=lambda error: not isinstance(error, _SETUP_ERRORS),
         )
+        self._dpu = SyncFallbackDpu(self._supervisor)
+
+    def _accept(self, session: Session) -> None:
+        require_same_quantiser(self._asked.config.pipeline, session.pipeline)
+        self.pipeline = session.pipeline
+        self.figures.connects += 1
+
+    def _attempt(self, operation: Callable[[], T], otherwise: T) -> T:
         try:
-            require_same_quantiser(self._config.pipeline, dpu.pipeline)
-            self.pipeline = dpu.pipeline
-            with self._lock:
-                for memory in self._memories:
-                    dpu.register(memory)
-                if not self._closing.is_set():
-                    self._dpu = dpu
-                    self.figures.connects += 1
-                    self._causes.forget()
-                    return
-        except Exception:
-            dpu.close()
+            return operation()
+        except ConfigError:
             raise
-        dpu.close()
-
-    def _give_up(self, dpu: SyncDpu, error: KvlaneError) -> None:
-        with self._lock:
-            is_first = self._dpu is dpu
-            if is_first:
-                self._dpu = None
-        # Every failing thread waits here until all transfers have stopped.
-        dpu.abandon()
-        if is_first:
-            _logger.warning("kvlane: the agent is lost; reconnecting: %s", error)
-            self._reconnect()
-
-    def _reconnect(self) -> None:
-        with self._lock:
-            if self._closing.is_set():
-                return
-            self._reconnecting = threading.Thread(
-                target=self._look_for_agent, name="kvlane-reconnect", daemon=True
-            )
-            self._reconnecting.start()
-
-    def _look_for_agent(self) -> None:
-        pause_s = _FIRST_PAUSE_S
-        while not self._closing.wait(pause_s):
-            try:
-                self._connect()
-            except Exception as error:
-                # Retry after any error: an operator may fix the cause while the engine runs.
-                self._causes.tell(error)
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-            else:
-                _logger.warning("kvlane: connected to %s again", self._target)
-                return
+        except KvlaneError as error:
+            self.figures.failed += 1
+            # The session is sound after a refusal: an engine that may only read keeps its hits.
+            is_refusal = isinstance(error, PermissionDeniedError | OverQuotaError)
+            if is_refusal and str(error) not in self._refusals:
+                self._refusals.add(str(error))
+                _logger.warning("kvlane: %s", error)
+            return otherwise
 
 
 def unbroken(stored: NDArray[np.bool_]) -> int:

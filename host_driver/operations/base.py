@@ -129,6 +129,11 @@ class Operation(Generic[T]):
             self.error.results = self.result()
             raise self.error
 
+    def outcome(self) -> T:
+        """Return the result of an ended operation, or raise its error."""
+        self.raise_error()
+        return self.result()
+
     def complete(self, job: Job) -> None:
         """Close a job whose commands are all answered."""
         if job.refusal:

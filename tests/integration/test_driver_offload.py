@@ -233,7 +233,7 @@ async def test_a_cancelled_call_that_waits_for_staging_is_never_sent() -> None:
             into = np.zeros((3, 1, 4), np.uint8)
             with frozen(agent.process.pid):
                 calls = [asyncio.create_task(dpu.checksum([bytes(3000)], row)) for row in into]
-                await until(lambda: dpu._session.poller.open_operations == len(calls))
+                await until(lambda: dpu._switch.session.poller.open_operations == len(calls))
                 calls[1].cancel()
                 await asyncio.sleep(0)  # the call learns of it
             _, pending = await asyncio.wait(calls, timeout=20)

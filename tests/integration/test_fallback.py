@@ -227,3 +227,27 @@ def test_a_host_whose_member_dies_hands_its_pool_to_the_cluster() -> None:
             store(dpu, NEW)
             wait_until(lambda: dpu.health().uses_agent)
             assert all(retrieved(other, NEW))
+
+
+@pytest.mark.parametrize("kind", ["Dpu", "SyncDpu"])
+def test_a_fallback_connection_offers_every_call(kind: str) -> None:
+    lasting = getattr(host_driver, kind.replace("Dpu", "FallbackDpu"))
+    assert issubclass(lasting, getattr(host_driver, kind))
+
+
+def test_a_begun_call_that_loses_its_agent_goes_to_the_pool() -> None:
+    with AgentProcess(*SMALL) as agent, connect(agent.control) as dpu:
+        assert dpu.begin_store(OLD[:1], [b"first"]).result().ok.all()
+        assert dpu.capabilities().operations
+        assert dpu.counters()["offload_host_buffers"] == 0
+        freeze(agent)
+        begun = dpu.begin_store(NEW[:1], [b"second"])
+        agent.process.kill()
+        assert begun.result().statuses == begun.result().statuses == KeyStatus.OK
+        later = dpu.begin_retrieve(NEW[:1], into := np.zeros((1, 6), np.uint8))
+        assert (later.ended, later.result().ok.all(), into.tobytes()) == (True, True, b"second")
+        assert dpu.begin_exist(NEW).result().tolist() == [True, False, False]
+        assert (dpu.capabilities().operations, dpu.draining, dpu.agent_metrics) == ((), False, "")
+        dpu.rouse()
+        with pytest.raises(AgentUnreachableError, match="away"):
+            dpu.counters()

@@ -39,14 +39,14 @@ async def registered(dpu: Dpu) -> tuple[np.ndarray, np.ndarray]:
     """Two sources and their targets, in a region that the agent knows, on an idle connection."""
     sources, targets = dpu.alloc(4 * (NBYTES + 28)).reshape(2, 2, -1)
     assert (await dpu.checksum(sources[:, :1], targets)).ok.all()
-    wait_until(lambda: not dpu._session.poller.is_busy)
+    wait_until(lambda: not dpu._switch.session.poller.is_busy)
     sources[:, :NBYTES], targets[:] = payload(2, NBYTES), 0
     return sources[:, :NBYTES], targets
 
 
 async def begin_encrypting(dpu: Dpu, sources: np.ndarray, targets: np.ndarray) -> asyncio.Task[Any]:
     """Return the call when it is on its way to a frozen agent."""
-    poller = dpu._session.poller
+    poller = dpu._switch.session.poller
     call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
     await until(lambda: poller.is_busy and not poller._inbox)
     return call
@@ -122,7 +122,7 @@ async def test_closing_ends_the_call(agent: Linked, dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
     with frozen(agent[0].process.pid):
         call = await begin_encrypting(dpu, sources, targets)
-        await asyncio.to_thread(dpu._session.close, tell_agent=False)
+        await asyncio.to_thread(dpu._switch.session.close, tell_agent=False)
         with pytest.raises(KvlaneError):
             await call
 
@@ -135,7 +135,7 @@ async def test_a_call_that_has_begun_writes_nothing_after_free(
     targets = (memory := dpu.alloc(2 * (NBYTES + 28))).reshape(2, -1)
     if is_announced:
         await dpu.checksum(sources[:, :1], targets)
-        wait_until(lambda: not dpu._session.poller.is_busy)
+        wait_until(lambda: not dpu._switch.session.poller.is_busy)
     call = asyncio.create_task(dpu.encrypt(sources, targets, key=KEY))
     await asyncio.sleep(0)
     await dpu.free(memory)

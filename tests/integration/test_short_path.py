@@ -50,7 +50,7 @@ def connect(
 
 
 def ends_directly(dpu: SyncDpu, call: Callable[[], object]) -> bool:
-    poller = dpu._session.poller
+    poller = dpu._switch.session.poller
     with (
         patch.object(poller, "call_directly", wraps=poller.call_directly) as direct,
         patch.object(poller, "finish_direct", wraps=poller.finish_direct) as finished,

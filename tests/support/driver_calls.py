@@ -41,7 +41,7 @@ def freeze(pid: int) -> None:
 
 def shorten_control_calls(dpu: Dpu, timeout_ms: int) -> None:
     """After connecting, which a busy machine would not manage in that time."""
-    dpu._session._control.timeout_ms = timeout_ms
+    dpu._switch.session._control.timeout_ms = timeout_ms
 
 
 @contextmanager
