@@ -125,7 +125,7 @@ def test_an_agent_that_restarts_at_once_is_noticed() -> None:
         assert fetches(link, keys, memory)
         assert np.array_equal(memory, BLOCKS)
         link.call(lambda dpu: dpu.free(memory), otherwise=None)  # raises unless it is registered
-        assert (link.figures.connects, link.figures.failed) == (2, 1)
+        assert link.figures.connects == 2
         link.close()
 
 

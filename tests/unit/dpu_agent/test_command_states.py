@@ -26,7 +26,7 @@ REMOTE = {Input.WANTED, Input.NEEDS_CLUSTER}
 """The inputs for blocks of other members. An action that returns one has pinned nothing."""
 STARTS = {Input.OFFLOAD, Input.NEEDS_TIERS, *REMOTE, *KINDS}
 RETURNS = {
-    Action.CHECK: {Input.INVALID, Input.NEEDS_QUOTA, *STARTS},
+    Action.CHECK: {Input.INVALID, Input.HEARTBEAT, Input.NEEDS_QUOTA, *STARTS},
     Action.START: STARTS,
     Action.PIN_ARRIVED: {Input.COMPLETE, Input.PARTLY_PINNED, *REMOTE},
     Action.PIN_SEARCHED: OUTCOMES,
