@@ -109,7 +109,10 @@ class _GuardedCall:
                 "the certificate names no valid identity; give it one URI, spiffe://DOMAIN/PATH"
             )
         if not policy.knows(who):
-            raise PermissionDeniedError(f"the agent's policy has no rule for {who}; add one")
+            raise PermissionDeniedError(
+                f"the agent's policy has no rule for {who}; add one, or use the TLS directory "
+                "of an identity that it lists"
+            )
         if self._method not in _FOR_ALL_KNOWN and not policy.administers(who):
             raise PermissionDeniedError(
                 f"{who} may not call {self._action!r}; grant it administer in the agent's policy"

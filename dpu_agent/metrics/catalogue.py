@@ -31,7 +31,7 @@ OFFLOAD_FIGURES = {
     "plain_bytes": "bytes of those blocks before the pipeline",
     "encoded_bytes": "bytes of those blocks after the pipeline",
     "decoded_blocks": "blocks that were decoded for a RETRIEVE",
-    "unreadable_blocks": "blocks that were deleted because of damage or a missing key",
+    "unreadable_blocks": "blocks that were deleted because of damage, or after keys destroy",
 }
 
 
