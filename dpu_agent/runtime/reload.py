@@ -55,7 +55,7 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
         {n for n, q in c.fairness.tenants.items() if q.stored_bytes} for c in (old, new)
     )
     fixed += [f"fairness.tenants.{name}.stored_bytes" for name in sorted(before ^ after)]
-    # So does an entry that takes namespaces out of such a limit, or gives them back.
+    # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.
     for name in sorted(old.fairness.tenants.keys() ^ new.fairness.tenants.keys()):
         if before.intersection(names_of(name)[1:]):
             fixed.append(f"fairness.tenants.{name}")
