@@ -15,7 +15,7 @@ _LISTED = 8
 """The most keys that a result names one by one."""
 _STORED = {
     KeyStatus.EXISTS: "stored by an earlier writer",
-    KeyStatus.NO_SPACE: "every slot is in use; store fewer at once, or give the agent more memory",
+    KeyStatus.NO_SPACE: "no slot came free in time; store again, or give the agent more memory",
     KeyStatus.BAD_LENGTH: "empty, or longer than a slot; give the agent a larger block_bytes",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way, and not kept; store again",
     KeyStatus.ABORTED: "unknown whether they are stored; connect anew and store again",
@@ -24,6 +24,7 @@ _STORED = {
 }
 _RETRIEVED = {
     KeyStatus.NOT_FOUND: "not stored, or evicted",
+    KeyStatus.NO_SPACE: "the agent's memory had no room for them in time; retrieve again",
     KeyStatus.BAD_LENGTH: "longer than the buffer, or ends before the part; see lengths",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way; retrieve again",
     KeyStatus.ABORTED: "not whole; retrieve again",

@@ -32,8 +32,8 @@ from kvlane.native.rawmem import keep
 Statuses = NDArray[np.uint8]
 """Shape (n,): a ``KeyStatus`` a key."""
 
-UNHURRIED, HAS_WAITED, AT_ONCE = 0, 1, 2
-"""The urgency of a ``reserve``. Only a caller with ``AT_ONCE`` is never told to wait."""
+UNHURRIED, HAS_WAITED, ANY_FREE, AT_ONCE = range(4)
+"""The urgency of a ``reserve``. Only a caller with ``AT_ONCE`` evicts, and never has to wait."""
 _FREE = int(slot_table.SlotState.FREE)
 _SLOT_BYTES = int(slot_table.SLOT.itemsize)
 _WRITING = int(slot_table.SlotState.WRITING)
@@ -295,8 +295,8 @@ def _room_for_one(arrays: StoreArrays) -> int:
 @kernel
 def _is_to_wait(book: Any, urgency: int) -> bool:
     """Return whether the caller must leave the free slots to other callers."""
-    if urgency == AT_ONCE:
-        return False
+    if urgency >= ANY_FREE:
+        return bool(urgency == ANY_FREE and book["free"] == 0)
     return bool(book["free"] <= book["kept"] or (urgency == UNHURRIED and book["waiting"] > 0))
 
 
@@ -307,7 +307,7 @@ def reserve(
     """Reserve a slot for each new key.
 
     Return the slots (-1 for none), the statuses, and -1 or a pinned or unpublished slot that the
-    policy chose, which stops the batch. Only ``AT_ONCE`` takes the slots that are kept free, and
+    policy chose, which stops the batch. The slots that are kept free need ``ANY_FREE`` or more, and
     ``UNHURRIED`` also yields to waiting hosts. NO_SPACE then means: try again later.
     """
     serve(arrays, owner)

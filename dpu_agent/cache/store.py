@@ -19,7 +19,7 @@ from dpu_agent.cache import _shared_store_kernels as kernels
 from dpu_agent.cache._guess_kernels import publish_guess
 from dpu_agent.cache._slot_kernels import new_ledger, new_slot_table
 from dpu_agent.cache._source_kernels import SHARE_BITS
-from dpu_agent.cache._store_kernels import AT_ONCE, Statuses, StoreArrays
+from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, StoreArrays
 from dpu_agent.cache._store_kernels import slot_offset as offset_of_slot
 from dpu_agent.cache._tally_kernels import begin_tallies
 from dpu_agent.cache.index import key_words, new_index
@@ -103,6 +103,11 @@ class BlockStore:
         begin_tallies(self.arrays, tallies.ctypes.data, len(tallies))
         self._tallies = tallies  # the ledger's address keeps nothing alive
 
+    def are_tallied(self, keys: KeyArray) -> NDArray[np.bool_]:
+        """Return which keys belong to a tenant whose room is counted."""
+        words, digests = key_words(keys), [] if self._tallies is None else self._tallies[:, 1]
+        return np.isin(words[:, 0] ^ words[:, 2], digests)
+
     # Lookups that move nothing
 
     def exist(self, keys: KeyArray) -> Statuses:
@@ -163,17 +168,23 @@ class BlockStore:
     # Writing
 
     def reserve(
-        self, keys: KeyArray, lengths: NDArray[np.int64], owner: int = ANYBODY
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owner: int = ANYBODY,
+        *,
+        evicts: bool = True,
     ) -> tuple[SlotArray, Statuses]:
         """Reserve a slot for each new key of ``owner``. Return slots (-1 for none) and statuses.
 
         A status is OK, BAD_LENGTH, EXISTS or NO_SPACE. EXISTS: the key is published, is being
         written, or came earlier in the batch. NO_SPACE: the policy refused the block, or every
         block is pinned, being written, or among ``keys``; a batch never evicts its own chain.
+        Without ``evicts``, only free slots are taken.
         """
         sizes = np.array(lengths, np.int64)
         slots, statuses, unfit = kernels.reserve(
-            self.arrays, key_words(keys), sizes, owner, AT_ONCE
+            self.arrays, key_words(keys), sizes, owner, AT_ONCE if evicts else ANY_FREE
         )
         # A policy is a plug-in; its mistake must not overwrite what a reader is sending.
         if unfit >= 0:

@@ -7,11 +7,13 @@ import contextlib
 import time
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.holder import Holder
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
+from dpu_agent.data._tier_kernels import PUT_OFF
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
@@ -19,9 +21,10 @@ from kvlane.cluster.node import WAYS, Way
 from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
+_NO_SPACE = int(KeyStatus.NO_SPACE)
 _LOOK_AGAIN_S = 0.002
 _AWAIT_WRITER_NS = 50 * MS
-"""Blocks that a want or a host is writing are not fetched again for so long."""
+"""Blocks that a want or a host is writing, or that lack room, are not fetched again for so long."""
 
 
 class Commands:
@@ -42,7 +45,7 @@ class Commands:
         with contextlib.ExitStack() as pins:
             try:
                 if command.opcode is Opcode.RETRIEVE:
-                    holder = await self._gather(command, pins)
+                    holder = await self._gather(command, pins, elsewhere)
                 elif command.opcode is Opcode.DELETE:
                     elsewhere = await self._delete(command.keys)
                 else:
@@ -59,48 +62,57 @@ class Commands:
         statuses = (await self._edge.search(WAYS[Opcode.DELETE], keys)).statuses
         return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 
-    async def _gather(self, command: DeferredCommand, pins: contextlib.ExitStack) -> int:
-        """Fetch and pin a RETRIEVE's blocks; one that is evicted before its pin comes again.
+    async def _gather(
+        self, command: DeferredCommand, pins: contextlib.ExitStack, statuses: Statuses
+    ) -> int:
+        """Fetch and pin a piece of a RETRIEVE; a block that is evicted before its pin comes again.
 
+        Mark the keys for a later piece as PUT_OFF, and those without room in time as NO_SPACE.
         Return 0, or the boot number of the holder from which the lane is to want the blocks.
         """
         deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
-        keys = command.keys
-        while self._is_crowded(len(keys)) and time.monotonic_ns() < deadline:
+        keys = piece = command.keys[: max(1, self._own.store.capacity_blocks // 2)]
+        statuses[len(piece) :] = PUT_OFF
+        while self._is_crowded(len(piece)) and time.monotonic_ns() < deadline:
             await asyncio.sleep(_LOOK_AGAIN_S)
-        self._wanted_slots += len(command.keys)
-        holder, may_want, fetch_at = 0, command.may_want, 0
+        self._wanted_slots += len(piece)
+        holder, may_want, fetch_at = 0, command.may_want and len(piece) == len(statuses), 0
+        lacks_room = time.monotonic_ns() >= deadline
         try:
             while not holder and len(keys := pins.enter_context(self._own.kept(keys))):
-                if (now := time.monotonic_ns()) >= deadline:
+                has_some = lacks_room and (self._own.exist(piece) == OK).any()
+                if has_some or time.monotonic_ns() >= deadline:
+                    if lacks_room:
+                        is_left = np.isin(_names_of(piece), _names_of(keys))
+                        statuses[: len(piece)][is_left] = PUT_OFF if has_some else _NO_SPACE
                     break
-                if now < fetch_at:
+                if time.monotonic_ns() < fetch_at:
                     await asyncio.sleep(_LOOK_AGAIN_S)
                     continue
                 may_want = may_want and len(keys) <= self._most_wanted_keys
                 way = Search.retrieve_or_want if may_want else Search.retrieve
                 keys, search = await self._fetch(way, keys, command.owner, deadline)
-                holder, may_want = search.want_from, False
-                if search.unmoved:
+                holder, may_want, lacks_room = search.want_from, False, bool(search.without_room)
+                if search.unmoved or lacks_room:
                     fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
             return holder
         finally:
-            self._wanted_slots -= len(command.keys)
+            self._wanted_slots -= len(piece)
 
     def _is_crowded(self, slots: int) -> bool:
         """True while other commands need the slots that this one wants."""
         store = self._own.store
         available = store.free_blocks + store.evictable_blocks - self._wanted_slots
-        return available < min(slots, store.capacity_blocks // 2)
+        return available < slots
 
     async def _fetch(
         self, way: Way, keys: KeyArray, owner: int, deadline: int
     ) -> tuple[KeyArray, Search]:
         """Fetch each block once, however many commands need it.
 
-        Return the keys that may have come, and the search.
+        Return the keys that may have come or have found no room, and the search.
         """
-        names: list[bytes] = keys.view(f"V{KEY_BYTES}").ravel().tolist()
+        names: list[bytes] = _names_of(keys).tolist()
         earlier = {self._fetching[name] for name in names if name in self._fetching}
         own = {name: row for row, name in enumerate(names) if name not in self._fetching}
         rows, came = list(own.values()), np.ones(len(keys), np.bool_)
@@ -109,6 +121,7 @@ class Commands:
         try:
             search = await self._edge.search(way, keys[rows], owner, deadline)
             came[rows] = search.statuses == OK
+            came[[rows[position] for position in search.without_room]] = True
         finally:
             for name in own:
                 del self._fetching[name]
@@ -116,3 +129,7 @@ class Commands:
         if earlier:
             await asyncio.wait(earlier, timeout=(deadline - time.monotonic_ns()) / SECOND)
         return keys[came], search
+
+
+def _names_of(keys: KeyArray) -> NDArray[np.void]:
+    return keys.view(f"V{KEY_BYTES}").ravel()

@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import IDLE_S
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
@@ -112,20 +113,25 @@ class Holder:
         channel.send(Packet(number=request.number, found=statuses.tobytes(), unmoved=unmoved))
 
     async def _send(self, number: int, keys: KeyArray) -> Statuses | None:
-        """The statuses of the STORE, or NOT_FOUND; None when the session has ended."""
-        loop, slots = asyncio.get_running_loop(), await self._own.pin(keys)
-        statuses, held = np.full(len(keys), NOT_FOUND, np.uint8), slots >= 0
-        if not held.any():
-            return statuses
+        """Send blocks in pieces, and return their statuses; None when the session has ended."""
+        statuses, is_left = np.full(len(keys), NOT_FOUND, np.uint8), np.ones(len(keys), np.bool_)
+        async for rows, slots in self._own.pinned_pieces(keys):
+            if (stored := await self._store(number, keys[rows], slots)) is None:
+                return None
+            statuses[rows], is_left[rows] = stored, False
+        statuses[is_left & self._own.is_readable(keys)] = KeyStatus.NO_SPACE
+        return statuses
+
+    async def _store(self, number: int, keys: KeyArray, slots: SlotArray) -> Statuses | None:
+        loop = asyncio.get_running_loop()
         ended: asyncio.Queue[Statuses | None] = asyncio.Queue()
 
         def done(stored: Statuses | None) -> None:
             self._own.unpin(slots)
             loop.call_soon_threadsafe(ended.put_nowait, stored)
 
-        self._worker.call(partial(self._sender.store, number, keys[held], slots[held], done))
+        self._worker.call(partial(self._sender.store, number, keys, slots, done))
         if (stored := await ended.get()) is None:
             return None
         self._edge.node.mail.counts["sent_blocks_total"] += int(np.count_nonzero(stored == OK))
-        statuses[held] = stored
-        return statuses
+        return stored

@@ -12,6 +12,7 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data import _pin_kernels as pins
 from dpu_agent.data import _terms_kernels as terms
 from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data import _transfer_kernels as transfers
@@ -93,7 +94,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.PUBLISH.value:
         transfers.publish(serving, connection, command, command.key_count, now)
     elif action == Action.UNPIN.value:
-        transfers.unpin(serving.store, connection, command)
+        pins.unpin(serving.store, connection, command)
     elif action == Action.PERSIST.value:
         may_wait = server.has_tiers != 0 and command.command_flags & _PERSISTENT != 0
         event = _outcome(may_wait and capsules.count_succeeded(command) > 0)
@@ -116,18 +117,25 @@ def _act(  # noqa: PLR0915 - one branch for each action
         words_at(connection.free, connection.row_count)[connection.free_count] = command.row
         connection.free_count += 1
     else:
-        event = _pin(serving, connection, command, action, now)
+        event = _pin(serving, connection, command, action, reported, now)
     return event
 
 
 @kernel
-def _pin(serving: Serving, connection: Any, command: Any, action: int, now: int) -> int:
+def _pin(
+    serving: Serving, connection: Any, command: Any, action: int, reported: int, now: int
+) -> int:
     """Run one of the actions by which a RETRIEVE finds its blocks."""
     event = NOTHING
     if action == Action.PIN.value:
-        event = _outcome(transfers.pin(serving, connection, command, now))
+        event = _outcome(pins.pin(serving, connection, command, reported, now))
     elif action == Action.PIN_PROMOTED.value:
-        transfers.pin_promoted(serving, connection, command, now)
+        event = _outcome(pins.pin_promoted(serving, connection, command, now))
+    elif action == Action.TAKE_REFUSALS.value:
+        pins.take_refusals(connection, command, reported)
+    elif action == Action.NEXT_PIECE.value:
+        has_more = server_at(serving.server, 0).defers != 0 and pins.next_piece(command, now)
+        event = Input.NEEDS_CLUSTER.value if has_more else Input.COMPLETE.value
     elif action == Action.AWAIT_ALL.value:
         transfers.mark_all(connection, command, tiers.WANTED)
     elif action == Action.WANT_NAMED.value:
@@ -136,7 +144,7 @@ def _pin(serving: Serving, connection: Any, command: Any, action: int, now: int)
     elif action == Action.PIN_ARRIVED.value:
         event = _pin_arrived(serving, connection, command, now)
     elif action == Action.PIN_SEARCHED.value:
-        event = _outcome(transfers.pin_searched(serving, connection, command, now))
+        event = _outcome(pins.pin_searched(serving, connection, command, reported, now))
     return event
 
 
@@ -236,7 +244,7 @@ def _pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> i
     server = server_at(serving.server, 0)
     # The want is looked at before the store, so that no block can come unseen.
     is_over = command.want == 0 or wants.is_over(server, command, now)
-    found, missing = transfers.pin_arrived(serving, connection, command, now)
+    found, missing = pins.pin_arrived(serving, connection, command, now)
     if missing > 0 and found > 0:
         return Input.PARTLY_PINNED.value
     if missing > 0 and not is_over:

@@ -25,7 +25,9 @@ from kvlane.native.rawmem import bytes_at, copy, words_at
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""
-assert max(KeyStatus) < WANTED
+PUT_OFF = 0xFB
+"""The internal status of a key that a search has left for the next piece of its RETRIEVE."""
+assert max(KeyStatus) < PUT_OFF < WANTED
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")

@@ -1,4 +1,4 @@
-"""The steps of STORE and RETRIEVE in the block store: reserve and publish, pin and unpin.
+"""The steps of a STORE in the block store, reserve and publish, and what a RETRIEVE shares.
 
 Results go straight into the response buffer. Only keys that hold a slot (``slots_of``) move bytes.
 Regions are checked first, so a key with an unregistered range is always BAD_REGION.
@@ -15,20 +15,19 @@ from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _tier_kernels as tiers
-from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, keys_of, results_of, slots_of
+from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data._want_kernels import answers_want, close_route, give_up_want, note_blocks
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.command_states import IS_MOVING
-from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
-from dpu_agent.data.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
+from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
 from dpu_agent.fairness._quota_kernels import quota_at, settle
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call
-from kvlane.native.rawmem import crc32, words_at
+from kvlane.native.rawmem import crc32
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
@@ -55,7 +54,7 @@ def check_regions(connection: Any, command: Any) -> Words:
 
 
 @kernel
-def _positions(command: Any, lowest: int, highest: int) -> Words:
+def positions_with(command: Any, lowest: int, highest: int) -> Words:
     """Return the positions of the keys whose status lies in a closed range."""
     results = results_of(command)
     positions = np.empty(len(results), np.int64)
@@ -68,7 +67,7 @@ def _positions(command: Any, lowest: int, highest: int) -> Words:
 
 
 @kernel
-def _keys_at(command: Any, positions: Words) -> Any:
+def keys_at(command: Any, positions: Words) -> Any:
     keys = keys_of(command)
     if len(positions) == len(keys):
         return keys
@@ -80,19 +79,19 @@ def _keys_at(command: Any, positions: Words) -> Any:
 
 
 @kernel
-def _one(value: int) -> Words:
+def one(value: int) -> Words:
     only = np.empty(1, np.int64)
     only[0] = value
     return only
 
 
 @kernel
-def _fail(connection: Any, trouble: int, slot: int) -> None:
+def fail(connection: Any, trouble: int, slot: int) -> None:
     connection.trouble, connection.failed_slot = trouble, slot
 
 
 @kernel
-def _watch_room(serving: Serving) -> None:
+def watch_room(serving: Serving) -> None:
     """Tell Python if few slots are free. Takes no lock: the next call corrects a stale count."""
     server = server_at(serving.server, 0)
     if serving.store.ledger[0]["free"] < server.low_water:
@@ -103,7 +102,7 @@ def _watch_room(serving: Serving) -> None:
 @kernel
 def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgency: int) -> bool:
     results, held = results_of(command), slots_of(command)
-    keys, lengths = _keys_at(command, positions), np.empty(len(positions), np.int64)
+    keys, lengths = keys_at(command, positions), np.empty(len(positions), np.int64)
     for i in range(len(positions)):
         lengths[i] = np.int64(descriptor_of(command, positions[i]).length)
         if connection.has_pipeline:  # the offload server sets the frame's length
@@ -117,7 +116,7 @@ def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgenc
             results[positions[i]]["status"] = tiers.AWAITS_SLOT
             waits = True
     if unfit >= 0:
-        _fail(connection, Trouble.UNFIT_VICTIM.value, unfit)
+        fail(connection, Trouble.UNFIT_VICTIM.value, unfit)
     return waits
 
 
@@ -127,14 +126,14 @@ def reserve(serving: Serving, connection: Any, command: Any) -> bool:
     urgency = UNHURRIED if server_at(serving.server, 0).has_tiers else AT_ONCE
     inside = check_regions(connection, command)
     waits = _reserve(serving.store, connection, command, inside, urgency)
-    _watch_room(serving)
+    watch_room(serving)
     return waits
 
 
 @kernel
 def reserve_freed(store: Any, connection: Any, command: Any) -> bool:
     """Reserve free slots for the waiting keys; return whether some must wait again."""
-    awaited = _positions(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
+    awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
     return _reserve(store, connection, command, awaited, HAS_WAITED)
 
 
@@ -144,83 +143,13 @@ def reserve_evicting(store: Any, connection: Any, command: Any) -> None:
     own = hold(store, keys_of(command))
     own = own[own >= 0]
     generations = describe(store, own).generations
-    awaited = _positions(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
+    awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
     _reserve(store, connection, command, awaited, AT_ONCE)
     unpin_held(store, own, generations, False)
 
 
 @kernel
-def _is_use(command: Any) -> bool:
-    """Only a block's first part counts as a use, or blocks of many parts would seem popular."""
-    return bool(command.part_offset <= 0)
-
-
-@kernel
-def _count_keys(connection: Any, command: Any, depth: int, count: int) -> None:
-    if _is_use(command):
-        count_for_tenant(connection, TenantWord.RETRIEVE_KEYS.value + depth, count)
-
-
-@kernel
-def _is_frame(server: Any, store: Any, slot: int, key: Any) -> bool:
-    """Return whether a pinned block has passed a pipeline; see ``frame_mark``."""
-    address, length = block_in(server, store, slot)
-    if not server.offloads or length < MARK_BYTES:
-        return False
-    if server.pool_copier != SEEN:
-        if call(server.pool_copier, server.staging, address, MARK_BYTES, 0) < 0:
-            return True  # the offload server reads again, and reports the failure
-        address = server.staging
-    mark = words_at(address, 2)
-    return bool(mark[0] == key[0] ^ MAGIC_LOW and mark[1] == key[1] ^ MAGIC_HIGH)
-
-
-@kernel
-def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
-    """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
-    keys, results, held = _keys_at(command, positions), results_of(command), slots_of(command)
-    store, command.has_frames = serving.store, 0
-    slots = store_kernels.pin(store, keys, now) if _is_use(command) else hold(store, keys)
-    table, part, found = store.table, command.part_offset, 0
-    for i in range(len(positions)):
-        result, slot = results[positions[i]], slots[i]
-        if slot < 0:
-            result["status"] = _NOT_FOUND
-            continue
-        found += 1
-        stored, generation = np.int64(table[slot]["length"]), np.int64(table[slot]["generation"])
-        buffer = np.int64(descriptor_of(command, positions[i]).length)
-        fits = stored <= buffer if part == WHOLE else 0 < buffer <= stored - part
-        if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
-            command.has_frames = 1
-        elif not fits:
-            result["status"] = KeyStatus.BAD_LENGTH.value
-            result["length"] = stored
-            store_kernels.unpin(store, _one(slot), _one(generation))
-            continue
-        result["length"] = stored if part == WHOLE else buffer
-        result["checksum"] = table[slot]["checksum"]
-        result["generation"] = generation
-        held[positions[i]] = slot
-    return found
-
-
-@kernel
-def pin(serving: Serving, connection: Any, command: Any, now: int) -> bool:
-    """Pin the blocks of a new RETRIEVE; return whether others must be promoted first."""
-    return _pin_or_await(serving, connection, command, check_regions(connection, command), now)
-
-
-@kernel
-def pin_searched(serving: Serving, connection: Any, command: Any, now: int) -> bool:
-    """Pin the blocks that a want has left to a search; return as ``pin`` does."""
-    wanted = _positions(command, tiers.WANTED, tiers.WANTED)
-    _mark(command, wanted, _OK)
-    return _pin_or_await(serving, connection, command, wanted, now)
-
-
-@kernel
-def _mark(command: Any, positions: Words, status: int) -> None:
+def mark(command: Any, positions: Words, status: int) -> None:
     results = results_of(command)
     for position in positions:
         results[position]["status"] = status
@@ -229,56 +158,7 @@ def _mark(command: Any, positions: Words, status: int) -> None:
 @kernel
 def mark_all(connection: Any, command: Any, status: int) -> None:
     """Give each key of a new command this status, unless its range is not registered."""
-    _mark(command, check_regions(connection, command), status)
-
-
-@kernel
-def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tuple[int, int]:
-    """Pin the WANTED blocks that the store has; return their number, and that of the others."""
-    wanted, count = _positions(command, tiers.WANTED, tiers.WANTED), 0
-    statuses = store_kernels.exist(serving.store, _keys_at(command, wanted))
-    for i in range(len(wanted)):
-        if statuses[i] == _OK:
-            wanted[count] = wanted[i]
-            count += 1
-    _mark(command, wanted[:count], _OK)
-    found = _pin(serving, command, wanted[:count], now)
-    if found < count:  # evicted in between
-        _mark(command, _positions(command, _NOT_FOUND, _NOT_FOUND), tiers.WANTED)
-    _count_keys(connection, command, Depth.HOT.value, found)
-    return found, len(wanted) - found
-
-
-@kernel
-def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words, now: int) -> bool:
-    found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
-    if found < len(inside) and tiers.has_lower_blocks(serving):
-        missing = _positions(command, _NOT_FOUND, _NOT_FOUND)
-        depths = tiers.depths_of(serving, _keys_at(command, missing), Depth.WARM.value)
-        for i in range(len(missing)):
-            if depths[i] != NOWHERE:
-                warm = depths[i] == Depth.WARM.value
-                results[missing[i]]["status"] = tiers.AWAITED_WARM if warm else tiers.AWAITED_COLD
-                lower += 1
-    _count_keys(connection, command, Depth.HOT.value, found)
-    _count_keys(connection, command, NOWHERE, len(inside) - found - lower)
-    _watch_room(serving)
-    return lower > 0
-
-
-@kernel
-def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> None:
-    """Pin the awaited blocks. A key waits only once, so a block still missing is NOT_FOUND."""
-    results = results_of(command)
-    awaited = _positions(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)
-    from_files = _positions(command, tiers.AWAITED_COLD, tiers.AWAITED_COLD)
-    _mark(command, awaited, _OK)
-    found, cold = _pin(serving, command, awaited, now), 0
-    for position in from_files:
-        cold += results[position]["status"] == _OK
-    _count_keys(connection, command, Depth.WARM.value, found - cold)
-    _count_keys(connection, command, Depth.COLD.value, cold)
-    _count_keys(connection, command, NOWHERE, len(awaited) - found)
+    mark(command, check_regions(connection, command), status)
 
 
 @kernel
@@ -312,7 +192,7 @@ def sum_arrived(server: Any, store: Any, connection: Any, posted: Any) -> None:
             end = posted.end_offset if i == posted.end_key else length
             total = _sum(server, np.int64(results[i]["checksum"]), address + start, end - start)
             if total < 0:
-                _fail(connection, Trouble.UNREADABLE.value, held[i])
+                fail(connection, Trouble.UNREADABLE.value, held[i])
                 return
             results[i]["checksum"] = total
         start = 0
@@ -344,7 +224,7 @@ def _check_arrived(serving: Serving, connection: Any, command: Any, end_key: int
     arrived = arrived[:count]
     # While these keys hold reserved slots, no other copy of them can start to move down.
     if count > 0 and tiers.has_lower_blocks(serving):
-        keys = _keys_at(command, arrived)
+        keys = keys_at(command, arrived)
         _mark_rivals(serving.store, command, arrived, peek(serving.warm, keys))
         _mark_rivals(serving.store, command, arrived, tiers.copies_in_files(serving, keys))
     return arrived
@@ -376,39 +256,12 @@ def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: 
     count_for_tenant(connection, TenantWord.STORED_BYTES.value, nbytes)
     misused = store_kernels.abort(store, wrong[:wrong_count])
     if misused >= 0:
-        _fail(connection, Trouble.STORE_MISUSE.value, wrong[misused])
+        fail(connection, Trouble.STORE_MISUSE.value, wrong[misused])
     misused = store_kernels.publish(store, right[:right_count], sums[:right_count], now)
     if misused >= 0:
-        _fail(connection, Trouble.STORE_MISUSE.value, right[misused])
+        fail(connection, Trouble.STORE_MISUSE.value, right[misused])
     if answers_want(connection, command):
         note_blocks(server_at(serving.server, 0), connection, command, right_count, now)
-
-
-@kernel
-def unpin(store: Any, connection: Any, command: Any) -> None:
-    """Unpin the blocks that were sent. A block whose slot was reused meanwhile is ABORTED."""
-    results, held = results_of(command), slots_of(command)
-    slots, generations = np.empty(len(held), np.int64), np.empty(len(held), np.int64)
-    positions = np.empty(len(held), np.int64)
-    count = 0
-    for i in range(len(held)):
-        if held[i] >= 0:
-            slots[count] = held[i]
-            generations[count] = np.int64(results[i]["generation"])
-            positions[count] = i
-            count += 1
-    held[:] = -1
-    unchanged, misused = store_kernels.unpin(store, slots[:count], generations[:count])
-    if misused >= 0:
-        _fail(connection, Trouble.STORE_MISUSE.value, slots[misused])
-    nbytes = 0
-    for i in range(count):
-        result = results[positions[i]]
-        nbytes += np.int64(result["length"])
-        if not unchanged[i]:
-            result["status"] = KeyStatus.ABORTED.value
-            result["length"] = result["checksum"] = result["generation"] = 0
-    count_for_tenant(connection, TenantWord.RETRIEVED_BYTES.value, nbytes)
 
 
 @kernel
@@ -438,10 +291,10 @@ def give_up_transfers(serving: Serving, connection: Any) -> None:
             if held[i] < 0:
                 continue
             if command.opcode == Opcode.STORE.value:
-                store_kernels.abort(serving.store, _one(held[i]))
+                store_kernels.abort(serving.store, one(held[i]))
             else:
                 generation = np.int64(results[i]["generation"])
-                store_kernels.unpin(serving.store, _one(held[i]), _one(generation))
+                store_kernels.unpin(serving.store, one(held[i]), one(generation))
             held[i] = -1
     if connection.route != 0:
         close_route(server, connection)

@@ -13,6 +13,8 @@ from kvlane.capsule import KeyArray, Opcode
 
 NONE_REMOVED: NDArray[np.bool_] = np.zeros(0, np.bool_)
 """The ``removed`` argument for a command that removes nothing."""
+NONE_REFUSED: NDArray[np.uint8] = np.zeros(0, np.uint8)
+"""The ``refusals`` argument for a command whose keys all go on."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,13 +24,14 @@ class CommandState(IntEnum):
     READING = auto()  # RDMA READs fetch the last blocks of a STORE.
     READING_AND_WAITING = auto()  # READs run, and other keys wait for slots.
     READING_SLOTS_FREED = auto()  # READs run, and the wait for slots is over.
-    READING_TIMED_OUT = auto()  # READs run, and the wait for slots has timed out.
+    READING_TIMED_OUT = auto()  # READs run, and the lower tier has freed no slots in time.
     PUBLISHING = auto()  # A STORE publishes its last blocks.
     PINNING = auto()  # A RETRIEVE pins the blocks that the top tier has.
     WRITING = auto()  # RDMA WRITEs send the last blocks of a RETRIEVE.
     WRITING_AND_WAITING = auto()  # WRITEs run, and other blocks are being promoted.
     WRITING_PROMOTED = auto()  # WRITEs run, and the promotion has ended.
     WRITING_AND_WANTING = auto()  # WRITEs run, and a want fetches other blocks.
+    UNPINNING = auto()  # A RETRIEVE has sent its blocks, or those of one piece.
     DELETING = auto()  # A DELETE removes blocks from the top tier.
     OFFLOADING = auto()  # The offload server runs a job.
     AWAITING_QUOTA = auto()  # The command waits, unexecuted, for its tenant's quotas.
@@ -87,7 +88,11 @@ class CommandAction(IntEnum):
     RESERVE_FREED = auto()  # Reserve slots for the awaited keys. Returns COMPLETE or NEEDS_TIERS.
     RESERVE_EVICTING = auto()  # Evict other blocks to reserve slots for the awaited keys.
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
-    PIN_PROMOTED = auto()  # Pin the awaited blocks; a block that has not come is NOT_FOUND.
+    PIN_PROMOTED = auto()  # Pin the awaited blocks that have come. Returns COMPLETE or NEEDS_TIERS.
+    TAKE_REFUSALS = auto()  # End the awaited keys that were unreadable, or found no room in time.
+    NEXT_PIECE = (
+        auto()
+    )  # Await the keys that a search has put off. Returns COMPLETE or NEEDS_CLUSTER.
     AWAIT_ALL = auto()  # Check regions, and mark each key with a valid range as awaited.
     WANT_NAMED = auto()  # Try to make a want to the holder that the search has found.
     PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.
@@ -147,13 +152,13 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     _S.READING: {_I.MOVED: (_S.PUBLISHING, [_A.PUBLISH, _A.PERSIST])},
     _S.READING_AND_WAITING: {
         _I.MOVED: (_S.AWAITING_SLOTS, [_A.PUBLISH]),
-        _I.TIERS_DONE: (_S.READING_SLOTS_FREED, []),
+        _I.TIERS_DONE: (_S.READING_SLOTS_FREED, [_A.TAKE_REFUSALS]),
         _I.TIERS_FAILED: (_S.READING_TIMED_OUT, []),
     },
     _S.READING_SLOTS_FREED: {_I.MOVED: (_S.RESERVING, [_A.PUBLISH, _A.RESERVE_FREED])},
     _S.READING_TIMED_OUT: {_I.MOVED: (_S.READING, [_A.PUBLISH, _A.RESERVE_EVICTING, _A.MOVE])},
     _S.AWAITING_SLOTS: {
-        _I.TIERS_DONE: (_S.RESERVING, [_A.RESERVE_FREED]),
+        _I.TIERS_DONE: (_S.RESERVING, [_A.TAKE_REFUSALS, _A.RESERVE_FREED]),
         _I.TIERS_FAILED: (_S.READING, [_A.RESERVE_EVICTING, _A.MOVE]),
     },
     _S.PUBLISHING: {
@@ -177,16 +182,20 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.CLUSTER_DONE: (_S.PINNING, [_A.PIN_SEARCHED]),
         _I.HOLDER_FOUND: (_S.PINNING, [_A.PIN_SEARCHED]),  # a RETRIEVE gets no second want
     },
-    _S.WRITING: {_I.MOVED: (_S.RESPONDING, [_A.UNPIN, _A.RESPOND])},
+    _S.WRITING: {_I.MOVED: (_S.UNPINNING, [_A.UNPIN, _A.NEXT_PIECE])},
+    _S.UNPINNING: {
+        _I.COMPLETE: (_S.RESPONDING, [_A.RESPOND]),
+        _I.NEEDS_CLUSTER: (_S.AWAITING_SEARCH, [_A.ASK_CLUSTER]),
+    },
     _S.WRITING_AND_WAITING: {
         _I.MOVED: (_S.AWAITING_PROMOTION, [_A.UNPIN]),
-        _I.TIERS_DONE: (_S.WRITING_PROMOTED, []),
-        _I.TIERS_FAILED: (_S.WRITING_PROMOTED, []),
+        _I.TIERS_DONE: (_S.WRITING_PROMOTED, [_A.TAKE_REFUSALS]),
+        _I.TIERS_FAILED: (_S.WRITING_PROMOTED, [_A.TAKE_REFUSALS]),
     },
-    _S.WRITING_PROMOTED: {_I.MOVED: (_S.WRITING, [_A.UNPIN, _A.PIN_PROMOTED, _A.MOVE])},
+    _S.WRITING_PROMOTED: {_I.MOVED: (_S.PINNING, [_A.UNPIN, _A.PIN_PROMOTED])},
     _S.AWAITING_PROMOTION: {
-        _I.TIERS_DONE: (_S.WRITING, [_A.PIN_PROMOTED, _A.MOVE]),
-        _I.TIERS_FAILED: (_S.WRITING, [_A.PIN_PROMOTED, _A.MOVE]),
+        _I.TIERS_DONE: (_S.PINNING, [_A.TAKE_REFUSALS, _A.PIN_PROMOTED]),
+        _I.TIERS_FAILED: (_S.PINNING, [_A.TAKE_REFUSALS, _A.PIN_PROMOTED]),
     },
     _S.DELETING: {
         _I.COMPLETE: (_S.RESPONDING, [_A.RESPOND]),

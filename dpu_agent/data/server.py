@@ -19,7 +19,7 @@ from dpu_agent.cache.store import empty_store
 from dpu_agent.data import state
 from dpu_agent.data._serve_kernels import ResumedCommand, resume, run, serve_once
 from dpu_agent.data._tier_kernels import NOTICED_CHAINS, NOTICED_KEYS, copy_awaited, take_chain
-from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks, TiersBelow
+from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks, TiersBelow
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.command_states import CommandInput, CommandState
 from dpu_agent.data.connection import Connection, completions_max
@@ -42,7 +42,6 @@ from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
-_NO_STATUSES = np.zeros(0, np.uint8)
 _AWAITING_MEMBERS = (CommandState.AWAITING_CLUSTER, CommandState.AWAITING_SEARCH)
 _OVERLAP = 2
 """A new session may open before its predecessor's flushed completions are polled."""
@@ -261,15 +260,17 @@ class CapsuleServer:
         *,
         succeeded: bool = True,
         removed: NDArray[np.bool_] = NONE_REMOVED,
+        refusals: NDArray[np.uint8] = NONE_REFUSED,
     ) -> None:
         """End a command's wait for the lower tiers; do nothing if its session has ended.
 
-        ``succeeded`` is False if a DELETE is not durable, or a STORE's wait for slots has timed
-        out. ``removed`` marks the keys whose blocks the tiers removed for a DELETE.
+        ``succeeded`` is False if a DELETE is not durable, or if a STORE must drop blocks for its
+        slots. ``removed`` marks the keys whose blocks the tiers removed for a DELETE. ``refusals``
+        has the final status of each awaited key of a STORE or RETRIEVE, or OK if it goes on.
         """
         which = ResumedCommand(awaited.connection, awaited.serial, awaited.row, awaited.number)
         event = CommandInput.TIERS_DONE if succeeded else CommandInput.TIERS_FAILED
-        statuses = _NO_STATUSES
+        statuses = refusals
         if len(removed):
             statuses = np.where(removed, np.uint8(KeyStatus.OK), np.uint8(KeyStatus.NOT_FOUND))
         self._end_wait(which, event, statuses, now)

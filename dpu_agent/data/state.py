@@ -200,7 +200,7 @@ COMMAND = int_record(
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",
     "quota",  # address of the QUOTA in which the command is in flight, or 0
-    "admitted_at",  # end of the row's latest wait for a quota, which may be an earlier command's
+    "admitted_at",  # end of the row's latest wait for a quota or piece; may be an earlier command's
     "asked_bytes",  # payload that the quota is charged at the start
     "trace_high",  # this and the next two words are the header's TRACE_BYTES
     "trace_low",

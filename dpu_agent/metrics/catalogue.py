@@ -133,13 +133,13 @@ _MEANINGS = {
         ),
         "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
         "kvlane_dropped_blocks_total tier": (
-            "blocks evicted from above without a copy in this tier: their slots were needed at "
-            "once, this tier was full, or the write failed"
+            "blocks evicted from above without a copy in this tier: this tier was full or "
+            "stalled, or the write failed"
         ),
         "kvlane_damaged_blocks_total tier": "blocks lost because their checksum was wrong",
         "kvlane_unread_blocks_total tier": "blocks kept but not promoted, because a device failed",
         "kvlane_no_room_blocks_total tier": (
-            "blocks not promoted, because all upper slots were pinned or being written"
+            "blocks that a RETRIEVE did not get, because no upper slot came free in time"
         ),
     },
     "Shares": {

@@ -51,20 +51,21 @@ class FramePurge:
 
     @property
     def _piece_blocks(self) -> int:
-        """The number of blocks that can be promoted together without dropping others."""
+        """The number of blocks that can be promoted together without evicting others."""
         return max(1, reserve_blocks(self._tiers.store.capacity_blocks) // 2)
 
     async def _purge_piece(self, keys: KeyArray, destroyed: frozenset[bytes]) -> bool:
         async with self._turn:
-            slots = await self._tiers.pin(keys)
-            try:
-                heads = {
-                    row: self._slots.read(int(slots[row]), BODY_AT)
-                    for row in np.flatnonzero(slots >= 0).tolist()
-                }
-                lost = [r for r in heads if data_key_id(keys[r].tobytes(), heads[r]) in destroyed]
-            finally:
-                self._tiers.unpin(slots)
+            lost: list[int] = []
+            is_left = np.ones(len(keys), np.bool_)
+            async for rows, slots in self._tiers.pinned_pieces(keys):
+                try:
+                    for row, slot in zip(rows.tolist(), slots.tolist(), strict=True):
+                        head = self._slots.read(slot, BODY_AT)
+                        lost += [row] * (data_key_id(keys[row].tobytes(), head) in destroyed)
+                finally:
+                    self._tiers.unpin(slots)
+                is_left[rows] = False
             if lost and KeyStatus.ABORTED in await self._tiers.delete(keys[lost]):
                 return False
-            return not self._tiers.is_readable(keys[slots < 0]).any()
+            return not self._tiers.is_readable(keys[is_left]).any()

@@ -22,10 +22,9 @@ def victims_needed(wanted: int, free: int, leaving: int) -> int:
 
 
 def victim_fate(has_copy: bool, fits_below: bool, may_stay: bool) -> int:
-    """Decide what happens to a policy's victim. It ``may_stay`` unless its slot is needed now.
+    """Decide what happens to a policy's victim. It ``may_stay`` while a command can wait for it.
 
-    DEMOTE requires ``fits_below``. A failed write, and a STORE that has waited too long, drop
-    blocks without this rule.
+    DEMOTE requires ``fits_below``. A failed write drops blocks without this rule.
     """
     if has_copy:
         return EVICT

@@ -5,21 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
-from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks
+from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 
 OK, NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
+Positions = NDArray[np.intp]
 
 
 class TierAccess:
@@ -70,14 +72,21 @@ class TierAccess:
         finally:
             self.unpin(slots)
 
-    async def pin(self, keys: KeyArray) -> SlotArray:
-        """Promote blocks to the first tier and pin them; -1 for a block that is not there."""
-        if self._lower is not None:
-            below = (self.store.exist(keys) != OK) & (self.exist(keys) == OK)
-            if below.any():
-                with self.kept(keys):
-                    await self._ask_lower(Opcode.RETRIEVE, keys[below])
-        return self.store.pin(keys, time.monotonic_ns())
+    async def pinned_pieces(self, keys: KeyArray) -> AsyncIterator[tuple[Positions, SlotArray]]:
+        """Pin blocks in the first tier, as many at a time as fit; yield their positions and slots.
+
+        The caller unpins each piece. A block that never comes is absent, or has found no room.
+        """
+        rows = np.arange(len(keys))
+        while len(rows):
+            left = keys[rows]
+            if self._lower is not None and (self.exist(left) != self.store.exist(left)).any():
+                await self._ask_lower(Opcode.RETRIEVE, left)
+            slots = self.store.pin(left, time.monotonic_ns())
+            if not (is_pinned := slots >= 0).any():
+                return
+            yield rows[is_pinned], slots[is_pinned]
+            rows = rows[~is_pinned & self.is_readable(left)]
 
     def unpin(self, slots: SlotArray) -> None:
         """Give pins back; any thread may call."""
@@ -116,6 +125,7 @@ class TierAccess:
             *,
             succeeded: bool = True,
             removed: Mask = NONE_REMOVED,  # noqa: ARG001
+            refusals: Statuses = NONE_REFUSED,  # noqa: ARG001
         ) -> None:
             loop.call_soon_threadsafe(deliver, succeeded, then)
 

@@ -86,6 +86,20 @@ class Demotions:
         self._full_since: int | None = None
         """The time when the lower tier became full, or last made progress while writes waited."""
         self._look_at = 0
+        self._silent_since: int | None = None
+        """The time from which writes are pending and none has ended."""
+        self.is_urgent: Callable[[], bool] = lambda: False
+        """Says whether a RETRIEVE or a persistent STORE waits for slots, which lifts the limit."""
+
+    @property
+    def writes(self) -> int:
+        """The number of writes that are pending or refused."""
+        return len(self._tickets) + len(self._refused)
+
+    def works(self, now: int) -> bool:
+        """Return whether waiting brings free slots: the lower tier is neither full nor stalled."""
+        since = now if self._silent_since is None else self._silent_since
+        return not self._refused and now - since < _FULL_TIER_TIMEOUT_NS and self._lower.works(now)
 
     @property
     def under_way(self) -> int:
@@ -94,7 +108,7 @@ class Demotions:
 
     def is_due(self, now: int) -> bool:
         """Return whether to start demoting more blocks."""
-        return self._is_short() and self._limit.is_open(now)
+        return self._is_short() and (self._limit.is_open(now) or self.is_urgent())
 
     def _is_short(self) -> bool:
         under_way = self.under_way
@@ -119,12 +133,13 @@ class Demotions:
             self._limit.take(int(begun.blocks.lengths.sum()))
         return bool((fates != rules.STAY).any())
 
-    def keep(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+    def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy down the blocks that have no copy; call ``tell()`` when all writes have ended."""
         known = self._lower.has(keys)
 
         def promise() -> None:
-            self._lower.promise(keys)
+            if persistent:
+                self._lower.promise(keys)
             tell()
 
         copies = Held(self._lower.store)
@@ -132,7 +147,7 @@ class Demotions:
         keeper = _Keeper(promise, copies)
         if self._await_pending(keys[~known], keeper):
             # Check again afterwards: a block may have been deleted and stored anew.
-            keeper.tell = partial(self.keep, keys, tell)
+            keeper.tell = partial(self.keep, keys, tell, persistent=persistent)
         uncopied = sorted(set(key_names(keys[~known])).difference(self._copying_of))
         if uncopied:
             slots = hold(self._upper.arrays, key_words(key_rows(uncopied)))
@@ -180,6 +195,8 @@ class Demotions:
 
     def try_again(self, now: int) -> None:
         """Retry refused writes once there is space, or for the last time after the timeout."""
+        if self._tickets and self._silent_since is None:
+            self._silent_since = now
         if not self._refused or now < self._look_at:
             return
         self._look_at = now + _LOOK_AGAIN_NS
@@ -207,6 +224,7 @@ class Demotions:
         copying = self._tickets.pop(done.ticket, None)
         if copying is None:
             return False
+        self._silent_since = None
         blocks, slots, evicts = copying.blocks, copying.lower_slots, copying.evicts
         exists = are_there(self._upper.arrays, blocks.slots, blocks.generations)
         waits = exists & self._to_wait(done.statuses, now)

@@ -52,17 +52,17 @@ class TierPair:
         upper.keep_free(self._kept)
 
     @contextmanager
-    def room_for(self, blocks: int) -> Iterator[None]:
+    def room_for(self, blocks: int, *, may_drop: bool) -> Iterator[None]:
         """Free slots as ``make_room`` does, and keep STOREs from taking them inside the block."""
         self.upper.keep_free(self._kept + blocks)
         try:
-            self.make_room(blocks)
+            self.make_room(blocks, may_drop=may_drop)
             yield
         finally:
             self.upper.keep_free(self._kept)
 
-    def make_room(self, blocks: int) -> None:
-        """Evict until ``blocks`` slots are free or no victim is left."""
+    def make_room(self, blocks: int, *, may_drop: bool = True) -> None:
+        """Evict until ``blocks`` slots are free. Blocks without a copy go last, if at all."""
         missing = rules.victims_needed(blocks, self.upper.free_blocks, 0)
         if missing == 0:
             return
@@ -70,7 +70,7 @@ class TierPair:
         victims = choose_victims(self.upper.arrays, most)
         has_copy = self.lower.keeps(keys_of(victims))
         order = np.argsort(~has_copy, kind="stable")  # ties keep the policy's order
-        fates = np.array([rules.victim_fate(each, False, False) for each in has_copy[order]])
+        fates = np.array([rules.victim_fate(each, False, not may_drop) for each in has_copy[order]])
         fates[missing:] = rules.STAY
         self.apply(select(victims, order), fates)
 

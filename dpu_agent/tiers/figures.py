@@ -19,9 +19,9 @@ class TierFigures:
     prefetch_skipped: int = 0
     """Prefetches that were abandoned because they waited too long or the queue was full."""
     dropped: int = 0
-    """Blocks evicted without a copy, because the lower tier was full, slow or failing."""
+    """Blocks evicted without a copy, because the lower tier was full, stalled or failing."""
     no_room: int = 0
-    """Promotions that failed because all upper slots were pinned or being written."""
+    """Blocks of RETRIEVEs that have waited in vain for a slot of the upper tier."""
     damaged: int = 0
     """Blocks that failed verification when read, and were removed."""
     unread: int = 0

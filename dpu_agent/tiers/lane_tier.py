@@ -7,7 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 
-from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks
+from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
@@ -67,13 +68,16 @@ class LaneTier:
         *,
         succeeded: bool = True,
         removed: Mask = NONE_REMOVED,
+        refusals: Statuses = NONE_REFUSED,
     ) -> None:
         """Queue the command's resumption on its lane; runs in the tier thread."""
         assert self._worker is not None
 
         def go_on() -> None:
             assert self._server is not None
-            self._server.resume(awaited, self._clock(), succeeded=succeeded, removed=removed)
+            self._server.resume(
+                awaited, self._clock(), succeeded=succeeded, removed=removed, refusals=refusals
+            )
 
         try:
             future = self._worker.call(go_on)

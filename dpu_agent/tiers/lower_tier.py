@@ -43,6 +43,10 @@ class LowerTier(ABC):
         """Return how many blocks may be demoted to this tier now."""
         return self.store.capacity_blocks
 
+    def works(self, now: int) -> bool:  # noqa: ARG002
+        """Return False while ``room`` cannot grow, because a tier further down takes no blocks."""
+        return True
+
     def has_room_for(self, blocks: int) -> bool:  # noqa: ARG002
         """Return whether to retry writes that got NO_SPACE; if not, start making room."""
         return True
@@ -132,14 +136,21 @@ class Held:
 
 
 def reserve_for(
-    store: BlockStore, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64]
+    store: BlockStore,
+    keys: KeyArray,
+    lengths: NDArray[np.int64],
+    owners: NDArray[np.int64],
+    *,
+    evicts: bool = True,
 ) -> tuple[SlotArray, Statuses]:
     """Call ``BlockStore.reserve`` for blocks of several owners."""
     slots = np.full(len(keys), -1)
     statuses = np.zeros(len(keys), np.uint8)
     for owner in np.unique(owners).tolist():
         theirs = owners == owner
-        slots[theirs], statuses[theirs] = store.reserve(keys[theirs], lengths[theirs], owner)
+        slots[theirs], statuses[theirs] = store.reserve(
+            keys[theirs], lengths[theirs], owner, evicts=evicts
+        )
     return slots, statuses
 
 

@@ -81,7 +81,7 @@ class WriteOut:
         self._is_going_on = True
         while self._is_told and self._waiting and not self._is_over:
             self._is_told = False
-            self._mover.keep(self._waiting.pop(), self.go_on)
+            self._mover.keep(self._waiting.pop(), self.go_on, persistent=False)
         self._is_going_on = False
         if self._is_told:
             self.end()
@@ -125,7 +125,8 @@ class LowerTiers:
         if self.nvme is not None:
             media.append(self.nvme.fileno())
         passed = [self.memory.store] if self.memory is not None and self.nvme is not None else []
-        slots = SlotQueue(self._top, self._upper.make_room, passed)
+        slots = SlotQueue(self._top, self._upper.make_room, self._upper.works, passed)
+        self._upper.share_slots_with(slots)
         self._thread = TierThread(self._mover, slots, media, self._clock, on_death)
         self._thread.start()
         if self.nvme is not None:

@@ -94,6 +94,10 @@ class MemoryTier(LowerTier):
         """Return how many blocks fit without dropping one that should be demoted further."""
         return self.store.capacity_blocks if self._lower is None else self.store.open_blocks
 
+    def works(self, now: int) -> bool:
+        """Return whether the tier below takes this tier's victims."""
+        return self._lower is None or self._lower.works(now)
+
     def reserve(
         self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
     ) -> SlotArray:

@@ -18,6 +18,8 @@ from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.pacing import UNLIMITED, TokenBucket
 from dpu_agent.tiers.prefetch import Prefetches, PrefetchMode
 from dpu_agent.tiers.promotion import Promotions, Wish
+from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
+from dpu_agent.tiers.write_down import WriteDown
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
 
@@ -38,17 +40,38 @@ class TierMover:
     """Moves blocks between two neighbouring tiers. Use it from one thread."""
 
     def __init__(
-        self, upper: BlockStore, lower: LowerTier, address: int, pace: Pace = _UNHURRIED
+        self,
+        upper: BlockStore,
+        lower: LowerTier,
+        address: int,
+        pace: Pace = _UNHURRIED,
+        has_spare: Callable[[], bool] | None = None,
     ) -> None:
-        """``address`` is the start of the upper tier's memory."""
+        """``address`` is the upper tier's memory. ``has_spare`` turns ``WriteDown`` on."""
         self._pair = pair = TierPair(upper, lower, address)
         self._upper, self.lower, self.figures = upper, lower, pair.figures
-        self._promotions = Promotions(pair)
-        self._demotions = Demotions(pair, TokenBucket(pace.demote_bytes_per_s))
+        self._demotions = Demotions(pair, limit := TokenBucket(pace.demote_bytes_per_s))
+        self.works = self._demotions.works
+        self._promotions = Promotions(pair, self.works)
+        self.hurry_for(lambda: False)
+        self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
         budget = TokenBucket(pace.prefetch_bytes_per_s)
         self._prefetches = Prefetches(
             upper, lower, self._promotions, pace.prefetch, budget, self.figures
         )
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a RETRIEVE waits for slots of the upper tier."""
+        return self._promotions.has_waiting
+
+    def hurry_for(self, others_wait: Callable[[], bool]) -> None:
+        """Demote without a rate limit while a RETRIEVE waits for slots, or ``others_wait()``."""
+        self._demotions.is_urgent = lambda: self.has_waiting or others_wait()
+
+    def share_slots_with(self, stores: SlotQueue) -> None:
+        """Give scarce slots to STOREs and RETRIEVEs in the order in which they began to wait."""
+        self._promotions.has_older_store = stores.has_older
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
         """Promote and pin blocks; see ``Mover.want``."""
@@ -66,20 +89,15 @@ class TierMover:
         """Unpin the blocks that were promoted for a wish."""
         self._promotions.end(wish)
 
-    def keep(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+    def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy blocks to the lower tier; call ``tell()`` when all writes have ended."""
-        self._demotions.keep(keys, tell)
+        self._demotions.keep(keys, tell, persistent=persistent)
 
     def hold_copies(self, keys: KeyArray) -> Held:
         """Pin the lower tier's copies of these blocks."""
         held = Held(self.lower.store)
         held.add(keys)
         return held
-
-    @property
-    def makes_room(self) -> bool:
-        """False if the rate limit currently keeps demotion from freeing slots."""
-        return self._demotions.under_way > 0 or self._demotions.next_step_in_ns() is None
 
     def delete(self, keys: KeyArray, told: Told, now: int) -> Mask:
         """Delete blocks from both tiers; see ``Mover.delete``."""
@@ -105,6 +123,8 @@ class TierMover:
             self._demotions.next_step_in_ns(),
             self._demotions.next_look_in_ns(),
             self._prefetches.next_step_in_ns(now),
+            LOOK_AGAIN_NS if self.has_waiting else None,
+            self._write_down.next_step_in_ns(now) if self._write_down else None,
         )
 
     def step(self, now: int) -> bool:
@@ -112,9 +132,12 @@ class TierMover:
         self._pair.count_displaced()
         worked = self.lower.poll(partial(self._finish, now), now)
         self._demotions.try_again(now)
+        self._promotions.step(now)
         while self._demotions.is_due(now) and self._demotions.begin():
             worked = True
         self._prefetches.step(now)
+        if self._write_down:
+            self._write_down.step(now, is_reading=not self._promotions.is_idle)
         return worked
 
     def _finish(self, now: int, done: Completion) -> bool:

@@ -87,6 +87,10 @@ class Room:
             self._is_short = self._look()
         return self._is_short
 
+    def has_spare(self) -> bool:
+        """Return whether the log takes blocks without any eviction."""
+        return self._log.takes_appends() and not self._lacks_spare(self._log.usage())
+
     def _lacks_spare(self, usage: Usage) -> bool:
         config, directories = self._config, len(self._config.directories)
         segments = usage.capacity_bytes // config.segment_bytes // directories
@@ -202,7 +206,7 @@ class NvmeTier:
         self.write_out_ms = config.write_out_ms
         self.mode = PrefetchMode(config.prefetch)
         pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)
-        self.mover = TierMover(above, self._tier, address, pace)
+        self.mover = TierMover(above, self._tier, address, pace, room.has_spare)
         self._compact_bytes_per_s = config.compact_bytes_per_s
 
     def _hurry(self) -> None:

@@ -1,7 +1,9 @@
 """Promotion: copying blocks from the lower tier into the upper one.
 
 A block is read straight into a reserved slot and published only after the read has succeeded.
-Several commands may wait for the same read.
+Several commands may wait for the same read. A promotion takes free slots and those of blocks with a
+copy. A request gets as many blocks as fit and comes again for the rest; only one that gets none
+waits, so no command waits for slots while it holds some.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress
 
 import numpy as np
 
@@ -18,6 +21,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers.eviction import TierPair, keys_of, select
 from dpu_agent.tiers.lower_tier import key_rows, present, reserve_for
+from dpu_agent.tiers.slot_queue import WaitEnd, late_end
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
 
@@ -28,12 +32,24 @@ class Wish:
 
     keys: KeyArray
     tell: Callable[[Wish], None]
-    """Called when each block has arrived or failed."""
+    """Called when each block that found a slot has arrived or failed."""
+    may_wait: bool = True
+    """False for a caller that holds other pins."""
+    since: int = 0
     missing: int = 0
     pins: list[tuple[int, int]] = field(default_factory=list)
     """The slot and generation of each pinned block."""
     absent: list[bytes] = field(default_factory=list)
-    """Keys that could not be read at all: the lower tier lacks them, or no slot was free."""
+    """Keys that the lower tier lacks."""
+    is_cut: bool = False
+    """True if some blocks have found no slot."""
+    refusals: dict[bytes, KeyStatus] = field(default_factory=dict)
+    """Keys that are not worth asking for again: unreadable, or without a slot for too long."""
+
+    def add(self, part: Wish) -> None:
+        """Take over the pins and refusals of a finished wish for some of the keys."""
+        self.pins += part.pins
+        self.refusals |= part.refusals
 
 
 @dataclass(slots=True)
@@ -58,31 +74,74 @@ class _Reading:
 class Promotions:
     """Reads blocks from the lower tier. It does no I/O itself."""
 
-    def __init__(self, pair: TierPair) -> None:
+    def __init__(self, pair: TierPair, lower_works: Callable[[int], bool]) -> None:
+        self._lower_works = lower_works
         self._pair = pair
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures
         self._readings: dict[bytes, _Reading] = {}
         self._tickets: dict[int, list[_Reading]] = {}
+        self._waiting: list[Wish] = []
+        self._is_crowded = False
+        """True while a wish waits for a slot, so that later ones must not take one."""
+        self.has_older_store: Callable[[int], bool] = lambda _since: False
+        """Says whether a STORE has been waiting for slots since before a time."""
 
     def begin(self, wish: Wish, now: int) -> None:
-        """Start promoting a wish's blocks, skipping those that are unavailable."""
-        names = list(dict.fromkeys(key_names(wish.keys)))
-        # Pin the blocks that are here already, so that reserving cannot evict them.
-        left = self._hold(wish, names)
-        self._read([name for name in left if name not in self._readings], now)
-        for name in left:
-            if name in self._readings:
-                self._readings[name].wishes.append(wish)
-                wish.missing += 1
-            else:
-                wish.absent.append(name)
+        """Start promoting a wish's blocks, as many as find a slot."""
+        wish.since = now
+        if not self._serve(wish, now, may_read=not self._is_crowded):
+            self._waiting.append(wish)
+            self._is_crowded |= not self._upper.free_blocks
+
+    def step(self, now: int) -> None:
+        """Serve the waiting wishes, in one order with the waiting STOREs."""
+        waiting, self._waiting, self._is_crowded = self._waiting, [], False
+        for wish in waiting:
+            end = late_end(now - wish.since, self._lower_works(now))
+            self._is_crowded |= self.has_older_store(wish.since)
+            if end is None and self._is_crowded:
+                self._waiting.append(wish)
+            elif not self._serve(wish, now, may_read=True, end=end):
+                self._waiting.append(wish)
+                self._is_crowded |= not self._upper.free_blocks
+
+    def _serve(self, wish: Wish, now: int, *, may_read: bool, end: WaitEnd | None = None) -> bool:
+        """Pin or read what is possible now; return False if the wish has nothing and must wait."""
+        # Pin the blocks that are here already, so that making room cannot evict them.
+        left = self._hold(wish, list(dict.fromkeys(key_names(wish.keys))))
+        new = [name for name in left if name not in self._readings]
+        is_below = present(self._lower.store, key_rows(new)).tolist()
+        wish.absent = [name for name, there in zip(new, is_below, strict=True) if not there]
+        wanted = list(compress(new, is_below))
+        if may_read and wanted:
+            self._read(wanted, now, may_drop=end is WaitEnd.DROP)
+        for name in filter(self._readings.__contains__, left):
+            self._readings[name].wishes.append(wish)
+            wish.missing += 1
+        wish.is_cut = not self._readings.keys() >= set(wanted)
+        if wish.is_cut and wish.may_wait and not (wish.pins or wish.missing):
+            if end is None:
+                return False
+            self._figures.no_room += len(wanted)
+            wish.refusals = dict.fromkeys(wanted, KeyStatus.NO_SPACE)
         if wish.missing == 0:
             wish.tell(wish)
+        return True
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a command waits for a slot."""
+        return bool(self._waiting)
 
     @property
     def has_wishes(self) -> bool:
-        """Whether a command waits for a read."""
-        return any(reading.wishes for reading in self._readings.values())
+        """Whether a command waits for a read or a slot."""
+        return self.has_waiting or any(reading.wishes for reading in self._readings.values())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is read, and nothing waits."""
+        return not (self._readings or self._waiting)
 
     @property
     def guesses_under_way(self) -> int:
@@ -98,16 +157,15 @@ class Promotions:
             reading.is_guess = True
         return sum(reading.length for reading in begun)
 
-    def _read(self, names: Sequence[bytes], now: int) -> list[_Reading]:
-        """Pin lower blocks that the upper tier lacks, reserve upper slots and start reading."""
-        store = self._lower.store
-        found = store.pin(key_rows(names), now)
-        chosen = np.array([rules.should_promote(False, slot >= 0) for slot in found], np.bool_)
-        blocks = describe(store.arrays, found[chosen])
-        owners = store.owners(blocks.slots)
-        with self._pair.room_for(len(owners)):
-            slots, statuses = reserve_for(self._upper, keys_of(blocks), blocks.lengths, owners)
-        self._figures.no_room += int((statuses == KeyStatus.NO_SPACE).sum())
+    def _read(self, names: Sequence[bytes], now: int, *, may_drop: bool = False) -> list[_Reading]:
+        """Reserve upper slots for as many lower blocks as fit, pin those and start reading."""
+        store, upper = self._lower.store, self._upper
+        with self._pair.room_for(len(names), may_drop=may_drop):
+            found = store.pin(key_rows(names[: upper.free_blocks]), now)
+            chosen = np.array([rules.should_promote(False, slot >= 0) for slot in found], np.bool_)
+            blocks = describe(store.arrays, found[chosen])
+            owners = store.owners(blocks.slots)
+            slots, _ = reserve_for(upper, keys_of(blocks), blocks.lengths, owners, evicts=False)
         unused = np.concatenate((found[~chosen & (found >= 0)], blocks.slots[slots < 0]))
         store.unpin(unused, store.generations(unused))
         blocks, slots = select(blocks, slots >= 0), slots[slots >= 0]
@@ -129,6 +187,8 @@ class Promotions:
             del self._readings[reading.key]
             if status is ItemStatus.IO_ERROR:  # the device may recover, so keep the block
                 self._figures.unread += 1
+                for wish in reading.wishes:
+                    wish.refusals[reading.key] = KeyStatus.NOT_FOUND
                 reading.is_unwanted = True
             elif status is not ItemStatus.OK or length != reading.length:
                 self._figures.damaged += 1

@@ -5,20 +5,39 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 
 from dpu_agent.cache.store import BlockStore
 
 LONGEST_WAIT_NS = 2_000_000_000
-"""The longest wait of a STORE for a slot. It then drops blocks, so that its host does not time out.
-The same time limits a DELETE's wait for space in the files."""
-_LOOK_AGAIN_NS = 5_000_000
+"""The longest wait for a slot above a full or stalled tier, after which blocks are dropped. The
+same time limits a DELETE's wait for space in the files."""
+PATIENCE_NS = 10_000_000_000
+"""The longest wait for a slot above a tier that works. A third of the driver's default timeout."""
+LOOK_AGAIN_NS = 5_000_000
 """The polling interval; slots can become free without waking the thread."""
 
 
-GoOn = Callable[[bool, Callable[[], None]], None]
-"""Resumes a STORE. Arguments: whether it may wait again, and a callback for when it has reserved.
-"""
+class WaitEnd(Enum):
+    """The ways in which a wait for slots ends."""
+
+    ROOM = auto()
+    DROP = auto()
+    """Blocks without a copy make way."""
+    GIVE_UP = auto()
+    """The keys are answered NO_SPACE."""
+
+
+def late_end(waited_ns: int, lower_works: bool) -> WaitEnd | None:
+    """Decide on a command that has found no slot so far; None means that it waits on."""
+    if lower_works:
+        return WaitEnd.GIVE_UP if waited_ns >= PATIENCE_NS else None
+    return WaitEnd.DROP if waited_ns >= LONGEST_WAIT_NS else None
+
+
+GoOn = Callable[[WaitEnd, Callable[[], None]], None]
+"""Resumes a STORE. The second argument is a callback for when it has reserved."""
 
 
 @dataclass(order=True, slots=True)
@@ -36,13 +55,14 @@ class SlotQueue:
         self,
         store: BlockStore,
         make_room: Callable[[int], None],
+        lower_works: Callable[[int], bool],
         passed: Sequence[BlockStore] = (),
     ) -> None:
         """``make_room(blocks)`` frees slots at once, dropping blocks if necessary. ``passed`` lists
         middle tiers, which are also marked as having waiters."""
         self._store = store
         self._passed = passed
-        self._make_room = make_room
+        self._make_room, self._lower_works = make_room, lower_works
         self._waiting: list[_Waiting] = []
         self._turns = 0
         self._given = 0
@@ -59,16 +79,20 @@ class SlotQueue:
         while self._waiting:
             first = self._waiting[0]
             free = self._store.open_blocks - self._given
-            is_late = now - first.since >= LONGEST_WAIT_NS
-            if free <= 0 and not is_late:
+            end = WaitEnd.ROOM if free > 0 else late_end(now - first.since, self._lower_works(now))
+            if end is None:
                 return
             heapq.heappop(self._waiting)
-            given = first.blocks if is_late else min(first.blocks, free)
+            given = first.blocks if end is WaitEnd.DROP else max(0, min(first.blocks, free))
             self._given += given
-            if is_late:
+            if end is WaitEnd.DROP:
                 self._make_room(self._given)
             self._let_others_wait()
-            first.go_on(not is_late, partial(self._take_back, given))
+            first.go_on(end, partial(self._take_back, given))
+
+    def has_older(self, since: int) -> bool:
+        """Return whether a STORE has been waiting since before that time."""
+        return bool(self._waiting) and self._waiting[0].since < since
 
     def _take_back(self, given: int) -> None:
         """End a grant: the STORE has reserved its slots or was cancelled."""
@@ -83,4 +107,4 @@ class SlotQueue:
 
     def next_step_in_ns(self) -> int | None:
         """Return the delay until the next check, or None if the queue is empty."""
-        return _LOOK_AGAIN_NS if self._waiting else None
+        return LOOK_AGAIN_NS if self._waiting else None

@@ -18,6 +18,7 @@ from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.promotion import Wish
 from kvlane.capsule import KeyArray
+from kvlane.key_names import key_names
 
 _PASSING_PART = 2
 """Passing blocks may take half of the middle tier; other moves need the rest."""
@@ -39,10 +40,14 @@ class _Passage:
 class Passages:
     """Splits commands into pieces that fit the middle tier, which may be smaller than a command."""
 
-    def __init__(self, middle: BlockStore, makes_room: Callable[[], bool]) -> None:
-        """``makes_room()`` says whether demotion will free slots; call ``go_on`` when it has."""
+    def __init__(
+        self,
+        middle: BlockStore,
+    ) -> None:
+        """Call ``go_on`` whenever the middle tier may have freed slots."""
         self._middle = middle
-        self._makes_room = makes_room
+        self.may_drop = False
+        """True while the lowest tier takes no blocks, so that waiting frees no slots."""
         self._most = max(1, middle.capacity_blocks // _PASSING_PART)
         self._passing = 0
         self._waiting: deque[_Passage] = deque()
@@ -54,6 +59,11 @@ class Passages:
             return
         self._waiting.append(_Passage(keys, carry, ended))
         self.go_on()
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a piece waits to start."""
+        return bool(self._waiting)
 
     def go_on(self) -> bool:
         """Start the pieces that fit; return whether any started."""
@@ -80,7 +90,7 @@ class Passages:
 
     def _room(self) -> int:
         free = self._middle.free_blocks
-        if free == 0 and not self._makes_room():
+        if free == 0 and self.may_drop:
             # A host is waiting, so evict unpinned blocks even if they have no copy.
             free = self._middle.evictable_blocks
         return min(free, self._most - self._passing)
@@ -90,12 +100,12 @@ class Mover(Protocol):
     """The tier thread's view of all lower tiers. A callback may run before its call returns."""
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
-        """Promote blocks to the top tier, pin them until ``end``, and call ``tell(wish)``."""
+        """Promote the blocks that fit the top tier, pin them until ``end``, and ``tell(wish)``."""
 
     def end(self, wish: Wish) -> None:
         """Unpin the blocks that were promoted for a wish."""
 
-    def keep(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+    def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy blocks to the lowest tier; call ``tell()`` when all writes have ended."""
 
     def hold_copies(self, keys: KeyArray) -> Held:
@@ -120,36 +130,48 @@ class StackedMover:
 
     def __init__(self, middle: BlockStore, upper: TierMover, lower: TierMover) -> None:
         self._upper, self._lower = upper, lower
-        self._passages = Passages(middle, lambda: lower.makes_room)
+        self._passages, self._now = Passages(middle), 0
+        lower.hurry_for(lambda: self._passages.has_waiting or upper.has_waiting)
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
         """Promote blocks from the middle tier at once, and from the lowest tier in pieces."""
-        whole = Wish(keys, tell, missing=2)
+        self._now, whole = now, Wish(keys, tell, missing=2)
         near = Wish(keys, partial(_add, whole))
         self._upper.grant(near, now)
-        rest = Wish(key_rows(near.absent), partial(_add, whole))
-        lift = partial(self._lift, rest, now)
-        self._passages.begin(rest.keys, lift, lambda: rest.tell(rest))
+        is_alone = len(near.absent) == len(set(key_names(keys)))
+        rest = Wish(key_rows(near.absent), partial(_add, whole), is_alone, is_cut=near.is_cut)
+        self._passages.begin(rest.keys, partial(self._lift, rest), lambda: rest.tell(rest))
 
-    def _lift(self, rest: Wish, now: int, piece: KeyArray, ended: Callable[[], None]) -> None:
+    def _lift(self, rest: Wish, piece: KeyArray, ended: Callable[[], None]) -> None:
         def go_on(in_middle: Wish) -> None:
-            self._upper.want(piece, partial(arrive, in_middle), now)
+            rest.refusals |= in_middle.refusals
+            # Only the first piece may wait for slots: a later one would wait for its own pins.
+            above = Wish(piece, partial(arrive, in_middle), rest.may_wait)
+            rest.may_wait = False
+            if rest.is_cut:
+                arrive(in_middle, above)
+            else:
+                self._upper.grant(above, self._now)
+                rest.is_cut = above.is_cut
 
         def arrive(in_middle: Wish, above: Wish) -> None:
             self._lower.end(in_middle)
-            rest.pins += above.pins
+            rest.add(above)
             ended()
 
-        self._lower.want(piece, go_on, now)
+        if rest.is_cut:
+            ended()
+        else:
+            self._lower.want(piece, go_on, self._now)
 
     def end(self, wish: Wish) -> None:
         """Unpin the blocks that were promoted for a wish."""
         self._upper.end(wish)
 
-    def keep(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+    def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy blocks through the middle tier to the lowest, unless they are there already."""
         has_copy = self._lower.lower.has(keys)
-        self._lower.keep(keys[has_copy], lambda: None)
+        self._lower.keep(keys[has_copy], lambda: None, persistent=persistent)
         # Without pins, a full tier could evict these copies to make room for the rest.
         copies = self._lower.hold_copies(keys[has_copy])
 
@@ -157,18 +179,20 @@ class StackedMover:
             tell()
             copies.end()
 
-        self._passages.begin(keys[~has_copy], partial(self._sink, copies), end)
+        self._passages.begin(keys[~has_copy], partial(self._sink, copies, persistent), end)
 
     def hold_copies(self, keys: KeyArray) -> Held:
         """Pin the lowest tier's copies of these blocks."""
         return self._lower.hold_copies(keys)
 
-    def _sink(self, copies: Held, piece: KeyArray, ended: Callable[[], None]) -> None:
+    def _sink(
+        self, copies: Held, persistent: bool, piece: KeyArray, ended: Callable[[], None]
+    ) -> None:
         def end() -> None:
             copies.add(piece)
             ended()
 
-        self._upper.keep(piece, partial(self._lower.keep, piece, end))
+        self._upper.keep(piece, partial(self._lower.keep, piece, end, persistent=persistent))
 
     def delete(self, keys: KeyArray, told: Told, now: int) -> Mask:
         """Delete blocks from all tiers. A pending copy into the middle tier is discarded there."""
@@ -189,7 +213,8 @@ class StackedMover:
 
     def step(self, now: int) -> bool:
         """Step the lower mover first to free middle slots; commands get them before demotions."""
-        worked = self._lower.step(now)
+        self._now, worked = now, self._lower.step(now)
+        self._passages.may_drop = not self._lower.works(now)
         while self._passages.go_on() or self._upper.step(now):
             worked = True
             self._lower.step(now)
@@ -202,7 +227,7 @@ class StackedMover:
 
 def _add(whole: Wish, part: Wish) -> None:
     """Merge a finished part into its wish."""
-    whole.pins += part.pins
+    whole.add(part)
     whole.missing -= 1
     if whole.missing == 0:
         whole.tell(whole)

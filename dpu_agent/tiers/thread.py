@@ -16,12 +16,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from dpu_agent.data.awaited import NONE_REMOVED, AwaitedBlocks
+import numpy as np
+
+from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.tiers.lower_tier import Mask, soonest
 from dpu_agent.tiers.promotion import Wish
-from dpu_agent.tiers.slot_queue import SlotQueue
+from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
 from dpu_agent.tiers.stacked_mover import Mover
-from kvlane.capsule import KeyArray, Opcode
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.key_names import key_names
 from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
@@ -37,6 +41,7 @@ class Resume(Protocol):
         *,
         succeeded: bool = True,
         removed: Mask = NONE_REMOVED,
+        refusals: Statuses = NONE_REFUSED,
     ) -> None:
         """Resume as ``CapsuleServer.resume`` does; afterwards call ``then``, even on failure."""
 
@@ -122,13 +127,19 @@ class TierThread:
         resume(awaited, partial(self.call, held.end))
 
     def _go_on(
-        self, awaited: AwaitedBlocks, resume: Resume, may_wait: bool, then: Callable[[], None]
+        self, awaited: AwaitedBlocks, resume: Resume, end: WaitEnd, then: Callable[[], None]
     ) -> None:
-        resume(awaited, partial(self.call, then), succeeded=may_wait)
+        refusals = np.full(
+            len(awaited.keys) * (end is WaitEnd.GIVE_UP), KeyStatus.NO_SPACE, np.uint8
+        )
+        succeeded = end is not WaitEnd.DROP
+        resume(awaited, partial(self.call, then), succeeded=succeeded, refusals=refusals)
 
     def _grant(self, awaited: AwaitedBlocks, resume: Resume, wish: Wish) -> None:
         """Resume a command, and unpin its promoted blocks afterwards."""
-        resume(awaited, partial(self.call, partial(self._mover.end, wish)))
+        names = key_names(awaited.keys) if wish.refusals else []
+        refusals = np.array([wish.refusals.get(name, KeyStatus.OK) for name in names], np.uint8)
+        resume(awaited, partial(self.call, partial(self._mover.end, wish)), refusals=refusals)
 
     def _run(self) -> None:
         try:

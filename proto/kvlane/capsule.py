@@ -94,7 +94,8 @@ class KeyStatus(IntEnum):
     """STORE: an earlier writer has this key, published or on its way; nothing was read."""
     NOT_FOUND = 2
     NO_SPACE = 3
-    """STORE: every slot is pinned or being written."""
+    """STORE: no slot became free in time, or the policy refused the block. RETRIEVE: the block
+    found no slot of the top tier in time. Both may be tried again."""
     BAD_LENGTH = 4
     """STORE: the length is zero or exceeds a slot. RETRIEVE: the buffer is shorter than the block,
     or the PART exceeds the block; ``length`` gives the block's length."""

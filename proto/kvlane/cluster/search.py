@@ -69,6 +69,8 @@ class Search:
         self.has_asked_homes = False
         self.unmoved = 0
         """The number of found blocks that this member had, or was writing, when they were sent."""
+        self.without_room: set[int] = set()
+        """The positions of blocks that exist, but have found no slot at their holder or here."""
         self._may_want, self.want_from = False, 0
         """The boot number of the holder to which ``retrieve_or_want`` leaves all keys, or 0."""
 
@@ -209,8 +211,11 @@ class Search:
         yield requests
         for request in requests:
             self.unmoved += 0 if request.answer is None else request.answer.unmoved
-            for position in _confirmed(request):
-                self._statuses[position] = _OK
+            for position, status in _answers(request):
+                if status == _OK:
+                    self._statuses[position] = _OK
+                elif status == KeyStatus.NO_SPACE:
+                    self.without_room.add(position)
 
     def _look_up(self, positions: list[int]) -> Rounds:
         """Get hints from this node where it is a home, else from the first home that answers."""
@@ -284,7 +289,3 @@ def _answers(request: MemberRequest) -> Iterator[tuple[int, int]]:
     found = b"" if request.answer is None else request.answer.found
     filled = found.ljust(len(request.positions), bytes([_ABORTED]))
     return zip(request.positions, filled, strict=False)
-
-
-def _confirmed(request: MemberRequest) -> Iterator[int]:
-    return (position for position, status in _answers(request) if status == _OK)

@@ -1,0 +1,235 @@
+"""The steps of a RETRIEVE in the block store: pin and unpin, in as many pieces as room demands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache._demotion_kernels import hold
+from dpu_agent.cache._store_kernels import NO_SPACE
+from dpu_agent.data import _tier_kernels as tiers
+from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
+from dpu_agent.data._counting_kernels import count_for_tenant
+from dpu_agent.data._transfer_kernels import (
+    block_in,
+    check_regions,
+    fail,
+    keys_at,
+    mark,
+    one,
+    positions_with,
+    watch_room,
+)
+from dpu_agent.data.arena import SEEN
+from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
+from dpu_agent.data.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
+from dpu_agent.data.state import Serving, Trouble, server_at
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.jit import kernel
+from kvlane.native.calls import call
+from kvlane.native.rawmem import bytes_at, words_at
+
+_OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
+
+
+@kernel
+def _is_use(command: Any) -> bool:
+    """Only a block's first part counts as a use, or blocks of many parts would seem popular."""
+    return bool(command.part_offset <= 0)
+
+
+@kernel
+def _count_keys(connection: Any, command: Any, depth: int, count: int) -> None:
+    if _is_use(command):
+        count_for_tenant(connection, TenantWord.RETRIEVE_KEYS.value + depth, count)
+
+
+@kernel
+def _is_frame(server: Any, store: Any, slot: int, key: Any) -> bool:
+    """Return whether a pinned block has passed a pipeline; see ``frame_mark``."""
+    address, length = block_in(server, store, slot)
+    if not server.offloads or length < MARK_BYTES:
+        return False
+    if server.pool_copier != SEEN:
+        if call(server.pool_copier, server.staging, address, MARK_BYTES, 0) < 0:
+            return True  # the offload server reads again, and reports the failure
+        address = server.staging
+    mark = words_at(address, 2)
+    return bool(mark[0] == key[0] ^ MAGIC_LOW and mark[1] == key[1] ^ MAGIC_HIGH)
+
+
+@kernel
+def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
+    """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
+    keys, results, held = keys_at(command, positions), results_of(command), slots_of(command)
+    store, command.has_frames = serving.store, 0
+    slots = store_kernels.pin(store, keys, now) if _is_use(command) else hold(store, keys)
+    table, part, found = store.table, command.part_offset, 0
+    for i in range(len(positions)):
+        result, slot = results[positions[i]], slots[i]
+        if slot < 0:
+            result["status"] = _NOT_FOUND
+            continue
+        found += 1
+        stored, generation = np.int64(table[slot]["length"]), np.int64(table[slot]["generation"])
+        buffer = np.int64(descriptor_of(command, positions[i]).length)
+        fits = stored <= buffer if part == WHOLE else 0 < buffer <= stored - part
+        if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
+            command.has_frames = 1
+        elif not fits:
+            result["status"] = KeyStatus.BAD_LENGTH.value
+            result["length"] = stored
+            store_kernels.unpin(store, one(slot), one(generation))
+            continue
+        result["length"] = stored if part == WHOLE else buffer
+        result["checksum"] = table[slot]["checksum"]
+        result["generation"] = generation
+        held[positions[i]] = slot
+    return found
+
+
+@kernel
+def pin(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> bool:
+    """Pin the blocks of a new RETRIEVE; return whether others must be promoted first."""
+    inside = check_regions(connection, command)
+    if reported != 0:
+        inside = _with_room(
+            connection, command, inside, bytes_at(reported, command.key_count)[inside]
+        )
+    return _pin_or_await(serving, connection, command, inside, now)
+
+
+@kernel
+def pin_searched(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> bool:
+    """Pin the blocks that a want or an earlier piece has left to a search; return as ``pin``."""
+    wanted = positions_with(command, tiers.WANTED, tiers.WANTED)
+    mark(command, wanted, _OK)
+    if reported != 0:
+        wanted = _with_room(connection, command, wanted, bytes_at(reported, len(wanted)))
+    return _pin_or_await(serving, connection, command, wanted, now)
+
+
+@kernel
+def _with_room(connection: Any, command: Any, positions: Words, searched: Any) -> Words:
+    """Mark the keys that a search has put off or found no room for; return the others."""
+    results, count = results_of(command), 0
+    for i in range(len(positions)):
+        if searched[i] in (tiers.PUT_OFF, NO_SPACE):
+            results[positions[i]]["status"] = searched[i]
+            _count_keys(connection, command, NOWHERE, int(searched[i] == NO_SPACE))
+        else:
+            positions[count] = positions[i]
+            count += 1
+    return positions[:count]
+
+
+@kernel
+def next_piece(command: Any, now: int) -> bool:
+    """Await the keys that a search has put off; return whether there are any."""
+    rest = positions_with(command, tiers.PUT_OFF, tiers.PUT_OFF)
+    if len(rest) > 0:
+        mark(command, rest, tiers.WANTED)
+        command.admitted_at = now
+    return len(rest) > 0
+
+
+@kernel
+def take_refusals(connection: Any, command: Any, reported: int) -> None:
+    """End each awaited key for which the lower tiers report another status than OK."""
+    if reported == 0:
+        return
+    awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITED_COLD)
+    results, refusals = results_of(command), bytes_at(reported, len(awaited))
+    for i in range(len(awaited)):
+        if refusals[i] != _OK:
+            results[awaited[i]]["status"] = refusals[i]
+            if command.opcode == Opcode.RETRIEVE.value:
+                _count_keys(connection, command, NOWHERE, 1)
+
+
+@kernel
+def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tuple[int, int]:
+    """Pin the WANTED blocks that the store has; return their number, and that of the others."""
+    wanted, count = positions_with(command, tiers.WANTED, tiers.WANTED), 0
+    statuses = store_kernels.exist(serving.store, keys_at(command, wanted))
+    for i in range(len(wanted)):
+        if statuses[i] == _OK:
+            wanted[count] = wanted[i]
+            count += 1
+    mark(command, wanted[:count], _OK)
+    found = _pin(serving, command, wanted[:count], now)
+    if found < count:  # evicted in between
+        mark(command, positions_with(command, _NOT_FOUND, _NOT_FOUND), tiers.WANTED)
+    _count_keys(connection, command, Depth.HOT.value, found)
+    return found, len(wanted) - found
+
+
+@kernel
+def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words, now: int) -> bool:
+    found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
+    if found < len(inside) and tiers.has_lower_blocks(serving):
+        missing = positions_with(command, _NOT_FOUND, _NOT_FOUND)
+        depths = tiers.depths_of(serving, keys_at(command, missing), Depth.WARM.value)
+        for i in range(len(missing)):
+            if depths[i] != NOWHERE:
+                warm = depths[i] == Depth.WARM.value
+                results[missing[i]]["status"] = tiers.AWAITED_WARM if warm else tiers.AWAITED_COLD
+                lower += 1
+    _count_keys(connection, command, Depth.HOT.value, found)
+    _count_keys(connection, command, NOWHERE, len(inside) - found - lower)
+    watch_room(serving)
+    return lower > 0
+
+
+@kernel
+def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> bool:
+    """Pin the awaited blocks that have come; return whether a lower tier still has others."""
+    results = results_of(command)
+    awaited = positions_with(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)
+    depths = tiers.depths_of(serving, keys_at(command, awaited), Depth.HOT.value)
+    sources, come, count = np.empty(len(awaited), np.uint8), np.empty(len(awaited), np.int64), 0
+    for i in range(len(awaited)):
+        if depths[i] == Depth.HOT.value:
+            come[count], sources[count] = awaited[i], results[awaited[i]]["status"]
+            count += 1
+        elif depths[i] == NOWHERE:
+            results[awaited[i]]["status"] = _NOT_FOUND
+            _count_keys(connection, command, NOWHERE, 1)
+    mark(command, come[:count], _OK)
+    _pin(serving, command, come[:count], now)
+    for i in range(count):
+        if results[come[i]]["status"] == _NOT_FOUND:  # evicted in between
+            results[come[i]]["status"] = sources[i]
+        else:
+            is_cold = sources[i] == tiers.AWAITED_COLD
+            _count_keys(connection, command, Depth.COLD.value if is_cold else Depth.WARM.value, 1)
+    return len(positions_with(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)) > 0
+
+
+@kernel
+def unpin(store: Any, connection: Any, command: Any) -> None:
+    """Unpin the blocks that were sent. A block whose slot was reused meanwhile is ABORTED."""
+    results, held = results_of(command), slots_of(command)
+    slots, generations = np.empty(len(held), np.int64), np.empty(len(held), np.int64)
+    positions = np.empty(len(held), np.int64)
+    count = 0
+    for i in range(len(held)):
+        if held[i] >= 0:
+            slots[count] = held[i]
+            generations[count] = np.int64(results[i]["generation"])
+            positions[count] = i
+            count += 1
+    held[:] = -1
+    unchanged, misused = store_kernels.unpin(store, slots[:count], generations[:count])
+    if misused >= 0:
+        fail(connection, Trouble.STORE_MISUSE.value, slots[misused])
+    nbytes = 0
+    for i in range(count):
+        result = results[positions[i]]
+        nbytes += np.int64(result["length"])
+        if not unchanged[i]:
+            result["status"] = KeyStatus.ABORTED.value
+            result["length"] = result["checksum"] = result["generation"] = 0
+    count_for_tenant(connection, TenantWord.RETRIEVED_BYTES.value, nbytes)
