@@ -16,7 +16,8 @@ from dpu_agent.data.arena import Arena, plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.durability.policy_memory import PolicyMemory
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.table import Tenants
+from dpu_agent.tiers.cold_tier import TenantIds
 from dpu_agent.tiers.gpu_memory import gpu_arena
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
@@ -58,7 +59,7 @@ def open_store(
 ) -> BlockStore:
     """Create a memory tier's block store; ``is_lowest`` means that no tier is below it."""
     capacity_blocks = config.capacity_bytes // config.block_bytes
-    return BlockStore(
+    store = BlockStore(
         capacity_blocks=capacity_blocks,
         block_bytes=config.block_bytes,
         policy=new_policy(config.policy, capacity_blocks),
@@ -66,6 +67,8 @@ def open_store(
         # An upper tier must accept every block, because blocks pass through it.
         may_refuse=is_lowest,
     )
+    store.note_sources()
+    return store
 
 
 def open_blocks(
@@ -141,7 +144,10 @@ def open_tiers(
         learnt.keep(_MEMORY, store)
         if config.nvme.directories:
             seed, policy = _index_seed(), policies(_NVME)
-            nvme = NvmeTier(config.nvme, store, address, seed=seed, clock=clock, new_policy=policy)
+            ids = TenantIds(tenants.sources.id_of, tenants.sources.owner_of_id)
+            nvme = NvmeTier(
+                config.nvme, store, address, seed=seed, clock=clock, new_policy=policy, tenants=ids
+            )
             learnt.keep(_NVME, nvme.store)
             ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]
             if below is not None:

@@ -96,7 +96,8 @@ class BlockStore:
 
     def note_sources(self) -> None:
         """Start to record each block's namespace. Call this before handing out ``arrays``."""
-        self.arrays = self.arrays._replace(sources=np.zeros(self.capacity_blocks, np.uint16))
+        if not len(self.arrays.sources):
+            self.arrays = self.arrays._replace(sources=np.zeros(self.capacity_blocks, np.uint16))
 
     def tally_into(self, tallies: NDArray[np.int64]) -> None:
         """Count the room of single tenants' blocks in the rows of ``_tally_kernels``."""

@@ -13,12 +13,13 @@ import numpy as np
 
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._presence_kernels import Changes
+from dpu_agent.cache._source_kernels import owner_number
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import Fetcher
 from dpu_agent.cluster.own_blocks import OK, OwnBlocks
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel
-from dpu_agent.events.sources import Sources
+from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of, rows_of
@@ -153,6 +154,8 @@ class Handover:
         offer = Offer(keys=keys.tobytes(), may_evict=may_evict, persistent=persistent)
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
+        else:
+            offer.tenant = self._sources.id_of(owner_number(ANYBODY, source))
         pause_s = len(keys) * self._own.store.block_bytes / edge.node.settings.handover_bytes_per_s
         asked = edge.ask(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + persistent * _SYNC_S
@@ -181,7 +184,7 @@ class Handover:
         wanted = keys[self._own.exist(keys) != OK]
         if not offer.may_evict:
             wanted = wanted[: self._own.spare_blocks]
-        owner = ANYBODY
+        owner = self._sources.owner_of_id(offer.tenant)
         if offer.HasField("namespace"):
             owner = self._sources.owner_of(namespace_from_message(offer.namespace))
         if len(wanted) and (holder := roster.by_boot.get(packet.boot)) is not None:

@@ -18,7 +18,7 @@ from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.etcd import poll
 from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.cluster_config import ClusterConfig
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.table import Tenants
 from kvlane.cluster.settings import SharedSettings
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.settings.config import load_text

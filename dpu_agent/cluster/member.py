@@ -33,13 +33,13 @@ from dpu_agent.config import AgentConfig, SessionsConfig
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
-from dpu_agent.events.sources import Sources
 from dpu_agent.lane import Lane
 from dpu_agent.metrics.cluster_catalogue import FIGURES
 from dpu_agent.open_tiers import OpenedTiers
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.sources import Sources
+from dpu_agent.tenants.table import Tenants
 from kvlane.capsule import KeyArray
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND

@@ -37,7 +37,7 @@ class OwnBlocks(TierAccess):
         return max(0, lowest.free_blocks - (lowest.capacity_blocks // 2 if self._files else 0))
 
     def may_be_persistent(self, keys: KeyArray) -> Mask:
-        """True for each block that was stored as persistent, or was in the files at the start."""
+        """True for each block that was stored as persistent, or stems from files of version 1."""
         return self._files.may_be_persistent(keys) if self._files else np.zeros(len(keys), np.bool_)
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -14,37 +13,16 @@ from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.cache.store import BlockStore, empty_store
 from dpu_agent.config import EventsConfig
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.events.sources import Sources
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.sources import Sources
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES
-from kvlane.namespace import Namespace
 
 
-@dataclass(frozen=True, slots=True)
-class Events:
-    """The parts of KV events that the rest of the agent uses."""
-
-    owner_of: Callable[[Namespace], int]
-    """The owner of a namespace's blocks."""
-    close: Callable[[], None]
-
-
-def open_events(
-    config: EventsConfig, blocks: Blocks, tenants: Tenants, sources: Sources | None = None
-) -> Events:
-    """Start publishing if an endpoint is set, or raise ``ConfigError``. Call before any STORE.
-
-    With ``sources``, the stores note each block's namespace even without events.
-    """
-    if not config.endpoint and sources is None:
-        return Events(lambda namespace: tenants.owner_of(namespace.name), lambda: None)
-    stores = [store for store in (blocks.store, blocks.warm, blocks.cold) if store is not None]
-    for store in stores:
-        store.note_sources()
-    sources = sources or Sources(tenants.owner_of)
+def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Callable[[], None]:
+    """Start publishing if an endpoint is set, or raise ``ConfigError``; return what ends it."""
     if not config.endpoint:
-        return Events(sources.owner_of, lambda: None)
+        return lambda: None
+    stores = [store for store in (blocks.store, blocks.warm, blocks.cold) if store is not None]
     try:
         from dpu_agent.events.publisher import EventPublisher
         from dpu_agent.events.teller import EventTeller
@@ -62,8 +40,7 @@ def open_events(
         hashes=config.hashes,
         as_maps=config.batches == "maps",
     )
-    publisher = EventPublisher(config, teller)
-    return Events(sources.owner_of, publisher.close)
+    return EventPublisher(config, teller).close
 
 
 def _present_in(stores: list[BlockStore]) -> PresentBlocks:

@@ -10,7 +10,7 @@ import numpy as np
 from dpu_agent.cache._presence_kernels import Changes
 from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.events.event_log import EventLog, Numbered
-from dpu_agent.events.sources import Sources
+from dpu_agent.tenants.sources import Sources
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.events.wire import cleared_event, encode_batch, removed_event, stored_event
 

@@ -129,7 +129,7 @@ _MEANINGS = {
             "`space`, early so that nvme does not fill up"
         ),
         "kvlane_evicted_persistent_blocks_total": (
-            "blocks evicted from nvme that were stored as persistent since the agent's start"
+            "blocks evicted from nvme that were stored as persistent"
         ),
         "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
         "kvlane_dropped_blocks_total tier": (

@@ -22,7 +22,6 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
 from dpu_agent.durability.policy_memory import PolicyMemory
 from dpu_agent.events.opening import compile_events, open_events
-from dpu_agent.events.sources import Sources
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.metrics.figures import AgentFigures
 from dpu_agent.metrics.server import MetricsServer
@@ -35,7 +34,8 @@ from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.sources import Sources
+from dpu_agent.tenants.table import Tenants
 from dpu_agent.tracing import CommandSpans
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.errors import ConfigError
@@ -154,11 +154,10 @@ def _run(
         tenants = Tenants(config.tenants)
         tiers = open_tiers(devices, config, tenants, learnt, time.monotonic_ns)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
-        sources = Sources(tenants.owner_of) if config.cluster.listen else None
-        events = open_events(config.events, tiers.ports[0], tenants, sources)
-        undo.callback(events.close)
-        new_member = _open_cluster(config, tiers, sources, undo) if sources else None
-        opened = _Opened(tiers, learnt, events.owner_of, new_member, offload, guard, reloader)
+        sources = tenants.sources
+        undo.callback(open_events(config.events, tiers.ports[0], sources))
+        new_member = _open_cluster(config, tiers, sources, undo) if config.cluster.listen else None
+        opened = _Opened(tiers, learnt, sources.owner_of, new_member, offload, guard, reloader)
         _log.info("%d data workers", len(devices))
         try:
             return asyncio.run(

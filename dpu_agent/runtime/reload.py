@@ -14,7 +14,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.tenant_names import names_of
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.table import Tenants
 from kvlane.errors import ConfigError
 
 if TYPE_CHECKING:

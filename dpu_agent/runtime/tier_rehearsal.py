@@ -51,6 +51,8 @@ class _Memory:
     def bury(self, keys: Sequence[bytes]) -> int:  # noqa: ARG002
         return self._complete([])
 
+    mark = bury
+
     def _complete(self, locations: list[int]) -> int:
         self._tickets += 1
         lengths = tuple(len(self._blocks[location]) for location in locations)

@@ -20,14 +20,14 @@ from kvlane.native.rawmem import copy
 
 @dataclass(eq=False, slots=True)
 class Pending:
-    """A record or tombstone that waits to be written."""
+    """A record, tombstone or mark that waits to be written."""
 
     ticket: Ticket
     index: int
     """The item's position in its ticket."""
     durable: bool
     record: Record | None = None
-    """None for a tombstone."""
+    """None for a tombstone or mark."""
     ends: int = NOWHERE
     """The location of the record that a tombstone ends, or of a copy's source."""
     exact: bool = False
@@ -36,6 +36,8 @@ class Pending:
     """A copy keeps the sequence number of its source."""
     held: Segment | None = None
     """The segment of a tombstone's record. If it were freed early, a copy could reappear."""
+    marks: bytes = b""
+    """The key of a mark, which makes the record with that key and ``sequence`` persistent."""
 
     def finish(self, status: ItemStatus, location: int = NOWHERE, length: int = 0) -> None:
         """Report the item's result to its ticket, and release the held segment."""
@@ -58,9 +60,8 @@ class Placed:
 
     @property
     def entry_count(self) -> int:
-        """A block has an entry even if it ends nothing."""
-        block = self.item.record is not None
-        return max(len(self.shadows), 1) if block else len(self.shadows)
+        """A block or mark has an entry even if it ends nothing."""
+        return max(len(self.shadows), self.item.record is not None or bool(self.item.marks))
 
 
 def batch_nbytes(placed: Sequence[Placed]) -> int:
@@ -84,6 +85,10 @@ def entries_of(placed: Sequence[Placed], next_sequence: int) -> Any:
                 row["kind"], row["key"] = layout.EntryKind.BLOCK, np.void(record.key)
                 row["tag"], row["length"] = np.void(record.tag), record.length
                 row["checksum"], row["encoding"] = record.checksum, record.encoding
+                row["tenant"], row["flags"] = record.tenant, record.flags
+            elif each.item.marks:
+                row["kind"], row["key"] = layout.EntryKind.MARK, np.void(each.item.marks)
+                row["flags"] = layout.EntryFlags.PERSISTENT
             at += 1
     return entries
 

@@ -19,7 +19,7 @@ from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, padded
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
-from dpu_agent.segments.segment_table import Segment, emptiest, victims
+from dpu_agent.segments.segment_table import DESCRIBING, Segment, emptiest, victims
 from dpu_agent.segments.state import LogState, write_superblock
 from dpu_agent.segments.tickets import Ticket
 
@@ -84,7 +84,7 @@ class Compactor:
         """Return whether there is room to move the whole segment; a part would free nothing."""
         with self._log.lock:
             table = self._log.table
-            entries = sum(1 for _ in table.live(victim)) + len(table.needed_shadows(victim))
+            entries = sum(1 for _ in table.live(victim)) + table.needed_entries(victim)
             batches = 2 + victim.live_bytes // BATCH_BYTES + entries // layout.MAX_ENTRIES_PER_BATCH
             headers = entries * layout.ENTRY.itemsize + batches * PAGE_BYTES
             room = self._appenders[victim.directory].room_for_moves()
@@ -100,6 +100,7 @@ class Compactor:
             if not chosen:
                 if not refused:
                     self._carry_shadows(victim)
+                    self._carry_marks(victim)
                 return moved
             step = self._move(victim, chosen, refused)
             if step < 0:
@@ -145,9 +146,7 @@ class Compactor:
             elif status is not ItemStatus.OK:
                 refused.add(location)
             else:
-                key, tag = entry["key"].tobytes(), entry["tag"].tobytes()
-                length, checksum = int(entry["length"]), int(entry["checksum"])
-                record = Record(key, place, length, checksum, tag, int(entry["encoding"]))
+                record = Record(entry["key"].tobytes(), place, *entry[DESCRIBING].item())
                 items.append((location, record, int(entry["sequence"])))
         if not items:
             return 0
@@ -172,6 +171,24 @@ class Compactor:
                     if status in (ItemStatus.OK, ItemStatus.NOT_FOUND):
                         rows = victim.entries.rows
                         rows["shadow"][rows["shadow"] == shadow] = NOWHERE
+
+    def _carry_marks(self, victim: Segment) -> None:
+        """Write the segment's marks again, as far as their records live."""
+        appender = self._appenders[victim.directory]
+        with self._log.lock:
+            ordinals = [ordinal for ordinal, _ in self._log.table.needed_marks(victim)]
+            marks = victim.entries.rows[ordinals][["key", "sequence"]].tolist()
+
+        def put(ticket: Ticket) -> None:
+            for index, (key, sequence) in enumerate(marks):
+                appender.put(Pending(ticket, index, True, exact=True, sequence=sequence, marks=key))
+            appender.pump()
+
+        statuses = self._await(len(marks), put).statuses if marks else ()
+        with self._log.lock:
+            for ordinal, status in zip(ordinals, statuses, strict=True):
+                if status is ItemStatus.OK:
+                    victim.entries.rows["kind"][ordinal] = layout.EntryKind.TOMBSTONE
 
     def _write(
         self, victim: Segment, items: Sequence[tuple[int, Record | None, int]]
@@ -223,7 +240,7 @@ class Compactor:
 
     def _is_empty(self, segment: Segment) -> bool:
         is_used = segment.holders or segment.unfollowed or segment.live_bytes
-        return segment.is_settled and not is_used and not self._log.table.needed_shadows(segment)
+        return segment.is_settled and not is_used and not self._log.table.needed_entries(segment)
 
     def _mark_free(self, segment: Segment) -> None:
         write_superblock(self._log, segment, SegmentState.FREE)

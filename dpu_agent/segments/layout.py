@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,9 @@ from kvlane.errors import StorageFormatError
 from kvlane.limits import KEY_BYTES
 
 PAGE_BYTES = 4096
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+READ_VERSIONS = (1, FORMAT_VERSION)
+"""Version 1 has zeros in the fields that version 2 has added. One segment may have both."""
 SUPERBLOCK_MAGIC = int.from_bytes(b"KVSG", "little")
 BATCH_MAGIC = int.from_bytes(b"KVSB", "little")
 LOG_ID_BYTES = 16
@@ -54,6 +56,17 @@ class EntryKind(IntEnum):
     BLOCK = 1
     TOMBSTONE = 2
     """An entry without payload, which only ends the record that it shadows."""
+    MARK = 3
+    """An entry without payload, which adds its flags to the record of its key and sequence."""
+
+
+class EntryFlags(IntFlag):
+    """What is known of a record."""
+
+    NONE = 0
+    PERSISTENT = 1
+    UNSURE = 2
+    """The record stems from version 1, which does not say whether it is persistent."""
 
 
 _CHECKSUM_AT = 124
@@ -70,14 +83,16 @@ SUPERBLOCK = np.dtype(
             "incarnation",
             "revision",
             "end",
+            "stripes",
             "checksum",
         ],
-        "formats": ["<u4", "<u2", "u1", "<u8", "V16", "<u8", "<u8", "<u8", "<u4"],
-        "offsets": [0, 4, 6, 8, 16, 32, 40, 48, _CHECKSUM_AT],
+        "formats": ["<u4", "<u2", "u1", "<u8", "V16", "<u8", "<u8", "<u8", "V16", "<u4"],
+        "offsets": [0, 4, 6, 8, 16, 32, 40, 48, 56, _CHECKSUM_AT],
         "itemsize": 128,
     }
 )
-"""The superblock with the higher ``revision`` is current. All bytes before ``end`` are durable."""
+"""The superblock with the higher ``revision`` is current. All bytes before ``end`` are durable.
+``stripes`` is room for a geometry of parity; zeros mean a plain file."""
 
 BATCH_HEADER = np.dtype(
     {
@@ -103,15 +118,24 @@ BATCH_HEADER = np.dtype(
 ``revision`` is that of the superblock under which it was written."""
 
 ENTRY = np.dtype(
-    {
-        "names": ["key", "tag", "sequence", "shadow", "length", "checksum", "kind", "encoding"],
-        "formats": ["V32", "V16", "<u8", "<u8", "<u4", "<u4", "u1", "<u2"],
-        "offsets": [0, 32, 48, 56, 64, 68, 72, 74],
-        "itemsize": 96,
-    }
+    [
+        ("key", "V32"),
+        ("tag", "V16"),
+        ("sequence", "<u8"),
+        ("shadow", "<u8"),  # the location of the record that this one ends, or 0
+        ("length", "<u4"),
+        ("checksum", "<u4"),
+        ("kind", "u1"),
+        ("flags", "u1"),
+        ("encoding", "<u2"),
+        ("reserved", "<u4"),
+        ("tenant", "<u8"),  # 0 = not known
+        ("expires_ms", "<u8"),  # room for a time since 1970; 0 = never
+    ]
 )
-"""``shadow`` is the location of the record that this one ends, or 0."""
+_NEWER = "was written by a newer kvlane ({}); use that, or another directory"
 
+assert ENTRY.itemsize == 96
 assert ENTRY["key"].itemsize == KEY_BYTES  # the format is fixed, whatever the limit becomes
 
 
@@ -170,6 +194,8 @@ def _parse_superblock(page: bytes) -> Superblock | None:
         )
     if zlib.crc32(page[:_CHECKSUM_AT]) != row["checksum"] or row["state"] > SegmentState.SEALED:
         return None
+    if any(row["stripes"].tobytes()):
+        raise StorageFormatError(_NEWER.format("it has stripes"))
     return Superblock(
         state=SegmentState(int(row["state"])),
         segment_bytes=int(row["segment_bytes"]),
@@ -264,7 +290,7 @@ def wanted_header_bytes(page: bytes) -> int:
     if len(page) < PAGE_BYTES:
         return 0
     row = np.frombuffer(page, BATCH_HEADER, 1)[0]
-    if row["magic"] != BATCH_MAGIC or row["version"] != FORMAT_VERSION:
+    if row["magic"] != BATCH_MAGIC or row["version"] not in READ_VERSIONS:
         return 0
     count = int(row["entry_count"])
     return header_nbytes(count) if count <= MAX_ENTRIES_PER_BATCH else 0
@@ -298,6 +324,11 @@ def parse_batch(header: bytes, place: BatchPlace) -> Batch | None:
         return None
     if nbytes < least or place.offset + nbytes > place.segment_bytes:
         return None
+    if row["version"] == 1:
+        entries = entries.copy()
+        entries["flags"] = EntryFlags.UNSURE
+    elif entries["expires_ms"].any() or entries["kind"].max(initial=0) > max(EntryKind):
+        raise StorageFormatError(_NEWER.format("it has expiries or other kinds of records"))
     return Batch(
         offset=place.offset,
         nbytes=nbytes,

@@ -38,6 +38,10 @@ class Record:
     tag: bytes = bytes(TAG_BYTES)
     encoding: int = 0
     """16 bits in which the caller describes the payload's encoding."""
+    tenant: int = 0
+    """64 bits that name the block's tenant; 0 if it is not known."""
+    flags: int = 0
+    """``EntryFlags``."""
 
     def validate(self, max_block_bytes: int) -> None:
         """Raise ``ConfigError`` if the key, tag or payload has an invalid length."""
@@ -68,6 +72,8 @@ class Kept:
     checksum: int
     tag: bytes
     encoding: int
+    tenant: int = 0
+    flags: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,13 +16,13 @@ from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.io_queue import IoQueue, Workers
-from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH
+from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.recovery import resolve
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record, Usage
 from dpu_agent.segments.revival import revive
-from dpu_agent.segments.segment_table import Life, Segment, SegmentTable
+from dpu_agent.segments.segment_table import DESCRIBING, Life, Segment, SegmentTable
 from dpu_agent.segments.state import LogFolder, LogState, usage_of
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
@@ -124,6 +124,22 @@ class SegmentLog:
             ended = self._log.ended
             places = [ended[key] for key in keys if key in ended]
             return self._end(places or [NOWHERE], durable=True)
+
+    def mark(self, keys: Sequence[bytes]) -> int:
+        """Start to note durably that the records of these keys are persistent; return a ticket."""
+        with self._log.lock:
+            self._require_open()
+            ticket = self._log.desk.open(len(keys))
+            for index, key in enumerate(keys):
+                if (found := self._log.table.find(self._log.index.get(key, NOWHERE))) is None:
+                    ticket.finish(index, ItemStatus.NOT_FOUND)
+                    continue
+                segment, entry = found
+                entry["flags"] = EntryFlags.PERSISTENT
+                item = Pending(ticket, index, True, sequence=int(entry["sequence"]), marks=key)
+                self._put_tombstone(item, segment.directory)
+            self._kick()
+            return ticket.number
 
     def poll(self) -> list[Completion]:
         """Return the tickets that have completed since the last call."""
@@ -336,7 +352,7 @@ class SegmentLog:
         return ticket.number
 
     def _put_tombstone(self, item: Pending, home: int) -> None:
-        """Queue a tombstone, in ``home`` if possible. A durable one may use compaction's room."""
+        """Queue an entry, in ``home`` if possible. A durable one may use compaction's room."""
         order = [home, *(n for n in range(len(self._for_callers)) if n != home)]
         kinds = (self._for_callers, self._for_compaction) if item.durable else (self._for_callers,)
         able = (kind[n] for n in order for kind in kinds if kind[n].takes_more)
@@ -373,6 +389,9 @@ def _recovered(
         if len(rows):
             state.next_sequence = max(state.next_sequence, int(rows["sequence"].max()) + 1)
         state.index.update(zip(*table.live_keys(segment), strict=True))
+    for segment in segments:
+        for _, entry in table.needed_marks(segment):
+            entry["flags"] = EntryFlags.PERSISTENT
     log = SegmentLog(state)
     log._resume(opening.reopen(state, segments))
     opening.enrol(volumes, log_id, only_new=False)
@@ -383,5 +402,5 @@ def _recovered(
 def _kept_in(table: SegmentTable, segment: Segment) -> Iterator[Kept]:
     rows = segment.entries.rows
     live = rows[rows["life"] == Life.LIVE]
-    fields = (live[name].tolist() for name in ("length", "checksum", "tag", "encoding"))
+    fields = (live[name].tolist() for name in DESCRIBING)
     return map(Kept, *table.live_keys(segment), *fields)

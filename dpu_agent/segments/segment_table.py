@@ -33,15 +33,20 @@ HELD_ENTRY = np.dtype(
         ("tag", "V16"),
         ("sequence", "<u8"),
         ("shadow", "<u8"),
+        ("tenant", "<u8"),
         ("page", "<u4"),
         ("length", "<u4"),
         ("checksum", "<u4"),
         ("encoding", "<u2"),
         ("kind", "u1"),
+        ("flags", "u1"),
         ("life", "u1"),
     ]
 )
-"""80 bytes of memory for each entry; ``page`` is where the payload begins."""
+"""89 bytes of memory for each entry; ``page`` is where the payload begins."""
+DESCRIBING = ["length", "checksum", "tag", "encoding", "tenant", "flags"]
+"""The last fields of ``Record`` and ``Kept``, in their order."""
+_FROM_FILE = [name for name in HELD_ENTRY.names or () if name not in ("page", "life")]
 
 
 class EntryList:
@@ -64,7 +69,7 @@ class EntryList:
         first, count = self._count, len(entries)
         self._grow_to(first + count)
         rows = self._rows[first : first + count]
-        for name in ("key", "tag", "sequence", "shadow", "length", "checksum", "encoding", "kind"):
+        for name in _FROM_FILE:
             rows[name] = entries[name]
         rows["page"] = np.asarray(offsets) // PAGE_BYTES
         rows["life"] = life
@@ -139,6 +144,8 @@ class SegmentTable:
         """The numbers of the files in use, by directory."""
         self.free: list[list[FreeSegment]] = [[] for _ in range(directories)]
         self.next_incarnation = 1
+        self.index: dict[bytes, int] = {}
+        """Location of the record of each key."""
 
     def add(self, segment: Segment) -> None:
         """Register a segment as in use."""
@@ -191,9 +198,22 @@ class SegmentTable:
         found: list[int] = shadows[needed].tolist()
         return found
 
+    def needed_marks(self, segment: Segment) -> list[tuple[int, Any]]:
+        """Return the ordinal of each mark of a segment whose record lives, with that record."""
+        rows, needed = segment.entries.rows, []
+        for ordinal in np.flatnonzero(rows["kind"] == layout.EntryKind.MARK).tolist():
+            found = self.find(self.index.get(rows["key"][ordinal].tobytes(), NOWHERE))
+            if found is not None and found[1]["sequence"] == rows["sequence"][ordinal]:
+                needed.append((ordinal, found[1]))
+        return needed
+
+    def needed_entries(self, segment: Segment) -> int:
+        """Count the shadows and marks that must be written elsewhere before a segment is free."""
+        return len(self.needed_shadows(segment)) + len(self.needed_marks(segment))
+
     def weight(self, segment: Segment) -> int:
         """Bytes that must be written elsewhere before a segment is free."""
-        return segment.live_bytes + len(self.needed_shadows(segment)) * layout.ENTRY.itemsize
+        return segment.live_bytes + self.needed_entries(segment) * layout.ENTRY.itemsize
 
     def live_keys(self, segment: Segment) -> tuple[list[bytes], list[int]]:
         """Keys and locations of the live records of a segment."""

@@ -75,8 +75,6 @@ class LogState:
     table: SegmentTable
     directories: list[LogFolder]
     desk: TicketDesk
-    index: dict[bytes, int] = field(default_factory=dict)
-    """Location of the record of each key."""
     writing: set[bytes] = field(default_factory=set)
     """Keys with an unfinished append. Another append of such a key waits."""
     ended: dict[bytes, int] = field(default_factory=dict)
@@ -86,6 +84,11 @@ class LogState:
     moved: list[tuple[int, int]] = field(default_factory=list)
     counters: Counters = field(default_factory=Counters)
     next_sequence: int = 1
+
+    @property
+    def index(self) -> dict[bytes, int]:
+        """Location of the record of each key."""
+        return self.table.index
 
     def segments_left(self, directory: LogFolder) -> int:
         """Return how many more segments may be opened, in free files or new ones."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer
-from dpu_agent.segments.layout import FORMAT_VERSION, LOG_ID_BYTES, PAGE_BYTES
+from dpu_agent.segments.layout import FORMAT_VERSION, LOG_ID_BYTES, PAGE_BYTES, READ_VERSIONS
 from kvlane.errors import ConfigError, StorageError, StorageFormatError
 
 _log = logging.getLogger(__name__)
@@ -255,7 +255,7 @@ def _parse_manifest(text: bytes, path: Path) -> Manifest:
         raise StorageFormatError(f"{path}: not a manifest of kvlane ({error})") from error
     if not ours or not known:
         raise StorageFormatError(f"{path}: not a manifest of kvlane; name another directory")
-    if manifest.format != FORMAT_VERSION:
+    if manifest.format not in READ_VERSIONS:
         raise StorageFormatError(
             f"{path}: format {manifest.format}, this kvlane has {FORMAT_VERSION}; use the kvlane "
             f"that wrote it, or another directory"

@@ -6,6 +6,7 @@ A block store holds the metadata, and a parallel array maps each slot to a locat
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
@@ -14,12 +15,13 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import choose_victims, peek, unpin_held
 from dpu_agent.cache.index import key_words
-from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
-from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, key_rows
-from dpu_agent.tiers.medium import Medium, RecentMoves, Removals, Told, newest_of
+from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, key_rows, reserve_for, soonest
+from dpu_agent.tiers.medium import DurableNotes, Medium, RecentMoves, Told, newest_of
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
@@ -28,6 +30,7 @@ _LEAVING_FOR_ONE = 2
 _MOST_REFUSED = 64
 """The most refused blocks that one retry evicts for; their arrival caused evictions already."""
 _LOADED_AT_ONCE = 4096
+_PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
 
 
 class _Copy(NamedTuple):
@@ -37,6 +40,13 @@ class _Copy(NamedTuple):
     length: int
     checksum: int
     is_promised: bool
+
+
+class TenantIds(NamedTuple):
+    """Translates between the owners of a running agent and the ids that the files record."""
+
+    id_of: Callable[[int], int] = lambda _owner: 0
+    owner_of: Callable[[int], int] = lambda _id: ANYBODY
 
 
 class ColdTier(LowerTier):
@@ -51,6 +61,7 @@ class ColdTier(LowerTier):
         takes_blocks: Callable[[], bool] = lambda: True,
         has_room: Callable[[], bool] = lambda: True,
         is_squeezed: Callable[[], bool] = lambda: False,
+        promised: Mask | None = None,
     ) -> None:
         """The callbacks connect the tier to its medium's space management.
 
@@ -58,23 +69,25 @@ class ColdTier(LowerTier):
         evict before a write even though slots are free. While ``takes_blocks()`` is false, nothing
         is written or evicted. While ``has_room()`` is false, the medium would refuse writes.
         While ``is_squeezed()`` is true, no block that may be persistent is evicted for space.
+        ``promised`` gets the marks of the persistent blocks' slots, for the eviction policy.
         """
         self.store = store
         self._medium = medium
         self._full = full
-        self._removals = Removals(medium, self._make_room)
+        self._removals = DurableNotes(medium.bury, self._make_room)
+        self._marks = DurableNotes(medium.mark, full)
+        self.tenants = TenantIds()
         self._is_short = is_short
         self._takes_blocks = takes_blocks
         self._has_room, self._is_squeezed = has_room, is_squeezed
-        self._recovered = np.zeros(store.capacity_blocks, np.bool_)
-        """Marks the blocks of an earlier start; files do not say which of them are persistent."""
+        self._unsure = np.zeros(store.capacity_blocks, np.bool_)
+        """Marks the blocks from files of version 1, which may be persistent."""
         self._locations = np.full(store.capacity_blocks, NOWHERE, np.int64)
         self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the slots whose last read failed with an I/O error. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
-        self._promised = np.zeros(store.capacity_blocks, np.bool_)
-        """Marks the slots whose blocks were stored as persistent since the agent started."""
+        self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
         self._moves = RecentMoves()
@@ -84,7 +97,7 @@ class ColdTier(LowerTier):
     def load(self, kept: Iterable[Kept], now: int) -> int:
         """Index the medium's existing blocks in batches; delete and count any that do not fit."""
         useless = 0
-        waiting = iter(kept)
+        waiting = iter(sorted(kept, key=lambda each: not each.flags & _PERSISTENT))
         while some := list(islice(waiting, _LOADED_AT_ONCE)):
             unfit = self._load_some(some, now)
             self._forget(unfit)
@@ -97,9 +110,14 @@ class ColdTier(LowerTier):
         fits = fits[: self.store.free_blocks]
         keys = key_rows([each.key for each in fits])
         lengths = np.array([each.length for each in fits], np.int64)
-        slots, _ = self.store.reserve(keys, lengths)
+        owners = np.array([self.tenants.owner_of(each.tenant) for each in fits], np.int64)
+        slots, _ = reserve_for(self.store, keys, lengths, owners)
         has_slot = slots >= 0
-        self._recovered[slots[has_slot]] = True
+        flags = np.array([each.flags for each in fits], np.uint8)[has_slot]
+        self._promised[slots[has_slot]], self._unsure[slots[has_slot]] = (
+            flags & _PERSISTENT,
+            flags & _UNSURE,
+        )
         self._locations[slots[has_slot]] = np.array([each.location for each in fits])[has_slot]
         checksums = np.array([each.checksum for each in fits], np.uint32)
         self.store.publish(slots[has_slot], checksums[has_slot], now)
@@ -152,10 +170,15 @@ class ColdTier(LowerTier):
         """Return the location of a pinned block on the medium."""
         return int(self._locations[slot])
 
-    def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:  # noqa: ARG002
-        """Append blocks to the medium durably; return a ticket."""
+    def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
+        """Append blocks to the medium durably, with their tenants; return a ticket."""
+        described, owners = [], self.store.owners(np.array(slots)).tolist()
+        for record, slot, owner in zip(records, slots, owners, strict=True):
+            was_promised = slot in self._former and self._former[slot].is_promised
+            self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
+            described.append(replace(record, tenant=self.tenants.id_of(owner), flags=flags))
         turn = self._moves.begin()
-        ticket = self._medium.append(records, durable=True)
+        ticket = self._medium.append(described, durable=True)
         self._turns[ticket] = turn
         return ticket
 
@@ -171,7 +194,6 @@ class ColdTier(LowerTier):
             former = self._former.pop(slot, None)
             if was_written and not was_deleted:
                 self._publish(slot, places[position], checksum, now)
-                self._promised[slot] = former is not None and former.is_promised
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
                 self._promised[slot], self.unreadable[slot] = former.is_promised, True
@@ -181,6 +203,7 @@ class ColdTier(LowerTier):
                     self._forget([former.location])
                 if was_written:
                     useless.append(places[position])
+                self._promised[slot] = False
                 self.store.abort(np.array([slot]))
         self._forget(useless)
 
@@ -213,15 +236,26 @@ class ColdTier(LowerTier):
         """Return which keys have a copy here whose last read did not fail."""
         return super().has(keys) & ~self._are_doubtful(keys)
 
-    def promise(self, keys: KeyArray) -> None:
-        """Mark blocks as persistent. They can still be evicted, but that is counted."""
+    def promise(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+        """Mark pinned blocks as persistent, in the files too, and then call ``tell()``."""
         slots = self._slots_of(keys)
-        self._promised[slots[slots >= 0]] = True
+        is_new = (slots >= 0) & ~self._promised[slots]
+
+        def end(_is_durable: bool) -> None:
+            # Without its mark a block still survives a crash, and only loses its rank.
+            there = self._slots_of(keys[is_new])
+            self._promised[there[there >= 0]] = True
+            tell()
+
+        if is_new.any():
+            self._marks.begin(key_names(keys[is_new]), end)
+        else:
+            tell()
 
     def may_be_promised(self, keys: KeyArray) -> Mask:
-        """Return which blocks are persistent, or stem from an earlier start. Thread-safe."""
+        """Return which blocks are persistent, or stem from version 1. Thread-safe."""
         slots = self._slots_of(keys)
-        found: Mask = (slots >= 0) & (self._promised[slots] | self._recovered[slots])
+        found: Mask = (slots >= 0) & (self._promised[slots] | self._unsure[slots])
         return found
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
@@ -252,7 +286,7 @@ class ColdTier(LowerTier):
             self._medium.delete(locations, durable=False)
 
     def bury(self, keys: KeyArray, told: Told) -> None:
-        """Make the removal of these keys durable; see ``Removals.begin``."""
+        """Make the removal of these keys durable; see ``DurableNotes.begin``."""
         self._removals.begin(key_names(keys), told)
 
     def _make_room(self, blocks: int = 1) -> None:
@@ -263,23 +297,24 @@ class ColdTier(LowerTier):
         self._full()
 
     def next_try_in_ns(self) -> int | None:
-        """Return the delay until removals are retried; compaction may never wake the thread."""
-        return self._removals.next_try_in_ns()
+        """Return the delay until notes are retried; compaction may never wake the thread."""
+        return soonest(self._removals.next_try_in_ns(), self._marks.next_try_in_ns())
 
     def poll(self, finish: Callable[[Completion], bool], now: int) -> bool:
-        """Retry removals, report completions and follow compaction's moves.
+        """Retry notes, report completions and follow compaction's moves.
 
         A block may move before its write is reported, so moves are fetched before completions and
         applied after them. Only the next fetch acknowledges moves, hence the loop.
         """
         self._removals.try_again(now)
+        self._marks.try_again(now)
         worked = False
         while True:
             moved = self._medium.moved()
             for done in self._medium.poll():
                 worked = True
-                if not finish(done):
-                    self._removals.finish(done)
+                if not (finish(done) or self._removals.finish(done)):
+                    self._marks.finish(done)
             if not moved:
                 return worked
             self._follow(moved)
@@ -287,7 +322,7 @@ class ColdTier(LowerTier):
     def _evict(self, most: int) -> None:
         leaving = choose_victims(self.store.arrays, most)
         slots, generations = leaving.slots, leaving.generations
-        stays = (self._promised[slots] | self._recovered[slots]) & self._is_squeezed()
+        stays = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
         self._discard_evicted(slots[~stays])
         unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
         unpin_held(self.store.arrays, slots[stays], generations[stays], False)
@@ -300,5 +335,5 @@ class ColdTier(LowerTier):
         """Reset slots, and return the locations that they referred to."""
         places = dict.fromkeys(self._locations[slots].tolist())
         self._locations[slots] = NOWHERE
-        self._promised[slots] = self._recovered[slots] = self.unreadable[slots] = False
+        self._promised[slots] = self._unsure[slots] = self.unreadable[slots] = False
         return [place for place in places if place != NOWHERE]

@@ -91,7 +91,9 @@ def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
         if stored:
             tag = target[:HEADER_BYTES].tobytes()
             checksum = crc32(0, base + at, stored)
-            record = Record(record.key, base + at, stored, checksum, tag, ZSTD)
+            record = Record(
+                record.key, base + at, stored, checksum, tag, ZSTD, record.tenant, record.flags
+            )
             at += padded(stored)
         records.append(record)
     return records
@@ -196,6 +198,10 @@ class CompressedMedium:
     def bury(self, keys: Sequence[bytes]) -> int:
         """Forward a durable removal to the log and return a ticket."""
         return self._pass_on(self._medium.bury(keys))
+
+    def mark(self, keys: Sequence[bytes]) -> int:
+        """Forward marks to the log and return a ticket."""
+        return self._pass_on(self._medium.mark(keys))
 
     def _pass_on(self, inner: int) -> int:
         """Return a ticket that completes with the log's ticket ``inner``."""

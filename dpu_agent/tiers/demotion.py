@@ -21,6 +21,7 @@ from dpu_agent.cache._demotion_kernels import (
 )
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Completion, ItemStatus, Record
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers.eviction import TierPair, keys_of, reserve_blocks, select
@@ -45,6 +46,7 @@ class _Copying:
     blocks: Victims
     lower_slots: SlotArray
     evicts: bool
+    flags: int
     keepers: list[_Keeper] = field(default_factory=list)
 
     @property
@@ -64,11 +66,6 @@ class _Keeper:
     def wait_for(self, copying: _Copying) -> None:
         copying.keepers.append(self)
         self.missing += 1
-
-    def end(self) -> None:
-        self.tell()
-        if self.copies is not None:
-            self.copies.end()
 
 
 class Demotions:
@@ -137,24 +134,28 @@ class Demotions:
         """Copy down the blocks that have no copy; call ``tell()`` when all writes have ended."""
         known = self._lower.has(keys)
 
-        def promise() -> None:
-            if persistent:
-                self._lower.promise(keys)
-            tell()
-
         copies = Held(self._lower.store)
         copies.add(keys[known])
-        keeper = _Keeper(promise, copies)
+
+        def release_after(last: Callable[[], None]) -> None:
+            last()
+            copies.end()
+
+        end = partial(release_after, tell)
+        keeper = _Keeper(partial(self._lower.promise, keys, end) if persistent else end, copies)
         if self._await_pending(keys[~known], keeper):
             # Check again afterwards: a block may have been deleted and stored anew.
-            keeper.tell = partial(self.keep, keys, tell, persistent=persistent)
+            keeper.tell = partial(
+                release_after, partial(self.keep, keys, tell, persistent=persistent)
+            )
         uncopied = sorted(set(key_names(keys[~known])).difference(self._copying_of))
         if uncopied:
             slots = hold(self._upper.arrays, key_words(key_rows(uncopied)))
-            if begun := self._copy(describe(self._upper.arrays, slots[slots >= 0]), evicts=False):
+            blocks = describe(self._upper.arrays, slots[slots >= 0])
+            if begun := self._copy(blocks, evicts=False, flags=persistent * EntryFlags.PERSISTENT):
                 keeper.wait_for(begun)
         if keeper.missing == 0:
-            keeper.end()
+            keeper.tell()
 
     def after_copies(self, keys: KeyArray, tell: Callable[[], None]) -> None:
         """Call ``tell()`` when the pending writes of these blocks have ended."""
@@ -167,7 +168,7 @@ class Demotions:
             keeper.wait_for(copying)
         return bool(pending)
 
-    def _copy(self, blocks: Victims, *, evicts: bool) -> _Copying | None:
+    def _copy(self, blocks: Victims, *, evicts: bool, flags: int = 0) -> _Copying | None:
         """Start writing pinned blocks; return None if the lower tier has no slot for any."""
         owners = self._upper.owners(blocks.slots)
         slots = self._lower.reserve(keys_of(blocks), blocks.lengths, owners)
@@ -175,7 +176,7 @@ class Demotions:
         self._figures.dropped += self._pair.unpin(blocks, ~fits, evict=evicts)
         if not fits.any():
             return None
-        copying = _Copying(select(blocks, fits), slots[fits], evicts)
+        copying = _Copying(select(blocks, fits), slots[fits], evicts, flags)
         self._copying_of.update(dict.fromkeys(copying.keys, copying))
         if self._refused:
             self._refused.append(copying)
@@ -186,7 +187,8 @@ class Demotions:
     def _start(self, copying: _Copying) -> None:
         blocks = copying.blocks
         columns = self._pair.addresses(blocks.slots), blocks.lengths, blocks.checksums
-        records = list(map(Record, copying.keys, *(column.tolist() for column in columns)))
+        new_record = partial(Record, flags=copying.flags)
+        records = list(map(new_record, copying.keys, *(column.tolist() for column in columns)))
         self._tickets[self._lower.write(records, copying.lower_slots.tolist())] = copying
 
     def next_look_in_ns(self) -> int | None:
@@ -229,7 +231,7 @@ class Demotions:
         exists = are_there(self._upper.arrays, blocks.slots, blocks.generations)
         waits = exists & self._to_wait(done.statuses, now)
         if waits.any():
-            rest = _Copying(select(blocks, waits), slots[waits], evicts)
+            rest = _Copying(select(blocks, waits), slots[waits], evicts, copying.flags)
             for keeper in copying.keepers:
                 keeper.wait_for(rest)
             self._refused.append(rest)
@@ -256,4 +258,4 @@ class Demotions:
                 keeper.copies.add(keys_of(copying.blocks))
             keeper.missing -= 1
             if keeper.missing == 0:
-                keeper.end()
+                keeper.tell()

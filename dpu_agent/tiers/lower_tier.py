@@ -73,8 +73,9 @@ class LowerTier(ABC):
     def end_read(self, done: Completion, slots: Sequence[int]) -> None:  # noqa: B027
         """Record which of the pinned blocks were readable."""
 
-    def promise(self, keys: KeyArray) -> None:  # noqa: B027
-        """Record that a host stored these blocks as persistent."""
+    def promise(self, keys: KeyArray, tell: Callable[[], None]) -> None:  # noqa: ARG002
+        """Record that a host stored these blocks as persistent, then call ``tell()``."""
+        tell()
 
     def remove(self, keys: KeyArray, now: int) -> Mask:  # noqa: ARG002
         """Delete blocks; return which of them existed."""

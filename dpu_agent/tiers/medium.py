@@ -11,7 +11,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 
 Told = Callable[[bool], None]
-"""A callback that receives whether a removal is durable."""
+"""A callback that receives whether a removal or mark is durable."""
 
 _TRY_AGAIN_NS = 10_000_000
 
@@ -34,6 +34,9 @@ class Medium(Protocol):
     def bury(self, keys: Sequence[bytes]) -> int:
         """Make all earlier deletions of these keys durable."""
 
+    def mark(self, keys: Sequence[bytes]) -> int:
+        """Note durably that the blocks of these keys are persistent."""
+
     def poll(self) -> Sequence[Completion]:
         """Return the completions since the last call."""
 
@@ -52,57 +55,57 @@ class PollableMedium(Medium, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class _Removal:
+class _Note:
     keys: Sequence[bytes]
     told: Told
     due: int | None = None
     """The deadline, which is set at the first retry."""
 
 
-class Removals:
-    """Makes DELETEs durable, retrying while the medium is full. Unlike an evicted block, a deleted
-    block must not reappear after a crash."""
+class DurableNotes:
+    """Writes entries without payload, retrying while the medium is full: the removals of DELETEs,
+    whose blocks must not reappear after a crash, or the marks of persistent blocks."""
 
-    def __init__(self, medium: Medium, full: Callable[[], None]) -> None:
-        """``full()`` is called when the medium refuses a removal for lack of space."""
-        self._medium = medium
+    def __init__(self, write: Callable[[Sequence[bytes]], int], full: Callable[[], None]) -> None:
+        """``write`` is a medium's ``bury`` or ``mark``; ``full()`` follows a lack of space."""
+        self._write = write
         self._full = full
-        self._tickets: dict[int, _Removal] = {}
-        self._waiting: list[_Removal] = []
+        self._tickets: dict[int, _Note] = {}
+        self._waiting: list[_Note] = []
 
     def begin(self, keys: Sequence[bytes], told: Told) -> None:
-        """Make earlier deletions of these keys durable, then call ``told(succeeded)``."""
-        self._start(_Removal(keys, told))
+        """Write the entries of these keys, then call ``told(succeeded)``."""
+        self._start(_Note(keys, told))
 
-    def _start(self, removal: _Removal) -> None:
-        self._tickets[self._medium.bury(removal.keys)] = removal
+    def _start(self, note: _Note) -> None:
+        self._tickets[self._write(note.keys)] = note
 
     def try_again(self, now: int) -> None:
-        """Retry refused removals, and fail those past their deadline."""
+        """Retry refused notes, and fail those past their deadline."""
         waiting, self._waiting = self._waiting, []
-        for removal in waiting:
-            if removal.due is None:
-                self._start(replace(removal, due=now + LONGEST_WAIT_NS))
-            elif now < removal.due:
-                self._start(removal)
+        for note in waiting:
+            if note.due is None:
+                self._start(replace(note, due=now + LONGEST_WAIT_NS))
+            elif now < note.due:
+                self._start(note)
             else:
-                removal.told(False)
+                note.told(False)
 
     def next_try_in_ns(self) -> int | None:
         """Return the delay until the next retry, or None."""
         return _TRY_AGAIN_NS if self._waiting else None
 
     def finish(self, done: Completion) -> bool:
-        """Handle a completion; return False if its ticket is not a removal's."""
-        removal = self._tickets.pop(done.ticket, None)
-        if removal is None:
+        """Handle a completion; return False if its ticket is not a note's."""
+        note = self._tickets.pop(done.ticket, None)
+        if note is None:
             return False
         left = {status for status in done.statuses if status not in _SETTLED}
         if left == {ItemStatus.NO_SPACE}:
-            self._waiting.append(removal)
+            self._waiting.append(note)
             self._full()
         else:
-            removal.told(not left)
+            note.told(not left)
         return True
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from dpu_agent.cache.policy.base import EvictionPolicy
+from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
@@ -22,7 +23,7 @@ from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.cold_tier import ColdTier
+from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
 from dpu_agent.tiers.encoded_block import RAW, as_blocks
 from dpu_agent.tiers.figures import TierFigures
@@ -162,6 +163,7 @@ class NvmeTier:
         seed: int,
         clock: Clock,
         new_policy: Callable[[str, int], EvictionPolicy] = make_policy,
+        tenants: TenantIds | None = None,
     ) -> None:
         """``address`` is the start of the upper tier's memory; ``seed`` goes to ``BlockStore``.
         Raises ``ConfigError`` or ``StorageError`` if a directory is unusable."""
@@ -178,10 +180,12 @@ class NvmeTier:
             slots = max(1, config.capacity_bytes // mean_bytes) * len(log_config.directories)
             if compresses or compressed:
                 slots *= _COMPRESSED_FACTOR
-            policy = new_policy(config.policy, slots)
+            promised = np.zeros(slots, np.bool_)
+            policy = persistent_last(new_policy(config.policy, slots), promised)
             self.store = BlockStore(
                 capacity_blocks=slots, block_bytes=size, policy=policy, seed=seed
             )
+            self.store.note_sources()
             codec = partial(BlockCodec, config.compression_level, config.element_bytes, size)
             self._medium = CompressedMedium(
                 log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
@@ -196,7 +200,9 @@ class NvmeTier:
                 log.takes_appends,
                 log.has_room,
                 lambda: room.was_squeezed,
+                promised,
             )
+            self._tier.tenants = tenants or TenantIds()
             lost = self._tier.load(as_blocks(kept), clock())
             undo.pop_all()
         recovered = self.store.stats().blocks

@@ -171,7 +171,6 @@ class StackedMover:
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy blocks through the middle tier to the lowest, unless they are there already."""
         has_copy = self._lower.lower.has(keys)
-        self._lower.keep(keys[has_copy], lambda: None, persistent=persistent)
         # Without pins, a full tier could evict these copies to make room for the rest.
         copies = self._lower.hold_copies(keys[has_copy])
 
@@ -179,7 +178,8 @@ class StackedMover:
             tell()
             copies.end()
 
-        self._passages.begin(keys[~has_copy], partial(self._sink, copies, persistent), end)
+        promise = partial(self._lower.lower.promise, keys[has_copy], end) if persistent else end
+        self._passages.begin(keys[~has_copy], partial(self._sink, copies, persistent), promise)
 
     def hold_copies(self, keys: KeyArray) -> Held:
         """Pin the lowest tier's copies of these blocks."""

@@ -26,7 +26,7 @@ from dpu_agent.security.policy import parse_policy, read_policy_file
 from dpu_agent.segments import layout
 from dpu_agent.segments.opening import agree_on_log
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.nvme import log_config_of
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions

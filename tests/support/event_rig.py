@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.events.sources import Sources
 from dpu_agent.events.teller import EventTeller
+from dpu_agent.tenants.sources import Sources
 from kvlane.namespace import Namespace
 from tests.support.blocks import random_keys
 
@@ -26,7 +25,7 @@ class Rig:
     ) -> None:
         self.store = BlockStore(capacity_blocks=8, block_bytes=128, policy=LruPolicy(8), seed=1)
         self.store.note_sources()
-        self.sources = Sources(lambda _: ANYBODY)
+        self.sources = Sources()
         self.now_s = 1_000_000.0
         self.teller = EventTeller(
             PresentBlocks([self.store], 1),

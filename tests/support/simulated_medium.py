@@ -52,6 +52,9 @@ class SimulatedMedium:
     def bury(self, keys: Sequence[bytes]) -> int:
         return self._ask([partial(self._bury, key) for key in keys])
 
+    def mark(self, keys: Sequence[bytes]) -> int:
+        return self._ask([lambda: (ItemStatus.OK, NOWHERE, 0)] * len(keys))
+
     def poll(self) -> Sequence[Completion]:
         done, self._done = self._done, []
         return done

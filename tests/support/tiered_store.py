@@ -108,6 +108,9 @@ class WatchedLog:
     def bury(self, keys: Sequence[bytes]) -> int:
         return self.log.bury(keys)
 
+    def mark(self, keys: Sequence[bytes]) -> int:
+        return self.log.mark(keys)
+
     def poll(self) -> list[Completion]:
         done = self.log.poll()
         for each in done:

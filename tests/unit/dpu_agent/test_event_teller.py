@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.presence import PresentBlocks
-from dpu_agent.events.sources import Sources
 from dpu_agent.events.teller import EventTeller
+from dpu_agent.tenants.sources import Sources
 from kvlane.events.directory import BlockDirectory
 from kvlane.events.hashes import number_of
 from kvlane.events.wire import AllCleared, BlocksRemoved, BlocksStored, decode_batch
@@ -112,7 +111,7 @@ def test_an_agent_that_starts_again_is_not_taken_for_the_one_before() -> None:
 
 
 def test_namespaces_have_numbers_of_their_own() -> None:
-    sources = Sources(lambda name: 3 if name == "llama" else ANYBODY)
+    sources = Sources(["a", "b", "llama"])
     owner = sources.owner_of(LLAMA)
     other = sources.owner_of(Namespace(name="llama", block_tokens=32))
     assert owner != other

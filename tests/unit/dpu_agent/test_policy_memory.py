@@ -16,7 +16,7 @@ from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import TenantConfig
 from dpu_agent.durability.policy_memory import PolicyMemory
-from dpu_agent.tenants import Tenants
+from dpu_agent.tenants.table import Tenants
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
 from tests.support.capsule_host import key_array

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dpu_agent.segments.requests import Completion, ItemStatus
-from dpu_agent.tiers.medium import Removals
+from dpu_agent.tiers.medium import DurableNotes
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 
 
@@ -28,7 +28,7 @@ def ended(ticket: int, status: ItemStatus) -> Completion:
 def test_what_finds_no_room_is_tried_by_itself_until_it_has_waited_long_enough() -> None:
     medium: Any = Medium()
     told: list[bool] = []
-    removals = Removals(medium, lambda: None)
+    removals = DurableNotes(medium.bury, lambda: None)
     removals.begin([b"a"], told.append)
     assert removals.next_try_in_ns() is None
     for now in (5, LONGEST_WAIT_NS):

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy
+from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import TenantConfig
 from dpu_agent.metrics.tenants import OTHER
-from dpu_agent.tenant_names import tenant_of
+from dpu_agent.tenants.sources import Sources
 from kvlane.errors import ConfigError
 
 
@@ -33,11 +33,7 @@ class Tenants:
 
     def __init__(self, config: Mapping[str, TenantConfig]) -> None:
         self._config = dict(config)
-        self._owners = {name: ANYBODY + number for number, name in enumerate(self._config, 1)}
-
-    def owner_of(self, namespace: str) -> int:
-        """The owner of a namespace's blocks."""
-        return self._owners.get(tenant_of(namespace, self._owners), ANYBODY)
+        self.sources = Sources(list(self._config))
 
     def set_shares(self, changed: Mapping[str, float], stores: Iterable[BlockStore]) -> None:
         """Apply the ``changed`` shares to the stores; other tenants get their configured shares."""
