@@ -44,6 +44,7 @@ from dpu_agent.part_figures import figures_of_lanes, figures_of_lower, figures_o
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.sessions import HostSession, SessionTable
 from dpu_agent.tenant_names import UnmatchedEntries
+from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
@@ -83,7 +84,7 @@ class Agent:
         self._owner_of = owner_of
         self._offload = offload or Offload(OffloadConfig())
         self.accelerators = self._offload.accelerators
-        self._store = ports[0].store
+        self._store, self._stores = ports[0].store, ports[0].stores
         self._limits = limits
         self.boot_id = boot_id
         self.device_name = ports[0].pool.device.name
@@ -98,7 +99,7 @@ class Agent:
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._lane_of: dict[int, Lane] = {}
-        self._tenants = TenantRows()
+        self._tenants, self._tenant_table = TenantRows(), Tenants({})
         self._without_descriptors = 0
         self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
         self._unmatched = UnmatchedEntries()
@@ -220,7 +221,8 @@ class Agent:
             await _in_worker(lane, partial(lane.server.set_terms, session_id, terms))
 
     def watch_entries(self, config: AgentConfig) -> None:
-        """Name the settings' tenants in a condition while no session has matched them."""
+        """Show the settings' tenants, and name those that no session has matched."""
+        self._tenant_table = config.tenant_table()
         namespaces = (namespace.name for namespace, _ in self._table.namespaces())
         self._unmatched.watch(config.tenant_entries(), namespaces)
 
@@ -233,7 +235,7 @@ class Agent:
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
-            self._fairness.change(config.fairness)
+            self._fairness.change(self._tenant_table.fairness)
         await self.apply_policy()
 
     async def trace_to(self, take_marks: Callable[[Any], None]) -> None:
@@ -317,6 +319,7 @@ class Agent:
             device_counters=dict(counters),
             conditions=self.conditions.present,
             members=self.count_members(),
+            tenants=self._tenant_table.stats(self._stores, self._fairness),
         )
 
     def _security_counts(self) -> dict[str, int]:

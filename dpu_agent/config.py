@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.fairness.config import FairnessConfig
-from dpu_agent.metrics.tenants import OTHER
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
+from dpu_agent.tenants.config import TenantConfig as TenantConfig
+from dpu_agent.tenants.table import Tenants
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
-from kvlane.limits import DEFAULT_CONTROL_PORT, MAX_QUEUE_DEPTH, MAX_SESSIONS, MAX_TENANT_SHARES
-from kvlane.namespace import Namespace
+from kvlane.limits import DEFAULT_CONTROL_PORT, MAX_QUEUE_DEPTH, MAX_SESSIONS
 from kvlane.settings.agent_settings import DEFAULT_SPIN_US as DEFAULT_SPIN_US
 from kvlane.settings.agent_settings import DataConfig as DataConfig
 from kvlane.settings.agent_settings import HbmConfig as HbmConfig
@@ -25,9 +24,6 @@ from kvlane.settings.agent_settings import StoreConfig as StoreConfig
 from kvlane.settings.config import parse_endpoint, setting
 from kvlane.tracing import check_collector
 from kvlane.verbs.backends import BACKENDS
-
-_ROUNDING = 1e-9
-"""Tolerance for the sum of shares, which are floats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,37 +69,6 @@ class DeviceConfig:
 
     verbs: str = setting("emulator", "Verbs backend that serves the data path.", choices=BACKENDS)
     options: Mapping[str, object] = setting({}, "Options of the backend, which checks them itself.")
-
-
-def _check_policy(name: str) -> None:
-    if name and name not in POLICIES:
-        raise ConfigError(f"{name!r} is unknown; one of {', '.join(sorted(POLICIES))}")
-
-
-@dataclass(frozen=True, slots=True)
-class TenantConfig:
-    """One tenant's share and eviction policies."""
-
-    share: float = setting(
-        0.0,
-        "Fraction of each tier's slots that the tenant may keep; others borrow the unused ones.",
-        rule="All shares may add up to 1. Tenants that are not named share the remainder.",
-        minimum=0.0,
-        maximum=1.0,
-    )
-    policy: str = setting("", "Eviction policy; empty uses each tier's own.", check=_check_policy)
-    store_policy: str = setting("", "Overrides policy in the dram tier.", check=_check_policy)
-    nvme_policy: str = setting("", "Overrides policy in the nvme tier.", check=_check_policy)
-    hbm_policy: str = setting("", "Overrides policy in the hbm tier.", check=_check_policy)
-
-    def policy_in(self, tier: str) -> str:
-        """Return the policy for ``store``, ``hbm`` or ``nvme``; empty means the tier's own."""
-        return str(getattr(self, f"{tier}_policy") or self.policy)
-
-    def validate(self) -> None:
-        """Raise ``ConfigError`` if the share is missing or 0."""
-        if not self.share > 0:
-            raise ConfigError(f"share ({self.share}) must be more than 0 and at most 1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +172,9 @@ class AgentConfig:
     nvme: NvmeConfig = NvmeConfig()  # noqa: RUF009 - it is frozen
     tenants: Mapping[str, TenantConfig] = setting(
         {},
-        "Tenants that have a share of their own, by the name of a tenant or a namespace; their "
-        "settings are share, policy, hbm_policy, store_policy and nvme_policy.",
-        rule="Name up to 16 tenants whose blocks other tenants must not evict.",
+        "Shares, eviction policies, pipelines, weights and quotas, by the name of a tenant or a "
+        "namespace.",
+        rule="Name up to 1,024 tenants, and give up to 16 of them a share.",
     )
     state: StateConfig = StateConfig()
     sessions: SessionsConfig = SessionsConfig()
@@ -223,6 +188,10 @@ class AgentConfig:
     fairness: FairnessConfig = FairnessConfig()  # noqa: RUF009 - it is frozen
     tracing: TracingConfig = TracingConfig()
 
+    def tenant_table(self) -> Tenants:
+        """Join all sections that name tenants, or raise ``ConfigError``."""
+        return Tenants(self.tenants, self.fairness, self.offload)
+
     def tenant_entries(self) -> dict[str, list[str]]:
         """Return the names in each section that takes tenants."""
         return {
@@ -235,19 +204,4 @@ class AgentConfig:
         """Raise ``ConfigError`` if sections contradict each other."""
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
-        _check_tenants(self.tenants)
-
-
-def _check_tenants(tenants: Mapping[str, TenantConfig]) -> None:
-    if len(tenants) > MAX_TENANT_SHARES:
-        raise ConfigError(f"tenants: {len(tenants)} are named; name {MAX_TENANT_SHARES} at most")
-    if OTHER in tenants:
-        raise ConfigError(f"tenants.{OTHER} is reserved for unnamed tenants; rename the namespace")
-    for name in tenants:
-        try:
-            Namespace(name=name)
-        except ConfigError as error:
-            raise ConfigError(f"tenants.{name}: {error}") from error
-    whole = sum(tenant.share for tenant in tenants.values())
-    if whole > 1 + _ROUNDING:
-        raise ConfigError(f"tenants: the shares add up to {whole:g}; lower them to 1 at most")
+        self.tenant_table()

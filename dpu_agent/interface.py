@@ -81,6 +81,18 @@ class NamespaceTraffic:
     keys_retrieved: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class TenantStats:
+    """A tenant of the settings; the fields of the message of that name."""
+
+    name: str
+    blocks: Sequence[int]
+    share_blocks: Sequence[int]
+    stored_bytes: int
+    most_stored_bytes: int
+    pipeline: str
+
+
 class NamespaceStats(NamedTuple):
     """A namespace with its number of sessions and their traffic."""
 
@@ -105,6 +117,7 @@ class AgentStats:
     """Traffic of all namespaces together; None from a core that does not count."""
     conditions: dict[str, str] = field(default_factory=dict)
     members: dict[str, int] = field(default_factory=dict)
+    tenants: Sequence[TenantStats] = ()
 
 
 class AgentCore(Protocol):

@@ -106,8 +106,10 @@ class BlockStore:
 
     def are_tallied(self, keys: KeyArray) -> NDArray[np.bool_]:
         """Return which keys belong to a tenant whose room is counted."""
-        words, digests = key_words(keys), [] if self._tallies is None else self._tallies[:, 1]
-        return np.isin(words[:, 0] ^ words[:, 2], digests)
+        words = key_words(keys)
+        return np.isin(
+            words[:, 0] ^ words[:, 2], () if self._tallies is None else self._tallies[:, 1]
+        )
 
     # Lookups that move nothing
 

@@ -39,7 +39,6 @@ from dpu_agent.open_tiers import OpenedTiers
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tenants.table import Tenants
 from kvlane.capsule import KeyArray
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
@@ -90,7 +89,7 @@ class ClusterMember:
         agent.conditions.sources.append(self._away)
         self.edge = Edge(self.node, resources.sockets, self._transfer, _secure_of(agent.guard))
         self._sending_nic, protects = resources.sending, config.security.requires_psp()
-        self._settings = LiveSettings(cluster, self.edge, Tenants(config.tenants), self.own.stores)
+        self._settings = LiveSettings(cluster, self.edge, config.tenant_table(), self.own.stores)
         self._sender = sender = Sender(resources.sending, blocks, protects=protects)
         self._lane = Lane(
             fetched_into(blocks, resources.fetching),
@@ -194,7 +193,7 @@ class ClusterMember:
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded shares and shared settings; after ``ConfigError`` nothing has changed."""
-        self._settings.reconfigure(config.cluster, Tenants(config.tenants))
+        self._settings.reconfigure(config.cluster, config.tenant_table())
 
     async def figures(self) -> dict[str, float]:
         """Counters and gauges, by the names in ``dpu_agent.metrics.cluster_catalogue``."""

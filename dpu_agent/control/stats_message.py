@@ -8,6 +8,7 @@ from dataclasses import asdict
 from dpu_agent.interface import AgentStats, NamespaceStats, NamespaceTraffic
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
+from kvlane.limits import MAX_TENANT_ENTRIES
 from kvlane.system.release import installed_release
 
 MAX_NAMESPACE_LIST_BYTES = 3 << 20
@@ -31,6 +32,9 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         device=device,
         conditions=stats.conditions,
         members=stats.members,
+        tenants=[
+            control_pb2.TenantStats(**asdict(each)) for each in stats.tenants[:MAX_TENANT_ENTRIES]
+        ],
         kvlane_version=installed_release(),
         namespaces_left_out=len(stats.namespaces) - len(namespaces),
         traffic=_traffic_message(stats.traffic),

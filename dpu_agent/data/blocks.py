@@ -26,6 +26,11 @@ class Blocks:
     """Marks the slots of ``cold`` whose last read has failed."""
 
     @property
+    def stores(self) -> list[BlockStore]:
+        """The indexes of all tiers, from the top."""
+        return [store for store in (self.store, self.warm, self.cold) if store is not None]
+
+    @property
     def lowest(self) -> Depth:
         """The depth of the lowest tier."""
         if self.cold is not None:

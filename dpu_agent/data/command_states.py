@@ -90,9 +90,7 @@ class CommandAction(IntEnum):
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks that have come. Returns COMPLETE or NEEDS_TIERS.
     TAKE_REFUSALS = auto()  # End the awaited keys that were unreadable, or found no room in time.
-    NEXT_PIECE = (
-        auto()
-    )  # Await the keys that a search has put off. Returns COMPLETE or NEEDS_CLUSTER.
+    NEXT_PIECE = auto()  # Await the keys that were put off. Returns COMPLETE or NEEDS_CLUSTER.
     AWAIT_ALL = auto()  # Check regions, and mark each key with a valid range as awaited.
     WANT_NAMED = auto()  # Try to make a want to the holder that the search has found.
     PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.

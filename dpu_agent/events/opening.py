@@ -22,7 +22,6 @@ def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Calla
     """Start publishing if an endpoint is set, or raise ``ConfigError``; return what ends it."""
     if not config.endpoint:
         return lambda: None
-    stores = [store for store in (blocks.store, blocks.warm, blocks.cold) if store is not None]
     try:
         from dpu_agent.events.publisher import EventPublisher
         from dpu_agent.events.teller import EventTeller
@@ -32,7 +31,7 @@ def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Calla
             f"pip install 'kvlane[events]'"
         ) from error
     teller = EventTeller(
-        _present_in(stores),
+        _present_in(blocks.stores),
         sources,
         medium=config.medium,
         most_batches=config.buffer_steps,

@@ -43,7 +43,7 @@ class FairnessConfig:
     turns: str = setting(
         "auto",
         "When the tenants of a busy lane take turns, by deficit round robin.",
-        rule="With auto they do if tenants has an entry, or if the lane serves several classes.",
+        rule="With auto they do if a tenant has a weight or quota, or a lane has several classes.",
         choices=("auto", "always", "never"),
     )
     yielding_bytes: int = setting(
@@ -71,7 +71,7 @@ class FairnessConfig:
         maximum=3_600_000,
     )
     tenants: Mapping[str, TenantQuota] = setting(
-        {}, "Weights and quotas of single tenants, by the name of a tenant or a namespace."
+        {}, "Another place for the weights and quotas of tenants.NAME, by the same names."
     )
 
     def validate(self) -> None:

@@ -64,13 +64,16 @@ class Fairness:
 
     def watch(self, blocks: Blocks) -> None:
         """Count the present and future blocks of the tenants that have a limit of stored bytes."""
-        for store in (blocks.store, blocks.warm, blocks.cold):
-            if store is not None and self._tallied:
-                store.tally_into(self._tallies)
+        for store in blocks.stores if self._tallied else ():
+            store.tally_into(self._tallies)
 
     def limits_of(self, tenant: str) -> TenantQuota:
         """Return a tenant's settings."""
         return self.config.tenants.get(tenant, _UNLIMITED)
+
+    def stored_bytes(self, tenant: str) -> int:
+        """Return the room of a tenant's blocks; 0 unless it has a limit of stored bytes."""
+        return int(self._tallies[self._tallied.index(tenant), 0]) if tenant in self._tallied else 0
 
     def quota_of(self, tenant: str) -> int:
         """Return the address of a tenant's QUOTA, or 0 if it has no limit."""

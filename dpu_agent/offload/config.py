@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvlane.codecs.steps import ENCRYPT, QUANTISE, parse_pipeline
+from dpu_agent.tenant_names import names_of
+from kvlane.codecs.steps import ENCRYPT, KINDS, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_OFFLOAD_THREADS
 from kvlane.settings.config import setting
@@ -26,7 +27,7 @@ class OffloadConfig:
     )
     pipeline: str = setting("", "Lossless steps for all tenants, such as 'zstd,aes-256-gcm'.")
     pipelines: Mapping[str, object] = setting(
-        {}, "Further steps for single tenants, by the name of a tenant or a namespace."
+        {}, "Another place for tenants.NAME.pipeline, by the name of a tenant or a namespace."
     )
     master_key_file: str = setting("", "File with the master key; `kvlane keys init` writes one.")
     key_service: str = setting(
@@ -45,6 +46,13 @@ class OffloadConfig:
         except ConfigError as error:
             raise ConfigError(f"pipelines.{name}: {error}") from None
         return text
+
+    def steps_of(self, name: str) -> str:
+        """Return the steps that the settings give a tenant or a namespace, in their order."""
+        chosen: dict[str, str] = {}
+        for text in (self.pipeline, *map(self.entry, reversed(names_of(name)))):
+            chosen |= parse_pipeline(text)
+        return ",".join(chosen[kind] for kind in KINDS if kind in chosen)
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for an invalid pipeline, or for encryption without keys."""

@@ -35,7 +35,6 @@ from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tenants.table import Tenants
 from dpu_agent.tracing import CommandSpans
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.errors import ConfigError
@@ -140,7 +139,8 @@ def _run(
             "with security.policy_file, KV events carry rewritten keys, so a router that computes "
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
-    offload = Offload(config.offload, config.nvme.directories)
+    tenants = config.tenant_table()
+    offload = Offload(tenants.offload, config.nvme.directories)
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
@@ -151,7 +151,6 @@ def _run(
             undo.callback(device.close)
         guard.protection = prepare_protection(devices[0], config.security)
         learnt = PolicyMemory(config.state.directory)
-        tenants = Tenants(config.tenants)
         tiers = open_tiers(devices, config, tenants, learnt, time.monotonic_ns)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
         sources = tenants.sources
@@ -204,14 +203,14 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
         *device_sets(config.device.verbs, config.device.options),
         *agent_sets(policies, colder=colder),
         *([PSP] if config.security.tls_directory and config.device.verbs == "emulator" else []),
-        *([TENANTS] if config.tenants else []),
+        *([TENANTS] if config.tenant_table().shares else []),
         *([EVENTS] if events else []),
     ]
 
 
 def _rehearse(device: Device, config: AgentConfig, *, colder: bool, events: bool) -> bool:
     """Load every kernel by using it once, so that no host waits for one."""
-    reached, *lower = policies_tried(config, Tenants(config.tenants))
+    reached, *lower = policies_tried(config, config.tenant_table())
     for new_policy in lower:
         new_policy(_TRIED_SLOTS)
     if events:
@@ -257,7 +256,7 @@ async def _serve(
         owner_of=opened.owner_of,
         offload=opened.offload,
         guard=opened.guard,
-        fairness=Fairness(config.fairness),
+        fairness=Fairness(config.tenant_table().fairness),
     )
     agent.watch_entries(config)
     upkeep = [

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import asdict, fields, is_dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
 from dpu_agent.agent import Agent
-from dpu_agent.config import AgentConfig
+from dpu_agent.config import AgentConfig, TenantConfig
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.fairness.config import TenantQuota
 from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.tenant_names import names_of
-from dpu_agent.tenants.table import Tenants
 from kvlane.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -44,21 +44,33 @@ def changed_settings(old: Any, new: Any, path: str = "") -> Iterator[str]:
         yield path[1:]
 
 
+def _without_quotas(config: AgentConfig) -> tuple[AgentConfig, Mapping[str, TenantQuota]]:
+    """Take the quotas, which reload, out of the entries of ``tenants``; return all quotas too."""
+    entries = {n: replace(e, **asdict(TenantQuota())) for n, e in config.tenants.items()}
+    entries = {name: entry for name, entry in entries.items() if entry != TenantConfig()}
+    return replace(config, tenants=entries), config.tenant_table().fairness.tenants
+
+
 def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
     """Raise ``ConfigError`` if any change needs a restart."""
-    changed = changed_settings(old, new)
+    (before, old_quotas), (after, new_quotas) = _without_quotas(old), _without_quotas(new)
+    changed = changed_settings(before, after)
     fixed = [name for name in changed if not any(fnmatchcase(name, each) for each in RELOADABLE)]
-    if list(old.tenants) != list(new.tenants):  # blocks carry their tenant's place in this list
-        fixed.append("the list of tenants")
+    # Blocks carry their tenant's place in this list.
+    if list(old.tenant_table().shares) != list(new.tenant_table().shares):
+        fixed.append("the list of tenants with a share")
+
+    def path_of(name: str) -> str:
+        is_former = name in old.fairness.tenants or name in new.fairness.tenants
+        return "fairness." * is_former + f"tenants.{name}"
+
     # A limit of stored bytes rewrites the tenant's keys.
-    before, after = (
-        {n for n, q in c.fairness.tenants.items() if q.stored_bytes} for c in (old, new)
-    )
-    fixed += [f"fairness.tenants.{name}.stored_bytes" for name in sorted(before ^ after)]
+    limited, still = ({n for n in q if q[n].stored_bytes} for q in (old_quotas, new_quotas))
+    fixed += [f"{path_of(name)}.stored_bytes" for name in sorted(limited ^ still)]
     # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.
-    for name in sorted(old.fairness.tenants.keys() ^ new.fairness.tenants.keys()):
-        if before.intersection(names_of(name)[1:]):
-            fixed.append(f"fairness.tenants.{name}")
+    for name in sorted(old_quotas.keys() ^ new_quotas.keys()):
+        if limited.intersection(names_of(name)[1:]):
+            fixed.append(path_of(name))
     if fixed:
         raise ConfigError(f"a running agent cannot change {', '.join(fixed)}; restart it")
 
@@ -104,5 +116,4 @@ def _set_shares(config: AgentConfig, blocks: Blocks, member: ClusterMember | Non
     if member is not None:
         member.reconfigure(config)
     else:
-        stores = [each for each in (blocks.store, blocks.warm, blocks.cold) if each is not None]
-        Tenants(config.tenants).set_shares({}, stores)
+        config.tenant_table().set_shares({}, blocks.stores)

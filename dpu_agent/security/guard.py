@@ -130,6 +130,8 @@ class Guard:
         own = [n for n in stats.namespaces if self.policy.operations(identity, n.namespace.name)]
         sessions = sum(entry.sessions for entry in own)
         stats = replace(stats, conditions=dict.fromkeys(stats.conditions, "ask an administrator"))
+        tenants = [each for each in stats.tenants if self.policy.operations(identity, each.name)]
+        stats = replace(stats, tenants=tenants)
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 
     def note(

@@ -29,7 +29,7 @@ class TierAccess:
 
     def __init__(self, blocks: Blocks, lower: LowerTiers | None) -> None:
         self.store = blocks.store
-        self.stores = [s for s in (blocks.store, blocks.warm, blocks.cold) if s is not None]
+        self.stores = blocks.stores
         self._blocks, self._lower = blocks, lower
 
     def close(self) -> None:

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from google.protobuf.message import Message
 from rich.table import Table
@@ -77,6 +78,8 @@ class AgentReport:
     conditions: Mapping[str, str] = field(default_factory=dict)
     members: Mapping[str, int] = field(default_factory=dict)
     """The members of the agent's cluster by state; empty without a cluster."""
+    tenants: Sequence[Mapping[str, Any]] = ()
+    """The fields of each tenant that the agent's settings name."""
 
     @classmethod
     def of(
@@ -115,6 +118,7 @@ class AgentReport:
             traffic=_fields_of(stats.traffic) if stats.HasField("traffic") else _sum(namespaces),
             conditions=dict(sorted(stats.conditions.items())),
             members=dict(sorted(stats.members.items())),
+            tenants=[_tenant_fields(each) for each in stats.tenants],
         )
 
     @property
@@ -212,3 +216,8 @@ def _traffic(namespaces: Sequence[Mapping[str, Value]]) -> Table:
         traffic = (_amount(name, namespace.get(name)) for name in _TRAFFIC_TITLES)
         table.add_row(cell(_text(namespace["name"])), _text(namespace["sessions"]), *traffic)
     return table
+
+
+def _tenant_fields(tenant: control_pb2.TenantStats) -> dict[str, Any]:
+    lists = {"blocks": list(tenant.blocks), "share_blocks": list(tenant.share_blocks)}
+    return {each.name: getattr(tenant, each.name) for each in tenant.DESCRIPTOR.fields} | lists

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import click
 from rich import box
@@ -26,6 +27,7 @@ DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
 _OWN_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 """The loopback address for each wildcard address."""
 _LINES_BESIDE_NAMESPACES = 16
+_MOST_TENANTS = 8
 _LINES_OF_A_NAMESPACE = 2
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
 
@@ -121,6 +123,10 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
     yield "room", _room(report.store)
     yield from _lower_tiers(report.device_counters)
+    for tenant in report.tenants[:_MOST_TENANTS]:
+        yield "tenant", _tenant(tenant)
+    if (more := len(report.tenants) - _MOST_TENANTS) > 0:
+        yield "tenant", f"{more:,} more; --json lists them"
     stored, retrieved = _moved(report.traffic)
     yield "moved", f"{stored} stored, {retrieved} retrieved"
     yield (
@@ -133,6 +139,18 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     named = f"kvlane {release}, " if release else ""
     yield "agent", f"{named}control API {report.agent['version']}"
     yield "NIC", str(report.agent["device"])
+
+
+def _tenant(tenant: Mapping[str, Any]) -> str:
+    tiers = zip(tenant["blocks"], tenant["share_blocks"], strict=True)
+    held = " and ".join(f"{blocks:,} of {share:,}" for blocks, share in tiers)
+    limit = tenant["most_stored_bytes"]
+    parts = (
+        held and f"{held} blocks of its share",
+        limit and f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}",
+        tenant["pipeline"],
+    )
+    return f"{tenant['name']}: {'; '.join(filter(None, parts)) or 'a weight or rate'}"
 
 
 def _cluster(members: Mapping[str, int]) -> str:

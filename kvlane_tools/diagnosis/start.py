@@ -26,7 +26,6 @@ from dpu_agent.security.policy import parse_policy, read_policy_file
 from dpu_agent.segments import layout
 from dpu_agent.segments.opening import agree_on_log
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.nvme import log_config_of
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
@@ -133,7 +132,7 @@ def _cluster(config: AgentConfig) -> Iterator[_Check]:
         yield "cluster keys", partial(read_keys, Path(cluster.key_file))
         yield "members", partial(KnownMembers, config)
         yield "etcd", partial(require_etcd_client, cluster)
-        yield "quotas", partial(Tenants(config.tenants).set_shares, shares, ())
+        yield "quotas", partial(config.tenant_table().set_shares, shares, ())
         yield "cluster NIC", partial(_cluster_nic, config)
         yield "address", lambda: sockets.bind(cluster).close()
 

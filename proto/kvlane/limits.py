@@ -23,6 +23,7 @@ MAX_WORKERS = 64
 MAX_CHANNELS = 16
 """Processors that copy together for one device of the pcie link."""
 MAX_REGIONS_PER_SESSION = 1024
+MAX_TENANT_ENTRIES = 1024
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 
@@ -43,7 +44,7 @@ DEFAULT_CONTROL_PORT = 50057
 ROCE_V2_UDP_PORT = 4791
 
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 2
+CONTROL_MINOR = 3
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

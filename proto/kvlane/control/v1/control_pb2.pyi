@@ -301,7 +301,7 @@ class NamespaceStats(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., sessions: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ...) -> None: ...
 
 class GetStatsResponse(_message.Message):
-    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members")
+    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants")
     class CommandsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +344,7 @@ class GetStatsResponse(_message.Message):
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     CONDITIONS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    TENANTS_FIELD_NUMBER: _ClassVar[int]
     boot_id: bytes
     uptime_ms: int
     sessions: int
@@ -358,7 +359,24 @@ class GetStatsResponse(_message.Message):
     traffic: NamespaceTraffic
     conditions: _containers.ScalarMap[str, str]
     members: _containers.ScalarMap[str, int]
-    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    tenants: _containers.RepeatedCompositeFieldContainer[TenantStats]
+    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ...) -> None: ...
+
+class TenantStats(_message.Message):
+    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    SHARE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MOST_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PIPELINE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    blocks: _containers.RepeatedScalarFieldContainer[int]
+    share_blocks: _containers.RepeatedScalarFieldContainer[int]
+    stored_bytes: int
+    most_stored_bytes: int
+    pipeline: str
+    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

@@ -1,0 +1,67 @@
+"""An entry of the section ``tenants``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from dpu_agent.cache.policy.registry import POLICIES
+from dpu_agent.fairness.config import TenantQuota
+from kvlane.codecs.steps import parse_pipeline
+from kvlane.errors import ConfigError
+from kvlane.settings.config import declaration, setting
+
+
+def _of_quota(name: str) -> Any:
+    declared = declaration(TenantQuota, name)
+    return field(default=declared.default, metadata=declared.metadata)
+
+
+def _check_policy(name: str) -> None:
+    if name and name not in POLICIES:
+        raise ConfigError(f"{name!r} is unknown; one of {', '.join(sorted(POLICIES))}")
+
+
+@dataclass(frozen=True, slots=True)
+class TenantConfig:
+    """One tenant's share, eviction policies, pipeline, weight and quotas. A quota of 0 is none."""
+
+    share: float = setting(
+        0.0,
+        "Fraction of each tier's slots that the tenant may keep; others borrow the unused ones.",
+        rule="All shares may add up to 1. Tenants that are not named share the remainder.",
+        minimum=0.0,
+        maximum=1.0,
+    )
+    policy: str = setting("", "Eviction policy; empty uses each tier's own.", check=_check_policy)
+    store_policy: str = setting("", "Overrides policy in the dram tier.", check=_check_policy)
+    nvme_policy: str = setting("", "Overrides policy in the nvme tier.", check=_check_policy)
+    hbm_policy: str = setting("", "Overrides policy in the hbm tier.", check=_check_policy)
+    pipeline: str = setting(
+        "", "Steps for its stored blocks, such as 'int8,aes-256-gcm'.", check=parse_pipeline
+    )
+    weight: int = _of_quota("weight")
+    stored_bytes: int = _of_quota("stored_bytes")
+    gb_per_s: float = _of_quota("gb_per_s")
+    in_flight: int = _of_quota("in_flight")
+    offload_cores: float = _of_quota("offload_cores")
+
+    @property
+    def quota(self) -> TenantQuota | None:
+        """The tenant's weight and quotas; None if it sets none."""
+        quota = TenantQuota(**{f.name: getattr(self, f.name) for f in fields(TenantQuota)})
+        return None if quota == TenantQuota() else quota
+
+    def policy_in(self, tier: str) -> str:
+        """Return the policy for ``store``, ``hbm`` or ``nvme``; empty means the tier's own."""
+        return str(getattr(self, f"{tier}_policy") or self.policy)
+
+    def validate(self) -> None:
+        """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
+        has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
+        if not self.share > 0 and (has_policy or not (self.pipeline or self.quota)):
+            raise ConfigError(
+                f"share ({self.share}) must be more than 0 and at most 1; only an entry with a "
+                "pipeline or a quota, and without a policy, may leave it out"
+            )
+        (self.quota or TenantQuota()).validate()
