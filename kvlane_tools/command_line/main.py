@@ -21,6 +21,7 @@ EXIT_INTERRUPTED = 130
 SUBCOMMANDS = {
     "replay": "Replay a trace or synthetic chat, and verify every byte.",
     "plan": "Simulate a trace's hit rates by policy and capacity.",
+    "size": "Compute a model's blocks, and the settings that fit them.",
     "agent": "Run the agent, the daemon on the DPU.",
     "status": "Show an agent's state, hit rate and errors.",
     "top": "Watch an agent's rates live.",
@@ -65,6 +66,8 @@ class KvlaneGroup(click.Group):
                 from kvlane_tools.command_line.replay import replay as command
             case "plan":
                 from kvlane_tools.command_line.plan import plan as command
+            case "size":
+                from kvlane_tools.command_line.size import size as command
             case "agent":
                 from kvlane_tools.command_line.agent import agent as command
             case "status":

@@ -1,0 +1,118 @@
+"""``kvlane size``: compute a model's blocks, and the settings that fit them."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict
+
+import click
+
+from kvlane.errors import ConfigError
+from kvlane.report.terminal import pairs_table, terminal_text
+from kvlane.report.units import bytes_text
+from kvlane.text.byte_sizes import parse_bytes
+from kvlane_tools.command_line import options
+from kvlane_tools.model_size.blocks import BLOCK_TOKENS, CacheSize, EngineSetup, size_of
+from kvlane_tools.model_size.config_file import read_config
+from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers, layers_of
+
+MAX_RANKS = 1024
+MAX_BLOCK_TOKENS = 1 << 20
+MAX_CAPACITY_BYTES = 1 << 60
+
+
+@click.command()
+@click.argument("model")
+@click.option(
+    "--engine",
+    type=click.Choice(list(BLOCK_TOKENS), case_sensitive=False),
+    default="vllm",
+    help="The integration that stores the blocks.",
+)
+@click.option("--ranks", type=click.IntRange(1, MAX_RANKS), default=1, help="Tensor-parallel size.")
+@click.option("--capacity", default="4GiB", metavar="SIZE", help="The agent's memory for blocks.")
+@click.option(
+    "--kv-dtype",
+    type=click.Choice(list(ELEMENT_BYTES), case_sensitive=False),
+    help="The cache's element type.  [default: the engine's choice for the model]",
+)
+@click.option(
+    "--block-tokens",
+    type=click.IntRange(1, MAX_BLOCK_TOKENS),
+    help="Tokens per block, chunk or page.  "
+    f"[default: {', '.join(f'{name} {tokens}' for name, tokens in BLOCK_TOKENS.items())}]",
+)
+@click.option("--pipeline", metavar="STEPS", help="The blocks' steps, such as int8,aes-256-gcm.")
+@options.as_json
+def size(
+    model: str,
+    engine: str,
+    ranks: int,
+    capacity: str,
+    kv_dtype: str | None,
+    block_tokens: int | None,
+    pipeline: str | None,
+    as_json: bool,
+) -> None:
+    """Print the bytes of MODEL's tokens and blocks, and the settings to use.
+
+    MODEL is a config.json, a model's folder, or a name such as Qwen/Qwen3-8B. A name is looked up
+    in the Hugging Face cache; otherwise only its config.json is fetched. HF_HOME, HF_HUB_CACHE,
+    HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE apply.
+    """
+    if (capacity_bytes := parse_bytes(capacity)) > MAX_CAPACITY_BYTES:
+        raise ConfigError(f"--capacity is too large; give at most {bytes_text(MAX_CAPACITY_BYTES)}")
+    tokens = block_tokens or BLOCK_TOKENS[engine]
+    setup = EngineSetup(engine, ranks, capacity_bytes, tokens, kv_dtype or "", pipeline or "")
+    try:
+        layers = layers_of(read_config(model, os.environ))
+    except ConfigError as error:
+        raise ConfigError(f"{model}: {error}") from error
+    cache = size_of(layers, setup)
+    if as_json:
+        asked = {"engine": engine, "ranks": ranks, "capacity_bytes": capacity_bytes}
+        click.echo(json.dumps({"model": asdict(layers), **asked, **asdict(cache)}, indent=2))
+        return
+    title = f"{layers.model_type} with {engine} on {ranks} rank{'s' * (ranks > 1)}"
+    click.echo(terminal_text(pairs_table(title, _rows(layers, setup, cache))), nl=False)
+    if cache.stored is None:
+        click.echo(f"No settings: {cache.obstacle}")
+        return
+    click.echo("Settings:")
+    for place, words in cache.stored.settings.items():
+        click.echo(f"  {place + ':':16} {words}")
+    for note in cache.stored.notes:
+        click.echo(note)
+
+
+def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tuple[str, str]]:
+    kinds = {
+        "full": layers.full,
+        f"with a window of {layers.window_tokens:,}": layers.windowed,
+        "recurrent": layers.recurrent,
+        "shared": layers.shared,
+    }
+    heads = "a latent vector" if layers.is_latent else f"{layers.kv_heads} KV heads"
+    sizes = {
+        "a token on each rank": cache.token_bytes,
+        "  in windowed layers": cache.windowed_token_bytes,
+        "a recurrent state on each rank": cache.state_bytes,
+    }
+    rows = [
+        ("layers", ", ".join(f"{count} {kind}" for kind, count in kinds.items() if count)),
+        ("attention", f"{heads} of {layers.head_dim} in {cache.kv_dtype}"),
+        *((name, _exact(nbytes)) for name, nbytes in sizes.items() if nbytes),
+    ]
+    if stored := cache.stored:
+        rows += [
+            ("a block", _exact(stored.block_bytes)),
+            ("a slot", _exact(stored.slot_bytes)),
+            (f"blocks for {stored.block_tokens:,} tokens", f"{stored.blocks:,}"),
+            (f"tokens in {bytes_text(setup.capacity_bytes)}", f"{stored.capacity_tokens:,}"),
+        ]
+    return rows
+
+
+def _exact(nbytes: int) -> str:
+    return f"{nbytes:,} bytes ({bytes_text(nbytes)})"

@@ -1,0 +1,154 @@
+"""``kvlane size``: the figures of known models, each engine's blocks, and the refusals."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tests.support import model_configs as models
+from tests.support.model_configs import LLAMA_8B, LLAMA_70B, run_size, sized
+
+KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+
+
+@pytest.mark.parametrize(
+    ("config", "layers", "token_bytes"),
+    [
+        (LLAMA_8B, (32, 0, 0), 128 * KIB),
+        (LLAMA_70B, (80, 0, 0), 320 * KIB),
+        (models.GPT2, (12, 0, 0), 36 * KIB),
+        (models.GPT2 | {"model_type": "opt", "n_layer": 40, "n_embd": 5120, "n_head": 40},
+         (40, 0, 0), 800 * KIB),  # OPT-13B in the PagedAttention paper
+        (models.DEEPSEEK_V3, (61, 0, 0), 70_272),  # "Insights into DeepSeek-V3", table 1
+        (models.JAMBA, (4, 0, 28), 4 * GIB // (256 * KIB)),  # Jamba's paper: 4 GB for 256K tokens
+        (models.MISTRAL_7B, (0, 32, 0), 128 * KIB),
+        (models.MISTRAL_7B | {"sliding_window": None}, (32, 0, 0), 128 * KIB),
+        (models.QWEN2_7B, (28, 0, 0), 56 * KIB),
+        (models.QWEN2_7B | {"use_sliding_window": True, "max_window_layers": 21},
+         (21, 7, 0), 56 * KIB),
+        (models.GEMMA3_27B, (10, 52, 0), (80 + 416) * KIB),
+        ({"text_config": {"model_type": "gemma3_text", "num_hidden_layers": 34}},
+         (5, 29, 0), 136 * KIB),
+        (models.GEMMA3N, (4, 16, 0), 40 * KIB),
+        (models.GPT_OSS, (18, 18, 0), 72 * KIB),
+        (models.QWEN3_NEXT, (12, 0, 36), 24 * KIB),
+        (models.GRANITE_TINY, (4, 0, 36), 8 * KIB),
+        (models.FALCON_H1, (36, 0, 36), 18 * KIB),
+        (models.NEMOTRON_H, (4, 0, 24), 16 * KIB),
+        (models.LFM2, (6, 0, 10), 12 * KIB),
+    ],
+)  # fmt: skip
+def test_layers_and_bytes_of_a_token(config: Any, layers: Any, token_bytes: int) -> None:
+    found = sized(config)
+    assert tuple(found["model"][kind] for kind in ("full", "windowed", "recurrent")) == layers
+    assert found["token_bytes"] == token_bytes
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "state_mib"),
+    [
+        (models.QWEN3_NEXT, "", 37.69),
+        (models.QWEN3_NEXT, "--engine sglang", 73.69),
+        (models.QWEN3_NEXT | {"mamba_ssm_dtype": "float32"}, "--ranks 2", 36.84),
+        (models.GRANITE_TINY, "", 27.69),
+        (models.GRANITE_TINY, "--ranks 4", 6.96),  # each rank has a copy of the one group
+        (models.JAMBA, "", 8.31),
+        (models.NEMOTRON_H, "", 49.41),
+        (models.LFM2, "", 0.08),
+    ],
+)
+def test_bytes_of_a_state(config: Any, options: str, state_mib: float) -> None:
+    assert round(sized(config, *options.split())["state_bytes"] / MIB, 2) == state_mib
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "block_bytes", "blocks", "tokens"),
+    [
+        (LLAMA_8B, "", 2 * MIB, 1, 32768),
+        (LLAMA_8B, "--block-tokens 128", 16 * MIB, 1, 32768),
+        (LLAMA_8B, "--kv-dtype fp8", MIB, 1, 65536),
+        (LLAMA_8B, "--engine lmcache", 32 * MIB, 1, 32768),
+        (LLAMA_8B, "--engine sglang", 4 * MIB, 2, 32768),
+        (LLAMA_8B, "--engine transformers", 2 * MIB, 1, 32768),
+        (models.GPT2, "--engine transformers", 1152 * KIB, 1, 58240),
+        (LLAMA_70B, "--ranks 4 --capacity 64GiB", 1280 * KIB, 4, 209_712),
+        (LLAMA_70B, "--ranks 8", 640 * KIB, 8, 13104),
+        (LLAMA_70B, "--ranks 16", 640 * KIB, 16, 6544),
+        (models.DEEPSEEK_V3, "--ranks 8", 16 * 70_272, 8, 7616),
+        (models.DEEPSEEK_V3, "--ranks 8 --engine sglang", 64 * 70_272, 1, 61056),
+        (models.DEEPSEEK_V3, "--ranks 8 --engine lmcache", 256 * 70_272, 1, 60928),
+        (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 1792),  # in slots of 72 MiB
+    ],
+)
+def test_blocks_of_an_engine(
+    config: Any, options: str, block_bytes: int, blocks: int, tokens: int
+) -> None:
+    stored = sized(config, *options.split())["stored"]
+    found = stored["block_bytes"], stored["blocks"], stored["capacity_tokens"]
+    assert found == (block_bytes, blocks, tokens)
+
+
+def test_the_table_has_the_figures_and_the_flag_for_windows() -> None:
+    text = run_size("-", "--ranks", "2", stdin=json.dumps(models.GPT_OSS)).stdout
+    assert "18 full, 18 with a window of 128" in text
+    assert "36,864 bytes (36.0 KiB)" in text
+    assert "--capacity 4GiB --block-bytes 576KiB" in text
+    assert "--tensor-parallel-size 2 --block-size 16 --disable-hybrid-kv-cache-manager" in text
+
+
+@pytest.mark.parametrize(
+    ("config", "engine", "reason"),
+    [
+        (models.QWEN3_NEXT, "vllm", "does not serve recurrent"),
+        (models.MISTRAL_7B, "vllm", "all have a window"),
+        (models.JAMBA, "lmcache", "does not know which blocks"),
+        (models.GEMMA3N, "sglang", "does not know which blocks"),
+        (models.GPT_OSS, "transformers", "does not serve windowed"),
+        (models.DEEPSEEK_V3, "transformers", "does not serve latent"),
+        ({"text_config": LLAMA_8B}, "transformers", "more than text"),
+        (LLAMA_8B | {"rope_scaling": {"type": "longrope"}}, "transformers", "prompt's length"),
+    ],
+)
+def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, reason: str) -> None:
+    text = run_size("-", "--engine", engine, stdin=json.dumps(config)).stdout
+    assert reason in text
+    assert "--block-bytes" not in text
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "named"),
+    [
+        ({}, "", "'model_type' is missing"),
+        (LLAMA_8B | {"model_type": "bert"}, "", "'model_type' is 'bert'"),
+        (LLAMA_8B | {"model_type": "\x1b[2J[red]"}, "", r"'\x1b[2J[red]'"),
+        (LLAMA_8B | {"is_encoder_decoder": True}, "", "'is_encoder_decoder'"),
+        (LLAMA_8B | {"is_causal": False}, "", "'is_causal'"),
+        (LLAMA_8B | {"kv_lora_rank": 512}, "", "'kv_lora_rank'"),
+        (LLAMA_8B | {"mamba_d_state": 16}, "", "'mamba_d_state'"),
+        (models.DEEPSEEK_V3 | {"index_topk": 2048}, "", "'index_topk'"),
+        (LLAMA_8B | {"layer_types": ["mamba"] * 32}, "", "no layer 'mamba'"),
+        (LLAMA_8B | {"layer_types": ["full_attention"]}, "", "'layer_types'"),
+        (models.NEMOTRON_H | {"hybrid_override_pattern": "X" * 52}, "", "'hybrid_override_patt"),
+        (models.GRANITE_TINY | {"layer_types": None}, "", "'layer_types'"),
+        (LLAMA_8B | {"num_hidden_layers": 10**9}, "", "'num_hidden_layers'"),
+        (LLAMA_8B | {"num_key_value_heads": [8, 4]}, "", "'num_key_value_heads'"),
+        (LLAMA_8B | {"head_dim": True}, "", "'head_dim'"),
+        (LLAMA_8B | {"torch_dtype": "int8"}, "", "'torch_dtype'"),
+        (LLAMA_8B | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "", "--kv-dt"),
+        ({"text_config": {"model_type": "llama"}}, "", "'text_config.num_hidden_layers' is miss"),
+        (models.GPT2 | {"model_type": "mixtral"}, "", "'num_key_value_heads' is missing"),
+        (LLAMA_8B, "--ranks 3", "8 KV heads"),
+        (LLAMA_8B, "--ranks 64", "32 attention heads"),
+        (LLAMA_8B, "--ranks 2 --engine transformers", "one rank"),
+        (LLAMA_8B, "--capacity 1MiB", "take 2MiB"),
+        (LLAMA_8B, "--block-tokens 16384", "lower --block-tokens"),
+        (LLAMA_8B, "--kv-dtype fp8 --pipeline int8", "not fp8"),
+        (models.QWEN3_NEXT, "--engine sglang --pipeline int8", "not recurrent states"),
+    ],
+)
+def test_a_refusal_names_its_cause(config: Any, options: str, named: str) -> None:
+    result = run_size("-", *options.split(), stdin=json.dumps(config))
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert named in result.stderr
