@@ -276,6 +276,10 @@ class CapsuleServer:
         self._end_wait(which, event, statuses, now)
 
     def _end_wait(self, which: ResumedCommand, event: int, statuses: Any, now: int) -> None:
+        if len(statuses):  # the loop reads only a report that has room for all keys of its command
+            statuses = np.frombuffer(
+                bytearray(statuses.tobytes().ljust(MAX_KEYS_PER_CAPSULE)), np.uint8
+            )
         with self._device.hold():
             resume(self._serving, which, int(event), np.ascontiguousarray(statuses), now)
         self._look_after(0)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Protocol
 
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.lower_tier import Held, Mask, key_rows, soonest
+from dpu_agent.tiers.lower_tier import Held, Mask, key_rows, present, soonest
 from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.promotion import Wish
@@ -139,7 +139,9 @@ class StackedMover:
         near = Wish(keys, partial(_add, whole))
         self._upper.grant(near, now)
         is_alone = len(near.absent) == len(set(key_names(keys)))
-        rest = Wish(key_rows(near.absent), partial(_add, whole), is_alone, is_cut=near.is_cut)
+        far = key_rows(near.absent)
+        far = far[present(self._lower.lower.store, far)]
+        rest = Wish(far, partial(_add, whole), is_alone, is_cut=near.is_cut)
         self._passages.begin(rest.keys, partial(self._lift, rest), lambda: rest.tell(rest))
 
     def _lift(self, rest: Wish, piece: KeyArray, ended: Callable[[], None]) -> None:

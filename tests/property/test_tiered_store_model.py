@@ -33,6 +33,7 @@ from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from kvlane.capsule import KeyStatus
 from tests.support.tiered_model import Counts, TieredModel
 from tests.support.tiered_requests import Held, Request, Writer
@@ -240,7 +241,9 @@ class TieredStoreMachine(RuleBasedStateMachine):
         counted = now.no_room + now.damaged + now.unread - was.no_room - was.damaged - was.unread
         counted += now.evicted_from_files + now.pushed_out_of_warm
         counted -= was.evicted_from_files + was.pushed_out_of_warm
-        assert len(missing) <= counted, f"blocks {missing} have not come, {counted} are counted"
+        # A command asks again for the rest, so each answer must bring it a step further.
+        is_a_piece = held or request.wish.refusals or counted
+        assert is_a_piece or not missing, f"blocks {missing} have not come, {counted} are counted"
         self.granted.append((request.wish, held))
 
     @precondition(lambda self: self.granted)
@@ -356,7 +359,8 @@ class TieredStoreMachine(RuleBasedStateMachine):
                 if (delay_ns := store.mover.next_step_in_ns(store.now)) is None:
                     break
                 # Refused writes wait for the timers of the tiers' thread and of compaction.
-                store.now += delay_ns
+                waits = store.lower.has_waiting or (store.upper and store.upper.has_waiting)
+                store.now += LONGEST_WAIT_NS if waits else delay_ns
                 store.log.compact_once(1 << 30)
             if turn % 4 == 3 and store.is_full:
                 store.is_full = False

@@ -4,6 +4,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 
 - A block is right or missing.
 - An acknowledged persistent block is there, unless its data key is destroyed. The files have room.
+- Any acknowledged block is there at the first read while its member runs, however many hosts read.
 - A block whose deletion was confirmed stays deleted.
 - No file holds plain bytes of a tenant that encrypts.
 
@@ -18,6 +19,7 @@ import json
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,7 +35,7 @@ from tests.support.waiting import wait_until
 
 SLOTS, SLOT_BYTES, KEYS_OF_A_HOST, MOST_MEMBERS = 32, 8192, 40, 3
 CALLS = ("store", "store_persistent", "store_persistent", "store_again", "retrieve", "retrieve")
-CALLS += ("delete",)
+CALLS += ("delete", "read_together")
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 CALLS_BETWEEN = 40
 SECRET = b"a secret of a tenant that encrypts"
@@ -65,6 +67,8 @@ class Member:
     folder: Path
     has_hbm: bool
     agent: LocalAgent | None = None
+    run: int = -1
+    """A new number at each start."""
     sessions: dict[Host, SyncDpu] = field(default_factory=dict)
 
     def dpu(self, host: Host) -> SyncDpu:
@@ -93,6 +97,8 @@ class Entry:
     """The blocks that a read may return; each member has a first writer of its own."""
     kept: dict[Member, set[bytes]] = field(default_factory=dict)
     """The members that have promised to keep it, each with the blocks that it may have."""
+    held: set[int] = field(default_factory=set)
+    """The runs of members that have acknowledged it."""
     is_handed_over: bool = False
     """A drain has promised that some member keeps it."""
 
@@ -106,6 +112,7 @@ class Story:
         self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
         self._members: list[Member] = []
+        self._runs = itertools.count()
         self._keys = KeyPlace(folder)
         self._cluster = LocalCluster(
             f"--block-bytes={SLOT_BYTES}",
@@ -157,6 +164,7 @@ class Story:
                     entry.kept.setdefault(member, set(entry.right))
             elif status in (KeyStatus.OK, KeyStatus.NOT_PERSISTENT):
                 entry.right.add(block)
+                entry.held.add(member.run)
                 if member in entry.kept or (persistent and status == KeyStatus.OK):
                     entry.kept[member] = {block}
 
@@ -171,6 +179,14 @@ class Story:
         for number, block in zip(numbers, self._read(member, host, numbers), strict=True):
             if block is None and member in self._entries[host, number].kept:
                 self._require(host, number, [member])
+
+    def read_together(self) -> None:
+        """All hosts read all their keys from one member, each more than its memory has slots."""
+        member, numbers = self._rng.choice(self._running()), list(range(KEYS_OF_A_HOST))
+        for host in HOSTS:
+            member.dpu(host)
+        with ThreadPoolExecutor(len(HOSTS)) as threads:
+            list(threads.map(lambda host: self._read(member, host, numbers), HOSTS))
 
     def delete(self) -> None:
         member, host, numbers = self._choose(most=2)
@@ -243,6 +259,7 @@ class Story:
             blocks.append(block := bytes(buffer[:length]) if ok else None)
             self.counts["hits" if ok else "misses"] += 1
             entry, name = self._entries[host, number], f"block {number} of {host.namespace}"
+            assert ok or member.run not in entry.held, f"{name} is lost while its member runs"
             if ok:
                 assert entry.right, f"{name} is back after its deletion or its key's destruction"
                 assert block in entry.kept.get(member, entry.right), f"{name} has wrong bytes"
@@ -314,7 +331,7 @@ class Story:
         waiting = [member for member in self._members if member.agent is None]
         agents = self._cluster.add_together([list(self._options(each)) for each in waiting])
         for member, agent in zip(waiting, agents, strict=True):
-            member.agent = agent
+            member.agent, member.run = agent, next(self._runs)
         self._cluster.settle()
         for dpu in (member.dpu(HOSTS[0]) for member in self._members):  # all are there again
             wait_until(lambda dpu=dpu: dpu.delete([dpu.root_key])[0] != KeyStatus.ABORTED)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 
@@ -58,16 +60,31 @@ def test_blocks_that_come_early_wait_for_those_that_are_being_sent() -> None:
     assert np.array_equal(host.block(11), content(2))
 
 
-def test_what_does_not_come_is_not_found() -> None:
-    rig, host = cold_rig(2, 5, hot_keys=(1,))
-    host.send(Opcode.RETRIEVE, key_array(2, 1, 5, 9), host.descriptors(10, 11, 12, 13))
+def refuse(rig: Any, awaited: Any, *statuses: KeyStatus) -> None:
+    rig.server.resume(awaited, 0, refusals=np.array(statuses, np.uint8))
+    rig.run()
+
+
+@pytest.mark.parametrize("refusal", [KeyStatus.NOT_FOUND, KeyStatus.NO_SPACE])
+def test_blocks_are_asked_for_in_pieces_until_they_come_or_are_refused(refusal: KeyStatus) -> None:
+    rig, host = cold_rig(2, 5, 6, hot_keys=(1,))
+    host.send(Opcode.RETRIEVE, key_array(2, 1, 5, 9, 6), host.descriptors(10, 11, 12, 13, 14))
     rig.run()
     promote(rig, 5)
     rig.resume(rig.colder.awaited[0])
-    response = only_response(host)
-    absent, found = KeyStatus.NOT_FOUND, KeyStatus.OK
-    assert response.results["status"].tolist() == [absent, found, found, absent]
-    assert response.results["length"].tolist() == [0, BLOCK_BYTES, BLOCK_BYTES, 0]
+    assert np.array_equal(rig.colder.awaited[1].keys, key_array(2, 6))
+    assert (host.responses(), rig.store.stats().pinned) == ([], 0)
+    promote(rig, 6)
+    refuse(rig, rig.colder.awaited[1], refusal, KeyStatus.OK)
+    response, found = only_response(host), KeyStatus.OK
+    assert response.results["status"].tolist() == [
+        refusal,
+        found,
+        found,
+        KeyStatus.NOT_FOUND,
+        found,
+    ]
+    assert response.results["length"].tolist() == [0, BLOCK_BYTES, BLOCK_BYTES, 0, BLOCK_BYTES]
 
 
 def test_a_buffer_that_is_too_short_is_told_when_the_block_has_come() -> None:
@@ -88,9 +105,11 @@ def test_a_command_is_resumed_once() -> None:
     host.send(Opcode.RETRIEVE, key_array(2), host.descriptors(10), command_id=1)
     rig.run()
     first = rig.colder.awaited[0]
+    promote(rig, 2)
     rig.resume(first)
     host.send(Opcode.RETRIEVE, key_array(3), host.descriptors(11), command_id=2)
     rig.run()
+    promote(rig, 3)
     rig.resume(first)
     assert [response.command_id for response in host.responses()] == [1]
     rig.resume(rig.colder.awaited[1])
@@ -133,7 +152,7 @@ def test_a_region_is_not_given_back_while_blocks_for_it_are_awaited(comes: bool)
     assert ended == []
     if comes:
         promote(rig, 2)
-    rig.resume(rig.colder.awaited[0])
+    refuse(rig, rig.colder.awaited[0], KeyStatus.OK if comes else KeyStatus.NO_SPACE)
     assert ended == [True]
     assert only_response(host).result == int(comes)
 

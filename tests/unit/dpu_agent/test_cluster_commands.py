@@ -33,7 +33,9 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
 
     async def search(*_: object) -> Any:
         statuses = np.full(1, KeyStatus.OK, np.uint8)
-        searches.append(SimpleNamespace(statuses=statuses, want_from=0, unmoved=unmoved))
+        searches.append(
+            SimpleNamespace(statuses=statuses, want_from=0, unmoved=unmoved, without_room=())
+        )
         return searches[-1]
 
     edge, store = Mock(search=search), Mock(free_blocks=9, evictable_blocks=0, capacity_blocks=9)

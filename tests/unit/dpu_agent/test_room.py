@@ -25,6 +25,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, key_of
 from tests.support.turns import Turns
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 4096
 SEGMENT_BYTES = 256 << 10
@@ -178,7 +179,9 @@ def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None
     full, count = FullTier(folder), BLOCKS // 3 // BATCH * BATCH
     for first in range(0, count, BATCH):
         full.put(range(first, first + BATCH))
-    full.tier.promise(keys_of(promised := range(0, count, 2)))
+    marked: list[bool] = []
+    full.tier.promise(keys_of(promised := range(0, count, 2)), lambda: marked.append(True))
+    wait_until(lambda: full.tier.poll(lambda _: False, 0) and marked)
     full.faults.no_new_files = True
     for number in range(count, 2 * count):
         full.store.abort(full.tier.reserve(keys_of([number]), np.full(1, BLOCK_BYTES)))

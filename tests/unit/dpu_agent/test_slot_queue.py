@@ -15,7 +15,7 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.tiers.mover import Pace
 from dpu_agent.tiers.prefetch import PrefetchMode
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, SlotQueue
+from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS, SlotQueue, WaitEnd
 from tests.support.capsule_host import BLOCK_BYTES, key_array
 from tests.support.lower_tier_rig import StackRig
 
@@ -36,15 +36,16 @@ class Rig:
         slots, _ = self.store.reserve(keys, np.full(SLOTS, BLOCK_BYTES))
         self.store.publish(slots, np.zeros(SLOTS, np.uint32), 0)
         self.made: list[int] = []
-        self.queue = SlotQueue(self.store, self.made.append)
-        self.told: list[tuple[str, bool]] = []
+        self.lower_works = False
+        self.queue = SlotQueue(self.store, self.made.append, lambda _: self.lower_works)
+        self.told: list[tuple[str, WaitEnd]] = []
         self.has_gone_on: list[Callable[[], None]] = []
 
     def add(self, name: str, since: int, blocks: int) -> None:
         self.queue.add(since, blocks, partial(self._tell, name))
 
-    def _tell(self, name: str, may_wait: bool, then: Callable[[], None]) -> None:
-        self.told.append((name, may_wait))
+    def _tell(self, name: str, end: WaitEnd, then: Callable[[], None]) -> None:
+        self.told.append((name, end))
         self.has_gone_on.append(then)
 
     def is_open(self) -> bool:
@@ -67,10 +68,10 @@ def test_the_oldest_has_the_first_slots() -> None:
     assert rig.told == []
     rig.free(3)
     rig.queue.step(31)
-    assert rig.told == [("old", True)]
+    assert rig.told == [("old", WaitEnd.ROOM)]
     rig.free(5)
     rig.queue.step(32)
-    assert rig.told == [("old", True), ("young", True)]
+    assert rig.told == [("old", WaitEnd.ROOM), ("young", WaitEnd.ROOM)]
     assert rig.made == []
 
 
@@ -90,7 +91,17 @@ def test_room_is_made_for_who_has_waited_long_enough() -> None:
     rig.add("early", 1, 1)
     assert rig.queue.next_step_in_ns() is not None
     rig.queue.step(LONGEST_WAIT_NS)
-    assert (rig.told, rig.made) == ([("late", False)], [3])
+    assert (rig.told, rig.made) == ([("late", WaitEnd.DROP)], [3])
+
+
+def test_no_block_is_dropped_above_a_tier_that_works() -> None:
+    rig = Rig()
+    rig.lower_works = True
+    rig.add("late", 0, 3)
+    rig.queue.step(PATIENCE_NS - 1)
+    assert (rig.told, rig.queue.has_older(1), rig.queue.has_older(0)) == ([], True, False)
+    rig.queue.step(PATIENCE_NS)
+    assert (rig.told, rig.made) == ([("late", WaitEnd.GIVE_UP)], [])
 
 
 def test_room_for_one_is_not_counted_for_the_next() -> None:
@@ -116,14 +127,14 @@ def test_slots_are_for_who_has_waited_until_its_lane_has_come_to_it() -> None:
     rig.add("old", 0, 1)
     rig.free(1)
     rig.queue.step(1)
-    assert rig.told == [("old", True)]
+    assert rig.told == [("old", WaitEnd.ROOM)]
     assert not rig.is_open()
     rig.add("young", 1, 1)
     rig.queue.step(2)
-    assert rig.told == [("old", True)]
+    assert rig.told == [("old", WaitEnd.ROOM)]
     rig.has_gone_on[0]()
     rig.queue.step(3)
-    assert rig.told == [("old", True), ("young", True)]
+    assert rig.told == [("old", WaitEnd.ROOM), ("young", WaitEnd.ROOM)]
     rig.has_gone_on[1]()
     assert rig.is_open()
 
@@ -133,7 +144,7 @@ def test_guesses_take_no_slots_on_the_way_of_what_leaves_for_a_store() -> None:
     rig = StackRig(hot=4, warm=32, pace=Pace(PrefetchMode.MATCH))
     rig.store(1)
     rig.leave(1)
-    queue = SlotQueue(rig.hot, rig.upper.make_room, [rig.warm])
+    queue = SlotQueue(rig.hot, rig.upper.make_room, lambda _: False, [rig.warm])
     rig.hot.keep_free(3)
     queue.add(0, 8, lambda _, then: then())
     rig.store(2)

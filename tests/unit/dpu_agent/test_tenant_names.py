@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dpu_agent.cache._source_kernels import share_of
 from dpu_agent.config import AgentConfig, TenantConfig
 from dpu_agent.data.terms import SessionTerms
 from dpu_agent.runtime.reload import require_reloadable
@@ -42,7 +43,9 @@ def engine(tenant: str, rank: int = 0) -> str:
 def test_a_namespace_belongs_to_the_longest_entry(namespace: str, tenant: str) -> None:
     assert tenant_of(namespace, {"a", "a/b"}) == tenant
     shares = Tenants(dict.fromkeys(("a", "a/b"), TenantConfig(share=0.1)))
-    assert shares.owner_of(namespace) == {"a": 1, "a/b": 2}.get(tenant, 0)
+    assert share_of(shares.sources.owner_of(Namespace(name=namespace))) == {"a": 1, "a/b": 2}.get(
+        tenant, 0
+    )
 
 
 def test_an_entry_for_a_namespace_adds_to_its_tenants_pipeline(tmp_path: Path) -> None:

@@ -9,7 +9,10 @@ from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import Kept
 from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.mover import Pace
 from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS
+from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
 from tests.support.shares import lru_shares
 from tests.support.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
@@ -118,13 +121,32 @@ def test_without_a_slot_nothing_comes_and_it_is_counted() -> None:
     rig.step()
     rig.store(2)
     slots = rig.hot.pin(key_array(2), rig.now)
-    told: list[int] = []
-    rig.mover.want(key_array(1), lambda _: told.append(1), rig.now)
-    assert told == [1]
+    told: list[Wish] = []
+    rig.mover.want(key_array(1), told.append, since := rig.now)
+    rig.mover.step(since + PATIENCE_NS - 1)
+    assert told == []
+    rig.mover.step(since + PATIENCE_NS)
+    assert [list(wish.refusals.values()) for wish in told] == [[KeyStatus.NO_SPACE]]
     assert rig.mover.figures.no_room == 1
     assert rig.places(1) == (False, True)
     rig.hot.unpin(slots, rig.hot.generations(slots))
     assert rig.cold.stats().pinned == 0
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["files with room", "full files"])
+def test_a_promotion_waits_for_a_demotion_and_drops_only_above_full_files(is_full: bool) -> None:
+    rig = Rig(hot=4, pace=Pace(demote_bytes_per_s=1))
+    rig.leave(9)
+    rig.store(1, 2, 3, 4)
+    rig.step()  # this demotion uses up the rate
+    rig.store(5)
+    rig.medium.is_full, told = is_full, []
+    rig.mover.want(key_array(9), told.append, rig.now)
+    rig.step()
+    assert bool(told) != is_full
+    rig.now += LONGEST_WAIT_NS
+    rig.step()
+    assert (len(told), rig.content(9), rig.mover.figures.dropped) == (1, 9, is_full)
 
 
 def test_a_damaged_block_is_never_seen_and_is_forgotten() -> None:

@@ -20,7 +20,7 @@ PATIENCE_S = 30.0
 def test_slots_are_a_stores_until_its_lane_says_that_it_has_them() -> None:
     rig = Rig()
     deaths: list[BaseException] = []
-    slots = SlotQueue(rig.hot, rig.mover.make_room)
+    slots = SlotQueue(rig.hot, rig.mover.make_room, rig.mover.works)
     thread = TierThread(rig.mover, slots, [], time.monotonic_ns, deaths.append)
     resumed: queue.Queue[tuple[bool, Callable[[], None]]] = queue.Queue()
 
@@ -29,6 +29,7 @@ def test_slots_are_a_stores_until_its_lane_says_that_it_has_them() -> None:
         then: Callable[[], None],
         *,
         succeeded: bool = True,
+        **_: object,
     ) -> None:
         resumed.put((succeeded, then))
 
