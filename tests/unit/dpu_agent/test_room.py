@@ -25,7 +25,6 @@ from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, key_of
 from tests.support.turns import Turns
-from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 4096
 SEGMENT_BYTES = 256 << 10
@@ -181,7 +180,10 @@ def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None
         full.put(range(first, first + BATCH))
     marked: list[bool] = []
     full.tier.promise(keys_of(promised := range(0, count, 2)), lambda: marked.append(True))
-    wait_until(lambda: full.tier.poll(lambda _: False, 0) and marked)
+    while full.turns.perform():
+        pass
+    full.tier.poll(lambda _: False, 0)
+    assert marked
     full.faults.no_new_files = True
     for number in range(count, 2 * count):
         full.store.abort(full.tier.reserve(keys_of([number]), np.full(1, BLOCK_BYTES)))
