@@ -61,7 +61,7 @@ class EntryKind(IntEnum):
 
 
 class EntryFlags(IntFlag):
-    """What is known of a record."""
+    """The flags of a record."""
 
     NONE = 0
     PERSISTENT = 1

@@ -40,9 +40,8 @@ class Sources:
         return self._owner(None, tenant)
 
     def _owner(self, namespace: Namespace | None, tenant: int) -> int:
-        if (source := namespace or tenant) not in self._numbers and len(
-            self._sources
-        ) <= MAX_SOURCE:
+        source = namespace or tenant
+        if source not in self._numbers and len(self._sources) <= MAX_SOURCE:
             self._sources.append((namespace, tenant))
             self._numbers[source] = len(self._sources) - 1
         number = self._numbers.get(source, UNKNOWN_SOURCE)

@@ -24,7 +24,7 @@ class WaitEnd(Enum):
 
     ROOM = auto()
     DROP = auto()
-    """Blocks without a copy make way."""
+    """Blocks without a copy are dropped."""
     GIVE_UP = auto()
     """The keys are answered NO_SPACE."""
 

@@ -40,10 +40,7 @@ class _Passage:
 class Passages:
     """Splits commands into pieces that fit the middle tier, which may be smaller than a command."""
 
-    def __init__(
-        self,
-        middle: BlockStore,
-    ) -> None:
+    def __init__(self, middle: BlockStore) -> None:
         """Call ``go_on`` whenever the middle tier may have freed slots."""
         self._middle = middle
         self.may_drop = False

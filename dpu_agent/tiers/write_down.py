@@ -1,6 +1,6 @@
 """Write-down: copying blocks to the files while the device is idle, before their slots are needed.
 
-A block with a copy makes way at once, so reading after a pause waits for no write.
+A block with a copy can be evicted at once, so reading after a pause waits for no write.
 """
 
 from __future__ import annotations

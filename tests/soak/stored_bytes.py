@@ -74,8 +74,8 @@ class Tally:
 
     @property
     def is_right(self) -> bool:
-        """Whether blocks came, each with its bytes."""
-        return self.compared > 0 and not (self.wrong or self.refused or self.errors)
+        """Whether all blocks came, each with its bytes."""
+        return self.compared > 0 and not (self.wrong or self.missing or self.refused or self.errors)
 
 
 def keys_of(host: int, turn: int) -> np.ndarray[tuple[int, int], np.dtype[np.uint8]]:
