@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES
+from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES, padded
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_bytes
 
@@ -14,6 +14,24 @@ MIN_SEGMENTS = 4
 """Two segments are open, one is reserved for compaction, and one is full."""
 _SPARE_PART = 16
 """One segment in this many should stay free, plus one for compaction and one for appends."""
+_USUAL_SEGMENTS, _FEW_SEGMENTS = 64, 8
+_USUAL_SEGMENT_BYTES = 256 << 20
+_USUAL_BLOCKS = 16
+"""With so many blocks in a segment, its unused end is small."""
+
+
+def _segment_bytes_for(payload_bytes: int) -> int:
+    return FIRST_BATCH + MAX_HEADER_BYTES + payload_bytes + PAGE_BYTES
+
+
+def fitting_segment_bytes(capacity_bytes: int, max_block_bytes: int, found_bytes: int) -> int:
+    """Choose a segment size; ``found_bytes`` is that of the existing files, or 0."""
+    least = padded(_segment_bytes_for(max_block_bytes))
+    if found_bytes >= least and not found_bytes % PAGE_BYTES:
+        return found_bytes
+    usual = min(capacity_bytes // _USUAL_SEGMENTS, _USUAL_SEGMENT_BYTES)
+    roomy = min(capacity_bytes // _FEW_SEGMENTS, _USUAL_BLOCKS * padded(max_block_bytes))
+    return max(usual, roomy, least) // PAGE_BYTES * PAGE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +41,7 @@ class SegmentLogConfig:
     directories: tuple[Path, ...]
     """The log may use ``capacity_bytes`` in each. Use one directory for each device."""
     capacity_bytes: int
-    segment_bytes: int = 256 << 20
+    segment_bytes: int = _USUAL_SEGMENT_BYTES
     max_block_bytes: int = 4 << 20
     read_depth: int = 16
     """The most concurrent reads in each directory."""
@@ -48,7 +66,7 @@ class SegmentLogConfig:
             parse_bytes(getattr(self, name))
         if self.segment_bytes % PAGE_BYTES:
             raise ConfigError(f"segment_bytes must be a multiple of {PAGE_BYTES}")
-        least = FIRST_BATCH + MAX_HEADER_BYTES + self.max_block_bytes + PAGE_BYTES
+        least = _segment_bytes_for(self.max_block_bytes)
         if self.max_block_bytes < 1 or self.segment_bytes < least or self.segment_bytes >= 1 << 40:
             raise ConfigError(
                 f"segment_bytes ({self.segment_bytes}) must hold a block of max_block_bytes and "

@@ -8,7 +8,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
@@ -78,6 +78,16 @@ class Volume(Protocol):
 
 VolumeOpener = Callable[[Path, str], Volume]
 """Opens a volume, given its path and ``SegmentLogConfig.direct``."""
+
+
+def longest_segment_bytes(paths: Iterable[Path]) -> int:
+    """Return the size of the longest segment file, or 0. Opening reports unusable directories."""
+    sizes = [0]
+    for path in paths:
+        with contextlib.suppress(OSError):
+            names = filter(_SEGMENT_NAME.fullmatch, os.listdir(path))
+            sizes += [(path / name).stat().st_size for name in names]
+    return max(sizes)
 
 
 class DirectoryVolume:

@@ -18,10 +18,11 @@ from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
-from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.config import SegmentLogConfig, fitting_segment_bytes
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
@@ -291,13 +292,23 @@ class NvmeTier:
         self._segments.close()
 
 
+def _paths_of(config: NvmeConfig) -> tuple[Path, ...]:
+    return tuple(Path(part) for part in config.directories.split(":") if part)
+
+
+def segment_bytes_of(config: NvmeConfig, block_bytes: int) -> int:
+    """Return the size of the tier's files: as it is set, as they exist, or as suits the tier."""
+    found = longest_segment_bytes(_paths_of(config))
+    return config.segment_bytes or fitting_segment_bytes(config.capacity_bytes, block_bytes, found)
+
+
 def log_config_of(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
     """Return the settings of the tier's log, or raise ``ConfigError``."""
-    paths = tuple(Path(part) for part in config.directories.split(":") if part)
+    paths = _paths_of(config)
     return SegmentLogConfig(
         directories=paths,
         capacity_bytes=config.capacity_bytes,
-        segment_bytes=config.segment_bytes,
+        segment_bytes=segment_bytes_of(config, block_bytes),
         max_block_bytes=block_bytes,
         read_depth=config.read_depth,
         write_depth=config.write_depth,

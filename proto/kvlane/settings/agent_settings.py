@@ -106,10 +106,10 @@ class NvmeConfig:
         rule="Leave a tenth of the device free, so that it does not slow down.",
     )
     segment_bytes: int = setting(
-        256 << 20,
-        "Size of a segment file. Space is reclaimed in whole files.",
+        0,
+        "Size of a segment file; 0 keeps that of existing files, or else follows capacity_bytes.",
         unit=BYTES,
-        rule="Use a few hundred times the block size; capacity_bytes must hold four files.",
+        rule="Space is reclaimed in whole files, and capacity_bytes must hold four of them.",
     )
     mean_block_bytes: int = setting(
         0,
@@ -137,8 +137,8 @@ class NvmeConfig:
     )
     demote_bytes_per_s: int = setting(
         0,
-        "Rate limit for demoting from dram; 0 means no limit. Faster STOREs wait up to two "
-        "seconds; then blocks are dropped to make room.",
+        "Rate limit for demoting from dram; 0 means no limit. Faster STOREs wait, and are "
+        "NO_SPACE after ten seconds.",
         unit=BYTES,
         minimum=0,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -16,7 +16,7 @@ from dpu_agent.config import NvmeConfig
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.nvme import NvmeTier, Room
+from dpu_agent.tiers.nvme import NvmeTier, Room, log_config_of
 from kvlane.errors import StorageFormatError
 from tests.support.cold_payloads import BlockMemory, numbers
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
@@ -150,3 +150,29 @@ def test_room_is_short_before_the_log_is_full_and_not_when_it_was_made(tmp_path:
     assert not room.is_short(SEGMENT_BYTES)
     assert len(hurried) == 3
     log.close()
+
+
+@pytest.mark.parametrize(
+    ("capacity_mib", "block_kib", "segment_mib"),
+    [(256, 64, 4), (256, 1024, 16), (64, 1024, 8), (16 << 10, 1024, 256), (1 << 20, 32 << 10, 512)],
+)
+def test_the_segment_size_follows_capacity_and_blocks(
+    tmp_path, capacity_mib, block_kib, segment_mib
+):
+    config = NvmeConfig(directories=str(tmp_path), capacity_bytes=capacity_mib << 20)
+    assert log_config_of(config, block_kib << 10).segment_bytes == segment_mib << 20
+
+
+@pytest.mark.parametrize("blocks", [0, BLOCKS])
+def test_existing_files_keep_their_size_when_the_capacity_grows(tmp_path, blocks):
+    if blocks:
+        write(tmp_path, "none")
+    else:
+        with opened(tmp_path, "none"):
+            pass
+    config = log_config_of(
+        NvmeConfig(directories=str(tmp_path), capacity_bytes=1 << 30), BLOCK_BYTES
+    )
+    assert config.segment_bytes == SEGMENT_BYTES
+    with closing(SegmentLog.open(config)) as log:
+        assert len(list(log.records())) == blocks
