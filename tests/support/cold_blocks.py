@@ -9,6 +9,7 @@ import numpy as np
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.awaited import AwaitedBlocks
 from kvlane.capsule import KeyStatus, Opcode
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 
@@ -61,3 +62,9 @@ def promote(rig: ServerRig, *keys: int) -> None:
         rig.pool.arena.buffer[start : start + BLOCK_BYTES] = content(key)
     sums = [zlib.crc32(content(key).tobytes()) for key in keys]
     rig.store.publish(slots, np.array(sums, np.uint32), 0)
+
+
+def refuse(rig: ServerRig, awaited: AwaitedBlocks, *statuses: KeyStatus) -> None:
+    """Resume a command with a final status for each awaited key, or OK."""
+    rig.server.resume(awaited, 0, refusals=np.array(statuses, np.uint8))
+    rig.run()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 import pytest
 
 from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode, Response
 from kvlane.verbs.enums import WrOpcode
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
-from tests.support.cold_blocks import cold_rig, content, promote
+from tests.support.cold_blocks import cold_rig, content, promote, refuse
 
 
 def only_response(host: CapsuleHost) -> Response:
@@ -58,11 +56,6 @@ def test_blocks_that_come_early_wait_for_those_that_are_being_sent() -> None:
     assert only_response(host).result == 2
     assert np.array_equal(host.block(10), host.block(0))
     assert np.array_equal(host.block(11), content(2))
-
-
-def refuse(rig: Any, awaited: Any, *statuses: KeyStatus) -> None:
-    rig.server.resume(awaited, 0, refusals=np.array(statuses, np.uint8))
-    rig.run()
 
 
 @pytest.mark.parametrize("refusal", [KeyStatus.NOT_FOUND, KeyStatus.NO_SPACE])

@@ -18,7 +18,7 @@ from dpu_agent.data.counting import (
 from dpu_agent.metrics.tenants import OTHER, TenantRows, traffic_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from tests.support.capsule_host import BLOCK_BYTES, ServerRig, key_array
-from tests.support.cold_blocks import cold_rig, promote
+from tests.support.cold_blocks import cold_rig, promote, refuse
 
 FOUND = {
     Opcode.RETRIEVE: TenantWord.RETRIEVE_KEYS,
@@ -76,7 +76,7 @@ def test_a_retrieve_counts_cold_keys_when_they_have_come_or_have_not() -> None:
     rig.run()
     assert found(rig, Opcode.RETRIEVE) == [1, 0, 1]
     promote(rig, 2)
-    rig.resume(rig.colder.awaited[0])
+    refuse(rig, rig.colder.awaited[0], KeyStatus.OK, KeyStatus.NOT_FOUND)
     assert found(rig, Opcode.RETRIEVE) == [1, 1, 2]
     assert moved(rig)[1] == 2 * BLOCK_BYTES
     (response,) = host.responses()
@@ -103,7 +103,7 @@ def test_three_tiers_are_told_apart_and_the_upper_one_counts() -> None:
     host.send(Opcode.RETRIEVE, key_array(1, 3, 4, 9, 5), host.descriptors(4, 5, 6, 7, 8))
     rig.run()
     promote(rig, 3, 4)
-    rig.resume(rig.colder.awaited[0])
+    refuse(rig, rig.colder.awaited[0], KeyStatus.OK, KeyStatus.OK, KeyStatus.NOT_FOUND)
     assert where(rig, Opcode.RETRIEVE) == [1, 1, 1, 2]
 
 
