@@ -95,6 +95,8 @@ class Commands:
                 holder, may_want, lacks_room = search.want_from, False, bool(search.without_room)
                 if search.unmoved or lacks_room:
                     fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
+            if not lacks_room and time.monotonic_ns() + MS >= deadline:  # timers may be early
+                statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
             return holder
         finally:
             self._wanted_slots -= len(piece)

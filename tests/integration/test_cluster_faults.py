@@ -61,6 +61,7 @@ def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
 
 
 def test_a_transfer_that_breaks_off_leaves_no_pin_and_no_slot() -> None:
+    """The RETRIEVE has two pieces, and waits for the member only once."""
     keys = keys_of(3, SLOTS)
     lossy = "--set=cluster.device_options={faults: drop=0.3, seed: 1}"
     with cluster_of(2, shared(call_timeout_ms=1000), lossy) as cluster:
@@ -68,7 +69,7 @@ def test_a_transfer_that_breaks_off_leaves_no_pin_and_no_slot() -> None:
             store(one, keys)
             cluster.settle()
             assert not all(retrieved(dpu, keys))
-            wait_until(lambda: one.stats().store.hits == SLOTS)
+            wait_until(lambda: one.stats().store.hits == SLOTS // 2)
             wait_until(lambda: one.stats().store.pinned == dpu.stats().store.writing == 0)
         assert cluster.agents[1].figures()["unanswered_total"] == 1
 
