@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import choose_victims, peek, unpin_held
+from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
@@ -97,12 +98,26 @@ class ColdTier(LowerTier):
     def load(self, kept: Iterable[Kept], now: int) -> int:
         """Index the medium's existing blocks in batches; delete and count any that do not fit."""
         useless = 0
-        waiting = iter(sorted(kept, key=lambda each: not each.flags & _PERSISTENT))
+        waiting = iter(self._by_claim(kept))
         while some := list(islice(waiting, _LOADED_AT_ONCE)):
             unfit = self._load_some(some, now)
             self._forget(unfit)
             useless += len(unfit)
         return useless
+
+    def _by_claim(self, kept: Iterable[Kept]) -> list[Kept]:
+        """Order blocks by their claim to a slot: persistent ones, then each share in proportion."""
+        ordered = sorted(kept, key=lambda each: not each.flags & _PERSISTENT)
+        entitled = [max(1, each.entitled) for each in self.store.owner_figures()]
+        held = [0] * len(entitled)
+
+        def claim(each: Kept) -> tuple[bool, float]:
+            share = self.tenants.owner_of(each.tenant) % (1 << SHARE_BITS)
+            held[share] += 1
+            return not each.flags & _PERSISTENT, held[share] / entitled[share]
+
+        is_contested = entitled and len(ordered) > self.store.free_blocks
+        return sorted(ordered, key=claim) if is_contested else ordered
 
     def _load_some(self, kept: Sequence[Kept], now: int) -> list[int]:
         """Index blocks without evicting any; return the locations of those that do not fit."""

@@ -52,6 +52,19 @@ def test_a_share_protects_the_blocks_of_an_earlier_start(tmp_path: Path) -> None
         assert into == [BLOCK] * 40
 
 
+def test_a_start_with_less_capacity_keeps_a_share(tmp_path: Path) -> None:
+    common, keys = (*options_in(tmp_path), "--set=tenants.team-b={share: 0.5}"), keys_of(1, 40)
+    with AgentProcess(*common, "--nvme-capacity=32MiB") as agent:
+        with host(agent, "team-a") as dpu:
+            assert dpu.store(keys_of(2, 300), [BLOCK] * 300).ok.all()
+        with host(agent, ENGINE) as dpu:
+            assert dpu.store(keys, [BLOCK] * 40).ok.all()
+            wait_until(lambda: dpu.stats().device_counters["nvme_blocks"] == 340)
+    with AgentProcess(*common) as agent, host(agent, ENGINE) as dpu:
+        assert dpu.stats().device_counters["nvme_blocks"] == 256
+        assert dpu.exist(keys).all()
+
+
 @pytest.mark.parametrize("policy", ["lru", "reuse"])
 def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) -> None:
     common = *options_in(tmp_path), f"--set=nvme.policy={policy}"
