@@ -66,7 +66,7 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
 
     # A limit of stored bytes rewrites the tenant's keys.
     limited, still = ({n for n in q if q[n].stored_bytes} for q in (old_quotas, new_quotas))
-    fixed += [f"{path_of(name)}.stored_bytes" for name in sorted(limited ^ still)]
+    fixed += [f"{path_of(name)}.stored_bytes from or to 0" for name in sorted(limited ^ still)]
     # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.
     for name in sorted(old_quotas.keys() ^ new_quotas.keys()):
         if limited.intersection(names_of(name)[1:]):

@@ -18,7 +18,7 @@ from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
-from dpu_agent.segments.config import SegmentLogConfig, fitting_segment_bytes
+from dpu_agent.segments.config import MIN_SEGMENTS, SegmentLogConfig, fitting_segment_bytes
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_log import SegmentLog
@@ -32,7 +32,7 @@ from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.capsule import KeyArray
-from kvlane.errors import StorageError
+from kvlane.errors import ConfigError, StorageError
 from kvlane.key_names import key_names
 from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane.seams import Clock
@@ -305,6 +305,12 @@ def segment_bytes_of(config: NvmeConfig, block_bytes: int) -> int:
 def log_config_of(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
     """Return the settings of the tier's log, or raise ``ConfigError``."""
     paths = _paths_of(config)
+    least = MIN_SEGMENTS * longest_segment_bytes(paths)
+    if not config.segment_bytes and config.capacity_bytes < least:
+        raise ConfigError(
+            f"capacity_bytes ({config.capacity_bytes}) must hold {MIN_SEGMENTS} of the existing "
+            f"segment files; raise it to {least}, or empty all directories to begin anew"
+        )
     return SegmentLogConfig(
         directories=paths,
         capacity_bytes=config.capacity_bytes,

@@ -17,7 +17,7 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.nvme import NvmeTier, Room, log_config_of
-from kvlane.errors import StorageFormatError
+from kvlane.errors import ConfigError, StorageFormatError
 from tests.support.cold_payloads import BlockMemory, numbers
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
 
@@ -176,3 +176,9 @@ def test_existing_files_keep_their_size_when_the_capacity_grows(tmp_path, blocks
     assert config.segment_bytes == SEGMENT_BYTES
     with closing(SegmentLog.open(config)) as log:
         assert len(list(log.records())) == blocks
+
+
+def test_a_capacity_below_four_existing_files_is_refused_with_the_least_one(tmp_path):
+    write(tmp_path, "none")
+    with pytest.raises(ConfigError, match=f"raise it to {4 * SEGMENT_BYTES}, or empty"):
+        log_config_of(NvmeConfig(directories=str(tmp_path), capacity_bytes=1 << 20), BLOCK_BYTES)
