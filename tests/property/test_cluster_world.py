@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from kvlane.capsule import KeyStatus
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.world import experiments
 from kvlane_tools.world.__main__ import main
@@ -30,8 +31,8 @@ def nothing(*_: Any, **__: Any) -> None:
     pass
 
 
-def believe_everything(request: Any) -> list[int]:
-    return request.positions
+def believe_everything(request: Any) -> list[tuple[int, int]]:
+    return [(position, KeyStatus.OK) for position in request.positions]
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def believe_everything(request: Any) -> list[int]:
         ("directory.Directory._retire", nothing, "are stale"),
         ("stream.Outbox._repeat", nothing, "directory has not converged"),
         ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
-        ("search._confirmed", believe_everything, "wrong bytes"),
+        ("search._answers", believe_everything, "wrong bytes"),
         ("search.Search._look_up_here", nothing, "longest prefix"),
         ("roster.Roster.away", lambda _: [], "a confirmed DELETE has left a copy"),
     ],
