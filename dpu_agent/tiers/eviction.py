@@ -8,7 +8,9 @@ from contextlib import contextmanager
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import Victims, choose_victims, unpin_held
+from dpu_agent.cache._demotion_kernels import Victims, choose_victims, peek, unpin_held
+from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.tiers import _rule_kernels as rules
@@ -41,6 +43,10 @@ def keys_of(blocks: Victims) -> KeyArray:
     return blocks.keys.view(np.uint8).reshape(-1, KEY_BYTES)
 
 
+def _shares_of(store: BlockStore, slots: SlotArray) -> NDArray[np.int64]:
+    return store.owners(slots) % (1 << SHARE_BITS)
+
+
 class TierPair:
     """The tiers and counters that a mover's parts share. It frees slots without copying."""
 
@@ -52,27 +58,48 @@ class TierPair:
         upper.keep_free(self._kept)
 
     @contextmanager
-    def room_for(self, blocks: int, *, may_drop: bool) -> Iterator[None]:
-        """Free slots as ``make_room`` does, and keep STOREs from taking them inside the block."""
-        self.upper.keep_free(self._kept + blocks)
+    def room_for(self, keys: KeyArray, *, may_drop: bool) -> Iterator[None]:
+        """Free slots for lower blocks, and keep STOREs from taking them inside the block."""
+        self.upper.keep_free(self._kept + len(keys))
         try:
-            self.make_room(blocks, may_drop=may_drop)
+            self.make_room(len(keys), None if may_drop else keys)
             yield
         finally:
             self.upper.keep_free(self._kept)
 
-    def make_room(self, blocks: int, *, may_drop: bool = True) -> None:
-        """Evict until ``blocks`` slots are free. Blocks without a copy go last, if at all."""
+    def make_room(self, blocks: int, promoted: KeyArray | None = None) -> None:
+        """Evict until ``blocks`` slots are free; blocks without a copy go last.
+
+        For ``promoted`` keys, which can wait, no block is dropped and no other share is touched.
+        """
         missing = rules.victims_needed(blocks, self.upper.free_blocks, 0)
         if missing == 0:
             return
         most = min(missing + _CHOICE, self.upper.capacity_blocks)
+        spare = {} if promoted is None else self._spare_of_others(promoted)
         victims = choose_victims(self.upper.arrays, most)
         has_copy = self.lower.keeps(keys_of(victims))
         order = np.argsort(~has_copy, kind="stable")  # ties keep the policy's order
-        fates = np.array([rules.victim_fate(each, False, not may_drop) for each in has_copy[order]])
-        fates[missing:] = rules.STAY
-        self.apply(select(victims, order), fates)
+        victims, may_stay = select(victims, order), promoted is not None
+        fates = np.array([rules.victim_fate(each, False, may_stay) for each in has_copy[order]])
+        for share, count in spare.items():
+            fates[np.flatnonzero(_shares_of(self.upper, victims.slots) == share)[count:]] = (
+                rules.STAY
+            )
+        fates[np.cumsum(fates != rules.STAY) > missing] = rules.STAY
+        self.apply(victims, fates)
+
+    def _spare_of_others(self, keys: KeyArray) -> dict[int, int]:
+        """Return the upper blocks beyond each share, except the shares of these lower blocks."""
+        if not (figures := self.upper.owner_figures()):
+            return {}
+        slots = peek(self.lower.store.arrays, key_words(keys))[:, 0]
+        own = _shares_of(self.lower.store, slots[slots >= 0])
+        return {
+            share: max(0, each.blocks - each.entitled)
+            for share, each in enumerate(figures)
+            if share not in own
+        }
 
     def apply(self, victims: Victims, fates: NDArray[np.int64]) -> None:
         """Carry out the victims' fates, except DEMOTE: those victims stay pinned."""

@@ -160,7 +160,7 @@ class Promotions:
     def _read(self, names: Sequence[bytes], now: int, *, may_drop: bool = False) -> list[_Reading]:
         """Reserve upper slots for as many lower blocks as fit, pin those and start reading."""
         store, upper = self._lower.store, self._upper
-        with self._pair.room_for(len(names), may_drop=may_drop):
+        with self._pair.room_for(key_rows(names), may_drop=may_drop):
             found = store.pin(key_rows(names[: upper.free_blocks]), now)
             chosen = np.array([rules.should_promote(False, slot >= 0) for slot in found], np.bool_)
             blocks = describe(store.arrays, found[chosen])

@@ -13,6 +13,7 @@ from host_driver import Dpu, DriverConfig, Namespace
 from tests.support.agent_process import LIMIT_S, AgentProcess, spawn
 from tests.support.driver_calls import chain, payload
 from tests.support.metrics_page import MetricsPage, scrape
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 32 << 10
 HOT_BLOCKS = 64
@@ -76,7 +77,8 @@ async def test_without_a_share_the_same_blocks_are_gone() -> None:
     assert page.label_values("kvlane_tenant_blocks", "namespace") == set()
 
 
-async def test_shares_hold_in_memory_and_in_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_written_down", [False, True])
+async def test_shares_hold_in_memory_and_in_files(tmp_path: Path, is_written_down: bool) -> None:
     """Files have room for about 240 blocks. The calm tenant keeps its part of what is not
     kept free: three quarters are left of its half."""
     tier = (f"--nvme={tmp_path}", "--nvme-capacity=8MiB", "--nvme-segment=1MiB")
@@ -85,6 +87,9 @@ async def test_shares_hold_in_memory_and_in_files(tmp_path: Path) -> None:
     with AgentProcess(*SIZES, *tier, *tenants) as agent:
         calm, noisy = await connected(agent, "calm"), await connected(agent, "noisy")
         keys, blocks = await store_all(calm, kept)
+        if is_written_down:  # promotions prefer victims that have a copy
+            with host_driver.connect_sync(agent.control) as dpu:
+                wait_until(lambda: dpu.stats().device_counters["nvme_blocks"] == kept)
         noise, _ = await store_all(noisy, 16 * HOT_BLOCKS)
         for first in range(0, len(noise), BATCH):
             into = payload(BATCH, BLOCK_BYTES)
