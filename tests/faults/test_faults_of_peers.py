@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from threading import Thread
 
@@ -24,6 +24,7 @@ from tests.support.agent_process import AgentProcess
 from tests.support.capsule_host import CapsuleHost, key_array
 from tests.support.driver_calls import BLOCK, chain, frozen, payload
 from tests.support.event_endpoints import Endpoints, seen
+from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 
 SLOTS = (f"--capacity={64 * BLOCK}", f"--block-bytes={BLOCK}")
@@ -108,16 +109,18 @@ def test_a_stalled_agent_is_left_alone_until_it_answers(agent: EmulatedAgent) ->
 # Agents that come back
 
 
-def test_an_agent_that_restarts_at_once_is_noticed() -> None:
+def test_an_agent_that_restarts_at_once_is_noticed(request: pytest.FixtureRequest) -> None:
     """LMCache#4642, #4069, #4795, #3206: memory of a server that had restarted was still used."""
-    with AgentProcess(*SLOTS, "--link=pcie") as agent:
+    request.addfinalizer((holding := ExitStack()).close)
+    listen = f"--listen={holding.enter_context(held_address())}"
+    with AgentProcess(*SLOTS, "--link=pcie", listen) as agent:
         link, keys = link_to(agent.control, "restarted", LATER_MS, link="pcie")
         memory = BLOCKS.copy()
         link.register(memory)
         assert keeps(link, keys, memory)
         agent.process.kill()
         agent.process.wait()
-    with AgentProcess(*SLOTS, "--link=pcie", f"--listen={agent.control}") as again:
+    with AgentProcess(*SLOTS, "--link=pcie", listen) as again:
         assert again.boot_id != agent.boot_id
         wait_until(lambda: link.call(lambda dpu: dpu.match(keys), otherwise=-1) == 0)
         assert keeps(link, keys, memory)

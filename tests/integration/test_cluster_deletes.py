@@ -22,6 +22,7 @@ from tests.support.clusters import (
     retrieved,
     store,
 )
+from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 
 KEYS = keys_of(1, 4)
@@ -66,8 +67,8 @@ def test_a_delete_is_aborted_while_a_member_with_files_restarts(tmp_path: Path) 
 def test_an_outages_deletion_counts_as_refused_until_the_dead_holder_is_forgotten(
     tmp_path: Path,
 ) -> None:
-    with cluster_of(1, "--set=cluster.network=local") as cluster:
-        other, holder = cluster.agents[0], cluster.add(*files_in(tmp_path))
+    with held_address() as control, cluster_of(1, "--set=cluster.network=local") as cluster:
+        other, holder = cluster.agents[0], cluster.add(f"--listen={control}", *files_in(tmp_path))
         cluster.settle()
         assert "is running" in command(other, "forget", holder.address, exit_code=2)
         with host_driver.connect_sync_with_fallback(holder.control) as dpu:
