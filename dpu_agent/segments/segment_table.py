@@ -55,6 +55,7 @@ class EntryList:
     def __init__(self) -> None:
         self._rows = np.zeros(16, HELD_ENTRY)
         self._count = 0
+        self.longest_bytes = 0
 
     def __len__(self) -> int:
         return self._count
@@ -74,6 +75,7 @@ class EntryList:
         rows["page"] = np.asarray(offsets) // PAGE_BYTES
         rows["life"] = life
         self._count += count
+        self.longest_bytes = max(self.longest_bytes, int(rows["length"].max(initial=0)))
         return first
 
     def skip_to(self, ordinal: int) -> None:
@@ -211,9 +213,15 @@ class SegmentTable:
         """Count the shadows and marks that must be written elsewhere before a segment is free."""
         return len(self.needed_shadows(segment)) + len(self.needed_marks(segment))
 
+    def taken_bytes(self, segment: Segment) -> int:
+        """The live bytes of a sealed segment, and the unused end that its long records cause.
+        They would leave such an end anywhere, so compaction cannot reclaim it."""
+        unused = self.segment_bytes - segment.commit.given
+        return segment.live_bytes + min(unused, segment.entries.longest_bytes, segment.live_bytes)
+
     def weight(self, segment: Segment) -> int:
-        """Bytes that must be written elsewhere before a segment is free."""
-        return segment.live_bytes + self.needed_entries(segment) * layout.ENTRY.itemsize
+        """Bytes that a sealed segment's contents will take elsewhere, once it is compacted."""
+        return self.taken_bytes(segment) + self.needed_entries(segment) * layout.ENTRY.itemsize
 
     def live_keys(self, segment: Segment) -> tuple[list[bytes], list[int]]:
         """Keys and locations of the live records of a segment."""
@@ -254,7 +262,7 @@ def emptiest(table: SegmentTable, segments: Iterable[Segment], most: float) -> l
     """Return the emptiest segments, enough to gain about one, each with a kept fraction under
     ``most``. Shadows are costly to count, so only segments with few live bytes are weighed."""
     size = table.segment_bytes
-    queue = [(segment.live_bytes, segment.incarnation, False) for segment in segments]
+    queue = [(table.taken_bytes(segment), segment.incarnation, False) for segment in segments]
     heapify(queue)
     chosen: list[Segment] = []
     won = 0

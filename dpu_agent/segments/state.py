@@ -247,7 +247,7 @@ def usage_of(log: LogState) -> Usage:
     )
     used = len(segments) * config.segment_bytes - unwritten
     sealed = [
-        segment.live_bytes
+        table.taken_bytes(segment)
         for segment in able
         if segment.state is SegmentState.SEALED and segment.incarnation not in unsure
     ]
