@@ -85,7 +85,7 @@ class ColdTier(LowerTier):
         """Marks the blocks from files of version 1, which may be persistent."""
         self._locations = np.full(store.capacity_blocks, NOWHERE, np.int64)
         self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
-        """Marks the slots whose last read failed with an I/O error. Lanes read it too."""
+        """Marks the slots whose last read or mark has failed. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
@@ -256,10 +256,10 @@ class ColdTier(LowerTier):
         slots = self._slots_of(keys)
         is_new = (slots >= 0) & ~self._promised[slots]
 
-        def end(_is_durable: bool) -> None:
-            # Without its mark a block still survives a crash, and only loses its rank.
+        def end(is_durable: bool) -> None:
             there = self._slots_of(keys[is_new])
-            self._promised[there[there >= 0]] = True
+            # An unmarked copy counts as none: this STORE is NOT_PERSISTENT, the next writes it.
+            (self._promised if is_durable else self.unreadable)[there[there >= 0]] = True
             tell()
 
         if is_new.any():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 import sys
+from dataclasses import replace
 from types import FrameType
 
 import pytest
 
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import TAG_BYTES
-from dpu_agent.segments.requests import Kept
+from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.promotion import Wish
 from tests.support.capsule_host import key_array
 from tests.support.tier_rig import BLOCK_BYTES, Rig
@@ -210,3 +211,20 @@ def test_what_is_kept_stays_so_when_it_is_written_anew() -> None:
     rig.step()
     assert [rig.places(key)[1] for key in (1, 2)] == [False, True]
     assert rig.tier.evicted_promised == 1
+
+
+def test_a_copy_whose_mark_has_failed_is_not_persistent_until_it_is_written_again(monkeypatch):
+    rig = Rig()
+    rig.store(1)
+    rig.mover.keep(key_array(1), lambda: None, persistent=False)
+    rig.step()
+    finish = rig.tier._marks.finish
+    failed = (ItemStatus.IO_ERROR,)
+    monkeypatch.setattr(
+        rig.tier._marks, "finish", lambda done: finish(replace(done, statuses=failed))
+    )
+    for is_persistent in (False, True):
+        rig.mover.keep(key_array(1), lambda: None)
+        rig.step()
+        assert rig.tier.has(key_array(1))[0] == is_persistent
+        assert rig.tier.may_be_promised(key_array(1))[0] == is_persistent
