@@ -24,7 +24,6 @@ device:
 store:
   # Leave a quarter of the DPU's memory to everything else. It is pinned at the start.
   capacity_bytes: 1073741824
-  block_bytes: 1048576
   policy: lru
 
 sessions:

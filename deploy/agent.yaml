@@ -22,8 +22,6 @@ device:
 store:
   # Leave a quarter of the DPU's memory to everything else.
   capacity_bytes: 1073741824
-  # The largest block that any namespace stores.
-  block_bytes: 1048576
   policy: lru
 
 nvme:

@@ -173,9 +173,8 @@ class Agent:
         def open_in_lane() -> QpEndpoint:
             assert lane.offload is not None
             lane.offload.pipelines[session_id] = steps
-            return lane.server.open(
-                session_id, endpoint, regions, depth, tenant, owner, bool(steps.text), terms=terms
-            )
+            facts = tenant, owner, steps.frame_bound if steps.text else None, terms
+            return lane.server.open(session_id, endpoint, regions, depth, *facts)
 
         try:
             local = await _in_worker(lane, open_in_lane)

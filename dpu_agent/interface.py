@@ -67,6 +67,9 @@ class StoreStats:
     pinned: int = 0
     writing: int = 0
     policy_faults: int = 0
+    capacity_bytes: int = 0
+    used_bytes: int = 0
+    moved_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,8 @@ class TenantStats:
     stored_bytes: int
     most_stored_bytes: int
     pipeline: str
+    used_bytes: Sequence[int] = ()
+    share_bytes: Sequence[int] = ()
 
 
 class NamespaceStats(NamedTuple):

@@ -8,8 +8,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
+from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import AgentConfig, StoreConfig
 from dpu_agent.data.arena import Arena, plain_arena
@@ -22,7 +24,7 @@ from dpu_agent.tiers.gpu_memory import gpu_arena
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.nvme import NvmeTier
+from dpu_agent.tiers.nvme import NvmeTier, longest_block_for
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.errors import ConfigError
 from kvlane.seams import Clock
@@ -54,21 +56,23 @@ def policies_tried(config: AgentConfig, tenants: Tenants) -> list[Callable[[int]
     return [partial(policies_of(tier, tenants, nothing), name) for tier, name in names.items()]
 
 
+def top_shape(config: AgentConfig) -> StoreShape:
+    """Return the shape of the tier that hosts reach. All tiers share its limit for blocks."""
+    capacities = [each for each in (config.hbm.capacity_bytes, config.store.capacity_bytes) if each]
+    limits = [*map(longest_block_bytes, capacities)]
+    if config.nvme.directories:
+        limits.append(longest_block_for(config.nvme))
+    stated = config.store.block_bytes
+    return StoreShape.of_tier(capacities[0], stated or min(limits), stated)
+
+
 def open_store(
-    config: StoreConfig, index_seed: int, new_policy: NewPolicy, *, is_lowest: bool
+    shape: StoreShape, arena: Arena, policy: EvictionPolicy, index_seed: int, *, is_lowest: bool
 ) -> BlockStore:
     """Create a memory tier's block store; ``is_lowest`` means that no tier is below it."""
-    capacity_blocks = config.capacity_bytes // config.block_bytes
-    store = BlockStore(
-        capacity_blocks=capacity_blocks,
-        block_bytes=config.block_bytes,
-        policy=new_policy(config.policy, capacity_blocks),
-        seed=index_seed,
-        # An upper tier must accept every block, because blocks pass through it.
-        may_refuse=is_lowest,
-    )
-    store.note_sources()
-    return store
+    extents = Extents(shape.slots, shape.capacity_bytes, arena.address, arena.copier, arena)
+    # An upper tier must accept every block, because blocks pass through it.
+    return BlockStore.of_shape(shape, policy, index_seed, extents, may_refuse=is_lowest)
 
 
 def open_blocks(
@@ -77,22 +81,25 @@ def open_blocks(
     index_seed: int,
     new_policy: NewPolicy = make_policy,
     *,
+    shape: StoreShape | None = None,
     is_lowest: bool = True,
     allocate: Callable[[int], Arena] | None = None,
     section: str = "store",
 ) -> Sequence[Blocks]:
     """Create the top tier's store and memory, and register the memory with each device.
     ``allocate`` defaults to the first device's allocator. Errors name settings of ``section``."""
+    shape = shape or top_shape(AgentConfig(store=config))
     for device in devices:
-        if config.block_bytes > device.max_message_bytes:
+        if shape.block_bytes > device.max_message_bytes:
             raise ConfigError(
-                f"store.block_bytes is {config.block_bytes}, but {device.name} moves at most "
-                f"{device.max_message_bytes} bytes at once; choose smaller blocks"
+                f"blocks may have {shape.block_bytes} bytes, but {device.name} moves at most "
+                f"{device.max_message_bytes} bytes at once; set store.block_bytes to that"
             )
     with _enough_memory(section, config.capacity_bytes):
-        store = open_store(config, index_seed, new_policy, is_lowest=is_lowest)
-        nbytes = store.capacity_blocks * config.block_bytes
+        nbytes = shape.capacity_bytes
         arena = allocate(nbytes) if allocate else Arena(devices[0].alloc(nbytes))
+        policy = new_policy(config.policy, shape.slots)
+        store = open_store(shape, arena, policy, index_seed, is_lowest=is_lowest)
     return [Blocks(store, PayloadPool(device, arena)) for device in devices]
 
 
@@ -124,19 +131,23 @@ def open_tiers(
     """Open the tiers from the top down; raise ``ConfigError`` or ``StorageError`` on failure."""
     policies = partial(policies_of, tenants=tenants, learnt=learnt)
     hbm, dram, no_nvme = config.hbm, config.store, not config.nvme.directories
-    below, nvme = None, None
+    below, nvme, shape = None, None, top_shape(config)
     if hbm.capacity_bytes:
-        ports = _open_hbm(devices, config, policies(_HBM))
+        ports = _open_hbm(devices, config, shape, policies(_HBM))
     else:
-        ports = open_blocks(devices, dram, _index_seed(), policies(_MEMORY), is_lowest=no_nvme)
+        ports = open_blocks(
+            devices, dram, _index_seed(), policies(_MEMORY), shape=shape, is_lowest=no_nvme
+        )
     top = ports[0]
     store, address = top.store, top.pool.addr
     with ExitStack() as undo:
         if hbm.capacity_bytes:
             learnt.keep(_HBM, top.store)
             with _enough_memory("store", dram.capacity_bytes):
-                store = open_store(dram, _index_seed(), policies(_MEMORY), is_lowest=no_nvme)
-                arena = plain_arena(store.capacity_blocks * dram.block_bytes)
+                shape = StoreShape.of_tier(dram.capacity_bytes, shape.block_bytes, dram.block_bytes)
+                arena = plain_arena(shape.capacity_bytes)
+                own = policies(_MEMORY)(dram.policy, shape.slots)
+                store = open_store(shape, arena, own, _index_seed(), is_lowest=no_nvme)
             pace = Pace(PrefetchMode(hbm.prefetch), hbm.prefetch_bytes_per_s)
             below = MemoryBelow(top.store, top.pool.arena, store, arena, pace)
             undo.callback(below.close)
@@ -157,7 +168,7 @@ def open_tiers(
 
 
 def _open_hbm(
-    devices: Sequence[Device], config: AgentConfig, policy: NewPolicy
+    devices: Sequence[Device], config: AgentConfig, shape: StoreShape, policy: NewPolicy
 ) -> Sequence[Blocks]:
     hbm = config.hbm
     on_gpu = partial(gpu_arena, device=hbm.cuda_device) if hbm.memory == "cuda" else None
@@ -168,7 +179,14 @@ def _open_hbm(
         )
     sizes = StoreConfig(hbm.capacity_bytes, config.store.block_bytes, hbm.policy)
     return open_blocks(
-        devices, sizes, _index_seed(), policy, is_lowest=False, allocate=on_gpu, section="hbm"
+        devices,
+        sizes,
+        _index_seed(),
+        policy,
+        shape=shape,
+        is_lowest=False,
+        allocate=on_gpu,
+        section="hbm",
     )
 
 

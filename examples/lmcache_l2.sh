@@ -9,7 +9,7 @@ set -eu
 target=${1-}
 if [ -z "$target" ]; then
     target=127.0.0.1:50058
-    kvlane emulate --listen "$target" --link pcie --workers 2 --block-bytes 2MiB &
+    kvlane emulate --listen "$target" --link pcie --workers 2 &
     trap 'kill $!' EXIT
     until kvlane status "$target" >/dev/null 2>&1; do sleep 1; done
 fi

@@ -59,7 +59,7 @@ def main() -> None:
     if target is None:
         command = ["-m", "emulator", "--listen=127.0.0.1:0", "--ready-json", "--exit-on-stdin-eof"]
         agent = subprocess.Popen(
-            [sys.executable, *command, "--capacity=1GiB", "--block-bytes=4MiB"],
+            [sys.executable, *command, "--capacity=1GiB"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )

@@ -13,10 +13,11 @@ from kvlane.capsule import KeyStatus
 
 _LISTED = 8
 """The most keys that a result names one by one."""
+_BAD_LENGTH = int(KeyStatus.BAD_LENGTH)
 _STORED = {
     KeyStatus.EXISTS: "stored by an earlier writer",
-    KeyStatus.NO_SPACE: "no slot came free in time; store again, or give the agent more memory",
-    KeyStatus.BAD_LENGTH: "empty, or longer than a slot; give the agent a larger block_bytes",
+    KeyStatus.NO_SPACE: "no room came free in time; store again, or give the agent more memory",
+    KeyStatus.BAD_LENGTH: "too long; give the agent more capacity, or a larger block_bytes",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way, and not kept; store again",
     KeyStatus.ABORTED: "unknown whether they are stored; connect anew and store again",
     KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",
@@ -59,6 +60,19 @@ class StoreResult:
 
     statuses: NDArray[np.uint8]
     """``KeyStatus`` of each key."""
+    _excess: str = ""
+
+    @classmethod
+    def of_answers(
+        cls, statuses: NDArray[np.uint8], lengths: NDArray[np.int64], answered: NDArray[np.uint32]
+    ) -> StoreResult:
+        """Build a result. With BAD_LENGTH, an agent answers with its limit as the length."""
+        first = statuses.tobytes().find(_BAD_LENGTH)
+        if first < 0 or not answered[first]:
+            return cls(statuses)
+        return cls(
+            statuses, f"; a block has {lengths[first]} bytes, the limit is {answered[first]}"
+        )
 
     @property
     def ok(self) -> NDArray[np.bool_]:
@@ -69,7 +83,7 @@ class StoreResult:
         return kept
 
     def __repr__(self) -> str:
-        return f"StoreResult: {_in_words(self.statuses, _STORED)}"
+        return f"StoreResult: {_in_words(self.statuses, _STORED)}{self._excess}"
 
 
 @dataclass(frozen=True, slots=True, eq=False)

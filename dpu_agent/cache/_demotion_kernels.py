@@ -11,24 +11,27 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._index_kernels import KeyWords
-from dpu_agent.cache._slot_kernels import SlotState, add_pin, drop_pin, give_free, pins_of, state_of
-from dpu_agent.cache._store_kernels import (
+from dpu_agent.cache._room_kernels import (
     StoreArrays,
-    find_published,
+    drop_pin,
     next_victim,
+    room_in,
     serve,
     tell_move,
     withdraw,
 )
+from dpu_agent.cache._slot_kernels import SlotState, add_pin, pins_of, state_of
+from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.rawmem import copy_elements
 
+ALL_BYTES = 1 << 62
+"""The ``enough_bytes`` of a choice that only a count limits."""
 _KEY_WORDS = KEY_BYTES // 8
 _PUBLISHED = int(SlotState.PUBLISHED)
-_CONDEMNED = int(SlotState.CONDEMNED)
 
 
 class Victims(NamedTuple):
@@ -85,19 +88,20 @@ def peek(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
 
 
 @kernel
-def choose_victims(arrays: StoreArrays, most: int) -> Victims:
-    """Pin and return up to ``most`` blocks that the policy would evict next."""
+def choose_victims(arrays: StoreArrays, most: int, enough_bytes: int) -> Victims:
+    """Pin and return the policy's next victims: ``most`` of them, or fewer with enough room."""
     enter(arrays.gate)
     serve(arrays, NOBODY)
     slots = np.empty(most, np.int64)
-    count = 0
-    while count < most:
-        slot = next_victim(arrays)
+    count, nbytes = 0, 0
+    while count < most and nbytes < enough_bytes:
+        slot = next_victim(arrays, 0)
         if slot < 0:
             break
         add_pin(arrays.table, arrays.ledger, slot)
         tell_move(arrays, slot, LEAVING)
         slots[count] = slot
+        nbytes += room_in(arrays, slot)
         count += 1
     leaving = describe(arrays, slots[:count])
     leave(arrays.gate)
@@ -116,14 +120,10 @@ def unpin_held(
         slot = slots[i]
         if np.int64(table[slot]["generation"]) != generations[i] or pins_of(table, slot) == 0:
             continue
-        drop_pin(table, arrays.ledger, slot)
+        drop_pin(arrays, slot)
         state = state_of(table, slot)
-        is_read = pins_of(table, slot) != 0
-        if state == _CONDEMNED and not is_read:
-            give_free(table, arrays.ledger, slot)
-        elif state == _PUBLISHED and evict and not is_read:
+        if state == _PUBLISHED and evict and pins_of(table, slot) == 0:
             withdraw(arrays, slot, 1)
-            give_free(table, arrays.ledger, slot)
             book["demoted"] += 1
             evicted += 1
         elif state == _PUBLISHED:

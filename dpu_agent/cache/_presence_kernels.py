@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
-from dpu_agent.cache._store_kernels import StoreArrays
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
@@ -120,11 +120,14 @@ def look(arrays: StoreArrays, seen: SlotSnapshot, presence: Presence, first: int
     if first == 0:
         enter(arrays.gate)  # a change that the caller has counted may still be under way
         leave(arrays.gate)
-    while slot < len(arrays.table) and count < SLOTS_AT_ONCE:
+    fresh = arrays.ledger[0]["fresh"]
+    while slot < fresh and count < SLOTS_AT_ONCE:
         if _block_in(arrays.table, slot) != np.int64(seen.generations[slot]):
             changed[count] = slot
             count += 1
         slot += 1
+    if slot >= fresh:
+        slot = len(arrays.table)
     if count == 0:
         return slot
     found = _read(arrays, changed[:count])

@@ -1,4 +1,4 @@
-"""Each function runs its namesake in ``_store_kernels`` under the store's lock.
+"""Each function runs its namesake in another module of the store, under the store's lock.
 
 Payload is copied outside the lock, so threads wait only for look-ups and bookkeeping.
 """
@@ -8,10 +8,13 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache import _gathering_kernels as gathering
+from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _store_kernels as batches
 from dpu_agent.cache._index_kernels import KeyWords
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import Ledger
-from dpu_agent.cache._store_kernels import Statuses, StoreArrays
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
@@ -65,6 +68,29 @@ def reserve(
 ) -> tuple[SlotArray, Statuses, int]:
     enter(arrays.gate)
     result = batches.reserve(arrays, keys, lengths, owner, urgency)
+    leave(arrays.gate)
+    return result
+
+
+@kernel
+def trim(arrays: StoreArrays, slot: int, length: int) -> bool:
+    enter(arrays.gate)
+    result = batches.trim(arrays, slot, length)
+    leave(arrays.gate)
+    return result
+
+
+@kernel
+def rest(arrays: StoreArrays, slots: SlotArray, change: int) -> None:
+    enter(arrays.gate)
+    gathering.rest(arrays.extents, slots, change)
+    leave(arrays.gate)
+
+
+@kernel
+def gather(arrays: StoreArrays, room: int) -> bool:
+    enter(arrays.gate)
+    result = rooms.gather(arrays, room)
     leave(arrays.gate)
     return result
 

@@ -5,11 +5,11 @@
     WRITING   --abort--> FREE
     PUBLISHED --delete, no reader--> FREE
     PUBLISHED --delete, readers--> CONDEMNED --last unpin--> FREE
-    PUBLISHED --eviction by a reserve, no reader--> WRITING, with the new key
+    PUBLISHED --eviction, no reader--> FREE
 
 A slot's key lies in the index, its links in the policy; with these 16 bytes, 5.3 of hash
-table and LRU's 8, a block costs about 61 bytes. Kernels widen fields to ``int64`` before
-they calculate, so that compiled and interpreted runs agree.
+table, LRU's 8 and an extent's 32, a block costs about 93 bytes. Kernels widen fields to
+``int64`` before they calculate, so that compiled and interpreted runs agree.
 
 Types and states live beside the kernels because they are compiled into them: the kernel
 cache is keyed by the text of kernel modules only.
@@ -18,6 +18,7 @@ cache is keyed by the text of kernel modules only.
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -58,14 +59,17 @@ ONE_PIN = 1 << _PIN_SHIFT
 _slot_at = record_accessor(SLOT)
 
 LEDGER = record_type(
-    i8="free_head free kept waiting blocks bytes pinned writing hits misses stored "
+    i8="free_head fresh free free_bytes kept_bytes asked_bytes waiting capacity_bytes unit_bytes "
+    "least_bytes crowded moved_bytes blocks bytes pinned writing hits misses stored "
     "already_stored displaced demoted deleted aborted refused policy_faults next_evicted "
     "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies tally_count",
     align=True,
 )
-"""The store's counters, most as in ``StoreStats``. ``next_evicted`` is the eviction cursor after a
-policy fault. An evicted block was ``displaced`` by a new block, or ``demoted`` ahead of need. A
-prefetched block is ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
+"""The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
+``asked_bytes`` is the room of the largest block that has to wait. ``crowded`` counts the blocks for
+which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
+block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
+``guessed`` until it is read (``useful``) or removed unread (``wasted``).
 ``tallies`` is the address of the rows of ``_tally_kernels``."""
 
 SlotTable = NDArray[np.void]
@@ -97,18 +101,23 @@ def is_guessed(table: SlotTable) -> NDArray[np.bool_]:
 
 
 def new_slot_table(capacity: int) -> SlotTable:
-    """All slots FREE, chained in ascending order."""
-    table = np.zeros(capacity, SLOT)
-    table["next_free"][:-1] = np.arange(1, capacity)
-    table["next_free"][-1] = END_OF_LIST
-    return table
+    """All slots FREE. The pages of slots that are never used take no memory."""
+    return np.zeros(capacity, SLOT)
 
 
-def new_ledger(capacity: int) -> Ledger:
-    """The ledger of a table as ``new_slot_table`` makes it."""
+def new_ledger(slots: int, capacity_bytes: int, unit_bytes: int, least_bytes: int) -> Ledger:
+    """The ledger of an empty store."""
     ledger = np.zeros(1, LEDGER)
-    ledger["free"] = capacity
+    ledger["free_head"], ledger["free"] = END_OF_LIST, slots
+    ledger["capacity_bytes"] = ledger["free_bytes"] = capacity_bytes
+    ledger["unit_bytes"], ledger["least_bytes"] = unit_bytes, least_bytes
     return ledger
+
+
+@kernel
+def room_for(book: Any, length: int) -> int:
+    """Return the room that a block of this length takes. ``book`` is the store's ledger."""
+    return int(max(length + -length % book["unit_bytes"], book["least_bytes"]))
 
 
 @kernel
@@ -135,10 +144,14 @@ def is_pinned_at(slot_table: int, slot: int) -> bool:
 
 @kernel
 def take_free(table: SlotTable, ledger: Ledger) -> int:
-    """Pop a slot from the free list, which must not be empty. The caller sets its state."""
+    """Take the slot that was freed last, or else a fresh one. The caller sets its state."""
     book = ledger[0]
     slot: int = book["free_head"]
-    book["free_head"] = table[slot]["next_free"]
+    if slot == END_OF_LIST:
+        slot = book["fresh"]
+        book["fresh"] += 1
+    else:
+        book["free_head"] = table[slot]["next_free"]
     book["free"] -= 1
     return slot
 

@@ -10,16 +10,16 @@ from kvlane.jit import kernel
 from kvlane.limits import MAX_TENANT_SHARES
 
 SHARE_BITS = 8
-_SHARE_MASK = (1 << SHARE_BITS) - 1
+SHARE_MASK = (1 << SHARE_BITS) - 1
 UNKNOWN_SOURCE = 0
 MAX_SOURCE = 0xFFFF
 
-assert MAX_TENANT_SHARES <= _SHARE_MASK
+assert MAX_TENANT_SHARES <= SHARE_MASK
 
 
 def owner_number(share: int, source: int) -> int:
     """Return the owner of the blocks that a session stores."""
-    assert 0 <= share <= _SHARE_MASK
+    assert 0 <= share <= SHARE_MASK
     assert 0 <= source <= MAX_SOURCE
     return source << SHARE_BITS | share
 
@@ -27,7 +27,7 @@ def owner_number(share: int, source: int) -> int:
 @kernel
 def share_of(owner: int) -> int:
     """Return the share, which is all that policies see. A negative owner is the agent itself."""
-    return owner if owner < 0 else owner & _SHARE_MASK
+    return owner if owner < 0 else owner & SHARE_MASK
 
 
 @kernel

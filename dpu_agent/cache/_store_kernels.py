@@ -5,14 +5,16 @@ They keep index, slot table, ledger and eviction policy consistent.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _slot_kernels as slot_table
+from dpu_agent.cache._extent_kernels import start_of
+from dpu_agent.cache._gathering_kernels import await_move, rest
 from dpu_agent.cache._index_kernels import (
-    IndexArrays,
     KeyWords,
     find,
     find_all,
@@ -20,13 +22,13 @@ from dpu_agent.cache._index_kernels import (
     insert,
     remove,
 )
-from dpu_agent.cache._source_kernels import share_of, source_of
+from dpu_agent.cache._room_kernels import StoreArrays, ask_policy, serve, tell_move
+from dpu_agent.cache._source_kernels import source_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
 from kvlane.capsule import KeyStatus
 from kvlane.jit import kernel
 from kvlane.native.atomics import prefetch
-from kvlane.native.calls import call
 from kvlane.native.rawmem import keep
 
 Statuses = NDArray[np.uint8]
@@ -46,27 +48,6 @@ assert (_OK, _EXISTS, _NOT_FOUND) == (KeyStatus.OK, KeyStatus.EXISTS, KeyStatus.
 assert (NO_SPACE, _BAD_LENGTH) == (KeyStatus.NO_SPACE, KeyStatus.BAD_LENGTH)
 
 
-UNFIT = -2
-"""``UNFIT - slot`` reports that the policy chose a slot that cannot be evicted."""
-
-
-class StoreArrays(NamedTuple):
-    """All metadata of one store."""
-
-    by_key: IndexArrays
-    table: slot_table.SlotTable
-    ledger: slot_table.Ledger
-    policy: base.PolicyCalls
-    block_bytes: int
-    """The size of a slot."""
-    may_refuse: bool
-    """Whether the policy may refuse a new block. False if a lower tier could take the block."""
-    gate: int
-    """Address of the lock of ``_ticket_kernels`` that ``_shared_store_kernels`` take."""
-    sources: NDArray[np.uint16]
-    """The namespace of each slot's block. Empty unless ``BlockStore.note_sources`` was called."""
-
-
 @kernel
 def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
     """The slot of each key that is published, else -1."""
@@ -82,9 +63,20 @@ def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
 
 
 @kernel
-def slot_offset(arrays: StoreArrays, slot: Any) -> Any:
-    """Return the byte offset of a slot, or of an array of slots, in the payload memory."""
-    return slot * arrays.block_bytes
+def slot_offset(arrays: StoreArrays, slot: int) -> int:
+    """Return the byte offset of a pinned or reserved slot in the payload memory."""
+    if arrays.extents == 0:
+        return slot * arrays.block_bytes
+    await_move(arrays.extents, slot)
+    return int(start_of(arrays.extents, slot))
+
+
+@kernel
+def slot_offsets(arrays: StoreArrays, slots: base.SlotArray) -> NDArray[np.int64]:
+    offsets = np.empty(len(slots), np.int64)
+    for i in range(len(slots)):
+        offsets[i] = slot_offset(arrays, slots[i])
+    return offsets
 
 
 @kernel
@@ -98,35 +90,6 @@ def exist(arrays: StoreArrays, keys: KeyWords) -> Statuses:
 
 
 @kernel
-def _ask_policy(
-    arrays: StoreArrays, function: int, first: int, second: int = 0, third: int = 0
-) -> int:
-    """Call a policy function and return its answer, which is negative after a fault. A policy that
-    has failed may have lost track of its slots, so it is never called again."""
-    book = arrays.ledger[0]
-    if book["policy_faults"] != 0:
-        return base.NO_VICTIM
-    answer: int = call(function, arrays.policy.context, first, second, third)
-    if answer < 0 and answer != base.NO_VICTIM:
-        book["policy_faults"] += 1
-    return answer
-
-
-@kernel
-def serve(arrays: StoreArrays, owner: int) -> None:
-    """Tell the policy which owner the next calls are for, if it implements ``serving``."""
-    if arrays.policy.serving != base.NOT_INTERESTED:
-        _ask_policy(arrays, arrays.policy.serving, share_of(owner))
-
-
-@kernel
-def tell_move(arrays: StoreArrays, slot: int, what: int) -> None:
-    """Report an event of a slot to the policy, if it implements ``moving``."""
-    if arrays.policy.moving != base.NOT_INTERESTED:
-        _ask_policy(arrays, arrays.policy.moving, slot, what)
-
-
-@kernel
 def announce(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
     """Report a request's chain to the policy, if it implements ``asked``. Return the keys sent."""
     if arrays.policy.asked == base.NOT_INTERESTED:
@@ -135,7 +98,7 @@ def announce(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
     identities = np.empty(len(keys), np.int64)
     for i in range(len(keys)):
         identities[i] = identity_of(arrays.by_key.secrets, keys, i)
-    _ask_policy(arrays, arrays.policy.asked, int(identities.ctypes.data), len(keys), now)
+    ask_policy(arrays, arrays.policy.asked, int(identities.ctypes.data), len(keys), now)
     keep(identities)
     return len(keys)
 
@@ -162,7 +125,7 @@ def pin(arrays: StoreArrays, keys: KeyWords, now: int) -> base.SlotArray:
         if slot >= 0:
             slot_table.add_pin(arrays.table, arrays.ledger, slot)
             slot_table.judge_guess(arrays.table, arrays.ledger, slot, True)
-            _ask_policy(arrays, policy.touched, slot, now)
+            ask_policy(arrays, policy.touched, slot, now)
             book["hits"] += 1
         else:
             book["misses"] += 1
@@ -197,60 +160,35 @@ def unpin(
             and slot_table.state_of(table, slot) == _CONDEMNED
             and slot_table.pins_of(table, slot) == 0
         ):
-            slot_table.give_free(table, arrays.ledger, slot)
+            rooms.free_slot(arrays, slot)
     return held, -1
 
 
 @kernel
-def _begin_writing(arrays: StoreArrays, keys: KeyWords, row: int, length: int, slot: int) -> None:
+def _begin_writing(arrays: StoreArrays, keys: KeyWords, row: int, length: int, owner: int) -> int:
+    slot = slot_table.take_free(arrays.table, arrays.ledger)
     insert(arrays.by_key, keys, row, slot)
-    tally(arrays.ledger[0], arrays.by_key.keys, slot, arrays.block_bytes)
+    rooms.occupy(arrays, slot, length)
     slot_table.bump_generation(arrays.table, slot)
     slot_table.set_state(arrays.table, slot, _WRITING)
     tell_move(arrays, slot, base.BEGUN)
-    arrays.table[slot]["length"] = length
+    if len(arrays.sources) > 0:
+        arrays.sources[slot] = source_of(owner)
     arrays.ledger[0]["writing"] += 1
+    return int(slot)
 
 
 @kernel
-def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
-    """Remove a PUBLISHED block from index and policy. The caller sets the slot's next state."""
-    slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
-    _ask_policy(arrays, arrays.policy.removed, slot, evicted)
-    tally(arrays.ledger[0], arrays.by_key.keys, slot, -arrays.block_bytes)
-    remove(arrays.by_key, slot)
-    book = arrays.ledger[0]
-    book["blocks"] -= 1
-    book["bytes"] -= np.int64(arrays.table[slot]["length"])
-
-
-@kernel
-def _is_evictable(arrays: StoreArrays, slot: int) -> bool:
-    known = slot < len(arrays.table) and slot_table.state_of(arrays.table, slot) == _PUBLISHED
-    return bool(known and slot_table.pins_of(arrays.table, slot) == 0)
-
-
-@kernel
-def _next_in_turn(arrays: StoreArrays) -> int:
-    """Return the next evictable slot in round-robin order, or -1. Replaces a failed policy."""
-    book = arrays.ledger[0]
-    for _ in range(len(arrays.table)):
-        slot: int = book["next_evicted"]
-        book["next_evicted"] = slot + 1 if slot + 1 < len(arrays.table) else 0
-        if _is_evictable(arrays, slot):
-            return slot
-    return -1
-
-
-@kernel
-def next_victim(arrays: StoreArrays) -> int:
-    """Return the slot to evict next, -1 if none, or ``UNFIT - slot`` for an invalid choice."""
-    slot = _ask_policy(arrays, arrays.policy.victim, int(arrays.table.ctypes.data))
-    if arrays.ledger[0]["policy_faults"] != 0:
-        slot = _next_in_turn(arrays)
-    if slot < 0:
-        return -1
-    return slot if _is_evictable(arrays, slot) else UNFIT - slot
+def trim(arrays: StoreArrays, slot: int, length: int) -> bool:
+    """Shorten a reserved slot that has no bytes yet; False if it is shorter or not reserved."""
+    row = arrays.table[slot]
+    if slot_table.state_of(arrays.table, slot) != _WRITING or not 0 < length <= row["length"]:
+        return False
+    tally(arrays.ledger[0], arrays.by_key.keys, slot, -rooms.room_in(arrays, slot))
+    rooms.vacate(arrays, slot)
+    rooms.occupy(arrays, slot, length)  # behind the block that was trimmed before, as a rule
+    tell_move(arrays, slot, base.TRIMMED)
+    return True
 
 
 @kernel
@@ -262,52 +200,45 @@ def _fits(arrays: StoreArrays, length: int) -> bool:
 def _pin_existing(
     arrays: StoreArrays, keys: KeyWords, lengths: NDArray[np.int64]
 ) -> base.SlotArray:
-    """Pin and return the slots that already have these keys, published or being written; -1 for
-    other keys. The pins keep a batch from evicting its own chain."""
-    existing = find_all(arrays.by_key, keys)
+    """Pin and return the slots of the keys that are published; -1 for other keys. The pins keep a
+    batch from evicting its own chain."""
+    existing = find_published(arrays, keys)
     for i in range(len(keys)):
         if not _fits(arrays, lengths[i]):
             existing[i] = -1
         elif existing[i] >= 0:
             slot_table.add_pin(arrays.table, arrays.ledger, existing[i])
+    rest(arrays.extents, existing, 1)
     return existing
 
 
 @kernel
-def _unpin_existing(arrays: StoreArrays, existing: base.SlotArray) -> None:
-    for i in range(len(existing)):
-        if existing[i] >= 0:
-            slot_table.drop_pin(arrays.table, arrays.ledger, existing[i])
-
-
-@kernel
-def _room_for_one(arrays: StoreArrays) -> int:
-    """Take a free slot, or evict a block. A negative result is that of ``next_victim``."""
-    if arrays.ledger[0]["free"] > 0:
-        return int(slot_table.take_free(arrays.table, arrays.ledger))
-    slot: int = next_victim(arrays)
-    if slot >= 0:
-        withdraw(arrays, slot, 1)
-        arrays.ledger[0]["displaced"] += 1
-    return slot
-
-
-@kernel
-def _is_to_wait(book: Any, urgency: int) -> bool:
-    """Return whether the caller must leave the free slots to other callers."""
+def _is_to_wait(book: Any, room: int, urgency: int) -> bool:
+    """Return whether the caller must leave the free room to other callers."""
     if urgency >= ANY_FREE:
-        return bool(urgency == ANY_FREE and book["free"] == 0)
-    return bool(book["free"] <= book["kept"] or (urgency == UNHURRIED and book["waiting"] > 0))
+        return bool(urgency == ANY_FREE and not rooms.is_free(book, room))
+    is_behind = urgency == UNHURRIED and book["waiting"] > 0
+    return bool(is_behind or not rooms.is_free(book, room + book["kept_bytes"]))
+
+
+@kernel
+def _admit(arrays: StoreArrays, keys: KeyWords, row: int, room: int) -> bool:
+    """Tell the policy of a new block, and return whether the block is to be stored."""
+    rooms.tell_plan(arrays, room)
+    identity = identity_of(arrays.by_key.secrets, keys, row)
+    units = room // arrays.ledger[0]["unit_bytes"]
+    answer = ask_policy(arrays, arrays.policy.missed, identity, units)
+    return bool(answer != base.NOT_WORTH_A_SLOT or not arrays.may_refuse)
 
 
 @kernel
 def reserve(
     arrays: StoreArrays, keys: KeyWords, lengths: NDArray[np.int64], owner: int, urgency: int
 ) -> tuple[base.SlotArray, Statuses, int]:
-    """Reserve a slot for each new key.
+    """Reserve a slot and room for each new key.
 
     Return the slots (-1 for none), the statuses, and -1 or a pinned or unpublished slot that the
-    policy chose, which stops the batch. The slots that are kept free need ``ANY_FREE`` or more, and
+    policy chose, which stops the batch. The room that is kept free needs ``ANY_FREE`` or more, and
     ``UNHURRIED`` also yields to waiting hosts. NO_SPACE then means: try again later.
     """
     serve(arrays, owner)
@@ -315,38 +246,36 @@ def reserve(
     slots = np.full(len(keys), -1, np.int64)
     statuses = np.full(len(keys), NO_SPACE, np.uint8)
     existing = _pin_existing(arrays, keys, lengths)
-    unfit, is_full = -1, False
+    # No pin need end during the batch, so a slow search in vain is not repeated.
+    unfit, vain_room = -1, book["capacity_bytes"] + 1
     for i in range(len(keys)):
+        room = slot_table.room_for(book, lengths[i])
         if not _fits(arrays, lengths[i]):
             statuses[i] = _BAD_LENGTH
         elif existing[i] >= 0 or find(arrays.by_key, keys, i) >= 0:
             statuses[i] = _EXISTS
             book["already_stored"] += 1
-        elif is_full:
-            book["refused"] += 1
-        elif _is_to_wait(book, urgency):
-            continue  # the caller will retry, so the policy is not told yet
+        elif _is_to_wait(book, room, urgency):
+            book["asked_bytes"] = max(book["asked_bytes"], room)  # the policy is told at the retry
+        elif room >= vain_room or not _admit(arrays, keys, i, room):
+            book["refused"] += room < vain_room or urgency == AT_ONCE
         else:
-            identity = identity_of(arrays.by_key.secrets, keys, i)
-            answer = _ask_policy(arrays, arrays.policy.missed, identity)
-            if answer == base.NOT_WORTH_A_SLOT and arrays.may_refuse:
-                book["refused"] += 1
-                continue
-            slot = _room_for_one(arrays)
-            if slot <= UNFIT:
-                unfit = UNFIT - slot
+            outcome = rooms.make_room(arrays, room, owner, urgency == AT_ONCE)
+            if outcome <= rooms.UNFIT:
+                unfit = rooms.UNFIT - outcome
                 break
-            if slot < 0:
-                # No pin ends during the batch, so do not repeat the slow search.
-                is_full = True
-                book["refused"] += 1
-                continue
-            _begin_writing(arrays, keys, i, lengths[i], slot)
-            if len(arrays.sources) > 0:
-                arrays.sources[slot] = source_of(owner)
-            slots[i] = slot
-            statuses[i] = _OK
-    _unpin_existing(arrays, existing)
+            if outcome == rooms.NO_ROOM:
+                vain_room = room
+                book["refused"] += urgency == AT_ONCE
+            elif outcome == rooms.HAS_ROOM_AFTER_PAUSE and find(arrays.by_key, keys, i) >= 0:
+                statuses[i] = _EXISTS
+                book["already_stored"] += 1
+            else:
+                slots[i], statuses[i] = _begin_writing(arrays, keys, i, lengths[i], owner), _OK
+    rest(arrays.extents, existing, -1)
+    for i in range(len(existing)):
+        if existing[i] >= 0:
+            rooms.drop_pin(arrays, existing[i])
     return slots, statuses, unfit
 
 
@@ -364,7 +293,7 @@ def publish(
         record = arrays.table[slots[i]]
         record["checksum"] = checksums[i]
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
-        _ask_policy(arrays, policy.inserted, slots[i], identity, now)
+        ask_policy(arrays, policy.inserted, slots[i], identity, now)
         book["bytes"] += np.int64(record["length"])
     book["blocks"] += len(slots)
     book["stored"] += len(slots)
@@ -379,10 +308,10 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
     if wrong >= 0:
         return wrong
     for i in range(len(slots)):
-        tally(arrays.ledger[0], arrays.by_key.keys, slots[i], -arrays.block_bytes)
+        tally(arrays.ledger[0], arrays.by_key.keys, slots[i], -rooms.room_in(arrays, slots[i]))
         remove(arrays.by_key, slots[i])
         tell_move(arrays, slots[i], base.GIVEN_UP)
-        slot_table.give_free(arrays.table, arrays.ledger, slots[i])
+        rooms.free_slot(arrays, slots[i])
     book = arrays.ledger[0]
     book["writing"] -= len(slots)
     book["aborted"] += len(slots)
@@ -399,10 +328,6 @@ def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
         if slot < 0 or slot_table.state_of(arrays.table, slot) != _PUBLISHED:
             continue
         statuses[i] = _OK
-        withdraw(arrays, slot, 0)
-        if slot_table.pins_of(arrays.table, slot) > 0:
-            slot_table.set_state(arrays.table, slot, _CONDEMNED)
-        else:
-            slot_table.give_free(arrays.table, arrays.ledger, slot)
+        rooms.withdraw(arrays, slot, 0)
         arrays.ledger[0]["deleted"] += 1
     return statuses

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.cache._slot_kernels import SlotState, state_of
+import numpy as np
+
+from dpu_agent.cache._slot_kernels import SlotState, room_for, state_of
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.atomics import fetch_add
@@ -36,7 +38,8 @@ def begin_tallies(arrays: Any, tallies: int, count: int) -> None:
     book = arrays.ledger[0]
     if book["tallies"] != tallies:
         book["tallies"], book["tally_count"] = tallies, count
-        for slot in range(len(arrays.table)):
+        for slot in range(book["fresh"]):
             if state_of(arrays.table, slot) in (SlotState.WRITING.value, SlotState.PUBLISHED.value):
-                tally(book, arrays.by_key.keys, slot, arrays.block_bytes)
+                room = room_for(book, np.int64(arrays.table[slot]["length"]))
+                tally(book, arrays.by_key.keys, slot, room)
     leave(arrays.gate)

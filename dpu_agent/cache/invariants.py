@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._extent_kernels import NO_ROW, Extents, class_of, hole_after
 from dpu_agent.cache._index_kernels import find_all
-from dpu_agent.cache._slot_kernels import END_OF_LIST, SlotState, is_guessed, pins, states
+from dpu_agent.cache._slot_kernels import SlotState, is_guessed, pins, states
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 
@@ -16,6 +19,7 @@ def check_invariants(store: BlockStore) -> None:
     state = states(store.arrays.table)
     _check_index(store, np.flatnonzero(np.isin(state, [SlotState.WRITING, SlotState.PUBLISHED])))
     _check_free_list(store, np.flatnonzero(state == SlotState.FREE))
+    _check_room(store, np.flatnonzero(state != SlotState.FREE))
     _check_pins(store)
     _check_ledger(store)
     _check_shares(store)
@@ -48,13 +52,44 @@ def _check_index(store: BlockStore, keyed: NDArray[np.intp]) -> None:
 
 def _check_free_list(store: BlockStore, free: NDArray[np.intp]) -> None:
     book = store.arrays.ledger[0]
-    chained: list[int] = []
-    slot = int(book["free_head"])
-    while slot != END_OF_LIST and len(chained) <= store.capacity_blocks:
-        chained.append(slot)
-        slot = int(store.arrays.table["next_free"][slot])
+    chained = store.freed_last(store.capacity_blocks + 1).tolist()
+    chained += range(book["fresh"], store.capacity_blocks)
     _require(sorted(chained) == free.tolist(), f"the free list is {chained}, FREE are {free}")
     _require(book["free"] == len(free), "the ledger counts the free slots")
+
+
+def _rooms(store: BlockStore) -> NDArray[np.int64]:
+    return store.shape.rooms_of(store.arrays.table["length"])
+
+
+def check_extents(extents: Extents, rooms: Mapping[int, int]) -> None:
+    """Check that the rows in ``rooms`` have their room, and that each hole is in its class."""
+    rows, found, holes = extents.rows, {}, set()
+    row = extents.first
+    while row != extents.last:
+        after, hole = int(rows["after"][row]), hole_after(extents.address, row)
+        _require(rows["before"][after] == row, "neighbours name each other")
+        _require(hole >= 0, f"the extents of {row} and {after} do not overlap")
+        holes |= {(class_of(hole), row)} if hole else set()
+        found[after], row = int(rows["room"][after]), after
+    _require(found == {**rooms, extents.last: 0}, f"the extents are {found}, the rooms {rooms}")
+    listed = set()
+    for which in np.flatnonzero(extents.heads != NO_ROW).tolist():
+        row = int(extents.heads[which])
+        while row != NO_ROW:
+            listed.add((which, row))
+            row = int(rows["next"][row])
+    _require(listed == holes, f"the classes list {listed}, the holes are {holes}")
+
+
+def _check_room(store: BlockStore, used: NDArray[np.intp]) -> None:
+    rooms = _rooms(store)[used]
+    _require(store.stats().used_bytes == rooms.sum(), "used_bytes sums the rooms of the slots")
+    _require(rooms.sum() <= store.shape.capacity_bytes, "the rooms fit the capacity")
+    if store.extents is not None:
+        resting = store.extents.rows["resting"][: store.capacity_blocks]
+        _require((resting <= pins(store.arrays.table)).all(), "only a pin can rest")
+        check_extents(store.extents, dict(zip(used.tolist(), rooms.tolist(), strict=True)))
 
 
 def _check_pins(store: BlockStore) -> None:
@@ -75,8 +110,8 @@ def _check_shares(store: BlockStore) -> None:
     for owner, figures in enumerate(store.policy.figures()):
         blocks = np.count_nonzero(published & (owners == owner))
         _require(figures.blocks == blocks, f"owner {owner} has {blocks} blocks")
-        counted = np.count_nonzero(held & (owners == owner))
-        _require(store.policy.counted()[owner] == counted, f"{counted} slots count for {owner}")
+        counted = _rooms(store)[held & (owners == owner)].sum() // store.shape.unit_bytes
+        _require(store.policy.counted()[owner] == counted, f"{counted} units count for {owner}")
 
 
 def _check_ledger(store: BlockStore) -> None:

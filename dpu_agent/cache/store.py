@@ -1,8 +1,8 @@
 """The block store: maps keys to slots, and decides when a slot is written, read or evicted.
 
-It keeps metadata only and does no I/O. Callers write payload between ``reserve`` and ``publish``,
-and read it between ``pin`` and ``unpin``. Any thread may call; a lock serialises the batches. The
-properties take no lock and may lag. If the policy fails, blocks are evicted in slot order.
+Callers write payload between ``reserve`` and ``publish``, and read it between ``pin`` and
+``unpin``; at other times the store may move it. Any thread may call; a lock serialises the batches.
+The properties take no lock and may lag. If the policy fails, blocks are evicted in slot order.
 """
 
 from __future__ import annotations
@@ -10,28 +10,32 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
-from typing import TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache import _shared_store_kernels as kernels
+from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache._guess_kernels import publish_guess
-from dpu_agent.cache._slot_kernels import new_ledger, new_slot_table
+from dpu_agent.cache._room_kernels import StoreArrays
+from dpu_agent.cache._slot_kernels import END_OF_LIST, new_ledger, new_slot_table
 from dpu_agent.cache._source_kernels import SHARE_BITS
-from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, StoreArrays
-from dpu_agent.cache._store_kernels import slot_offset as offset_of_slot
+from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, slot_offsets
 from dpu_agent.cache._tally_kernels import begin_tallies
 from dpu_agent.cache.index import key_words, new_index
 from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
+from dpu_agent.cache.shape import StoreShape
 from dpu_agent.interface import StoreStats
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from kvlane.native._ticket_kernels import GATE_WORDS, enter, leave
 
+_CROWDED_FACTOR = 3
+"""A block that pins leave no hole asks for so many times its room."""
 _Slots = TypeVar("_Slots", int, SlotArray)
 
 
@@ -54,8 +58,19 @@ class Guesses:
         return {f"prefetch_{name}": getattr(self, name) for name in names}
 
 
+class ShareFigures(NamedTuple):
+    """An owner's part of a tier."""
+
+    name: str
+    share_blocks: int
+    blocks: int
+    evicted: int
+    share_bytes: int
+    used_bytes: int
+
+
 class BlockStore:
-    """Blocks by key, over ``capacity_blocks`` slots of ``block_bytes`` each.
+    """Blocks by key: up to ``capacity_blocks`` of them, each of up to ``block_bytes``.
 
     ``keys`` are uint8 of shape (n, 32), slots and lengths int64 of shape (n,), generations
     and checksums uint32. ``now`` is in nanoseconds. Slots that are not in the state that a
@@ -70,29 +85,61 @@ class BlockStore:
         policy: EvictionPolicy,
         seed: int,
         may_refuse: bool = True,
+        shape: StoreShape | None = None,
+        extents: Extents | None = None,
     ) -> None:
         """``seed`` (up to 256 bits) keys the index's hash and must be secret from hosts.
-        ``may_refuse`` lets the policy refuse new blocks. Invalid sizes raise ``ConfigError``."""
+        ``may_refuse`` lets the policy refuse new blocks. Invalid sizes raise ``ConfigError``.
+        Without a ``shape`` each block takes ``block_bytes``, at a place that its slot gives."""
         if not MIN_BLOCK_BYTES <= block_bytes <= MAX_BLOCK_BYTES:
             raise ConfigError(
                 f"block_bytes must be {MIN_BLOCK_BYTES} to {MAX_BLOCK_BYTES}, not {block_bytes}"
             )
         self.capacity_blocks = capacity_blocks
         self.block_bytes = block_bytes
-        self.policy = policy
+        self.shape = shape = shape or StoreShape.of_equal_slots(capacity_blocks, block_bytes)
+        self.policy, self.extents = policy, extents
+        if isinstance(policy, TenantShares) and shape.units != capacity_blocks:
+            policy.count_in(shape.units)
         self._untold_fault = [True]
         self._tallies: NDArray[np.int64] | None = None
         self._gate = np.zeros(GATE_WORDS, np.int64)
         self.arrays = StoreArrays(
             by_key=new_index(capacity_blocks, seed),
             table=new_slot_table(capacity_blocks),
-            ledger=new_ledger(capacity_blocks),
+            ledger=new_ledger(
+                capacity_blocks, shape.capacity_bytes, shape.unit_bytes, shape.least_bytes
+            ),
             policy=policy.calls,
             block_bytes=block_bytes,
             may_refuse=may_refuse,
             gate=int(self._gate.ctypes.data),
             sources=np.empty(0, np.uint16),
+            extents=extents.address if extents else 0,
         )
+
+    @classmethod
+    def of_shape(
+        cls,
+        shape: StoreShape,
+        policy: EvictionPolicy,
+        seed: int,
+        extents: Extents | None = None,
+        *,
+        may_refuse: bool = True,
+    ) -> BlockStore:
+        """Create a tier's store, which records namespaces. A tier in memory has ``extents``."""
+        store = cls(
+            capacity_blocks=shape.slots,
+            block_bytes=shape.block_bytes,
+            policy=policy,
+            seed=seed,
+            may_refuse=may_refuse,
+            shape=shape,
+            extents=extents,
+        )
+        store.note_sources()
+        return store
 
     def note_sources(self) -> None:
         """Start to record each block's namespace. Call this before handing out ``arrays``."""
@@ -139,6 +186,10 @@ class BlockStore:
             raise AssertionError(f"slot {slots[wrong]} has no pin to give back")
         return held
 
+    def let_move(self, slots: SlotArray, *, may: bool) -> None:
+        """Let blocks move despite one pin of each, or take that back before ``unpin``."""
+        kernels.rest(self.arrays, slots, 1 if may else -1)
+
     def generations(self, slots: SlotArray) -> NDArray[np.uint32]:
         """Generations of pinned or reserved slots."""
         generations: NDArray[np.uint32] = self.arrays.table["generation"][slots]
@@ -165,8 +216,11 @@ class BlockStore:
 
     def slot_offset(self, slot: _Slots) -> _Slots:
         """Return the byte offset of a slot, or of an array of slots, in the payload memory."""
-        offset: _Slots = offset_of_slot(self.arrays, slot)
-        return offset
+        offsets = slot_offsets(self.arrays, np.array(slot, np.int64).ravel())
+        found: Any = (
+            offsets.reshape(slot.shape) if isinstance(slot, np.ndarray) else int(offsets[0])
+        )
+        return cast(_Slots, found)
 
     # Writing
 
@@ -181,9 +235,9 @@ class BlockStore:
         """Reserve a slot for each new key of ``owner``. Return slots (-1 for none) and statuses.
 
         A status is OK, BAD_LENGTH, EXISTS or NO_SPACE. EXISTS: the key is published, is being
-        written, or came earlier in the batch. NO_SPACE: the policy refused the block, or every
-        block is pinned, being written, or among ``keys``; a batch never evicts its own chain.
-        Without ``evicts``, only free slots are taken.
+        written, or came earlier in the batch. NO_SPACE: the policy refused the block, or its room
+        is pinned, being written, or held by ``keys``; a batch never evicts its own chain.
+        Without ``evicts``, only free room is taken.
         """
         sizes = np.array(lengths, np.int64)
         slots, statuses, unfit = kernels.reserve(
@@ -196,6 +250,11 @@ class BlockStore:
                 f"or not published"
             )
         return slots, statuses
+
+    def trim(self, slot: int, length: int) -> None:
+        """Shorten a reserved slot before its first byte is written. Its offset may change."""
+        if not kernels.trim(self.arrays, slot, length):
+            raise AssertionError(f"slot {slot} is not reserved for {length} bytes or more")
 
     def publish(self, slots: SlotArray, checksums: NDArray[np.uint32], now: int) -> None:
         """Make reserved slots visible, in one step, now that all their bytes are there."""
@@ -230,30 +289,103 @@ class BlockStore:
         finally:
             leave(self.arrays.gate)
 
-    # Removal and reporting
+    # Room
+
+    @property
+    def free_bytes(self) -> int:
+        """The free room; 0 without a free slot."""
+        book = self.arrays.ledger[0]
+        return int(book["free_bytes"]) if book["free"] else 0
+
+    @property
+    def open_bytes(self) -> int:
+        """The free room beyond that which ``keep_bytes_free`` holds back."""
+        return self.free_bytes - int(self.arrays.ledger[0]["kept_bytes"])
+
+    @property
+    def usual_bytes(self) -> int:
+        """The mean room of the present blocks, or the nominal one."""
+        slots, free_bytes = self.arrays.ledger[["free", "free_bytes"]].item()
+        if slots == self.capacity_blocks:
+            return self.shape.nominal_bytes
+        used_bytes = self.shape.capacity_bytes - int(free_bytes)
+        return max(used_bytes // (self.capacity_blocks - int(slots)), self.shape.least_bytes)
+
+    @property
+    def usual_blocks(self) -> int:
+        """The number of usual blocks that the store holds."""
+        return max(1, min(self.shape.capacity_bytes // self.usual_bytes, self.capacity_blocks))
 
     @property
     def free_blocks(self) -> int:
+        """The number of usual blocks that the free room holds."""
+        return min(self.free_bytes // self.usual_bytes, self.free_slots)
+
+    @property
+    def free_slots(self) -> int:
         """The number of free slots."""
         return int(self.arrays.ledger[0]["free"])
 
     @property
     def open_blocks(self) -> int:
-        """The number of free slots beyond those that ``keep_free`` holds back."""
-        return self.free_blocks - int(self.arrays.ledger[0]["kept"])
+        """``free_blocks`` without those that ``keep_free`` holds back."""
+        return self.open_bytes // self.usual_bytes
+
+    def keep_bytes_free(self, nbytes: int) -> None:
+        """Hold back room from STOREs that can wait, but leave the longest block its own."""
+        most_bytes = self.shape.capacity_bytes - int(self.shape.room_of(self.block_bytes))
+        self.arrays.ledger[0]["kept_bytes"] = min(nbytes, most_bytes)
+
+    def keep_free(self, blocks: int) -> None:
+        """Call ``keep_bytes_free`` for so many usual blocks."""
+        self.keep_bytes_free(blocks * self.usual_bytes)
+
+    def make_hole(self, room: int, *, spares_kept: bool = False) -> bool:
+        """Return whether a block of ``room`` fits now, after moving others if need be. If not, ask
+        for that room: see ``asked_bytes``."""
+        is_free = (self.open_bytes if spares_kept else self.free_bytes) >= room
+        if is_free and kernels.gather(self.arrays, room):
+            return True
+        self.asked_bytes = max(self.asked_bytes, room * (_CROWDED_FACTOR if is_free else 1))
+        return False
+
+    @property
+    def asked_bytes(self) -> int:
+        """The largest room that a caller waits for. Demotion resets it; callers ask again."""
+        return int(self.arrays.ledger[0]["asked_bytes"])
+
+    @asked_bytes.setter
+    def asked_bytes(self, nbytes: int) -> None:
+        self.arrays.ledger[0]["asked_bytes"] = nbytes
+
+    @property
+    def crowded_blocks(self) -> int:
+        """The number of blocks that found enough free bytes, but no hole between the pins."""
+        return int(self.arrays.ledger[0]["crowded"])
+
+    @property
+    def used_table(self) -> NDArray[np.void]:
+        """The part of the slot table that has ever been used."""
+        return self.arrays.table[: self.arrays.ledger[0]["fresh"]]
+
+    def freed_last(self, most: int) -> SlotArray:
+        """Return up to ``most`` free slots, the latest first. No other thread may reserve."""
+        slots, slot = list[int](), int(self.arrays.ledger[0]["free_head"])
+        while slot != END_OF_LIST and len(slots) < most:
+            slots.append(slot)
+            slot = int(self.arrays.table["next_free"][slot])
+        return np.array(slots, np.int64)
 
     def let_wait(self, hosts: int) -> None:
-        """Set the number of hosts that wait for slots. New STOREs that can wait go behind them."""
+        """Set the number of hosts that wait for room. New STOREs that can wait go behind them."""
         self.arrays.ledger[0]["waiting"] = hosts
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a host waits for slots."""
+        """Whether a host waits for room."""
         return bool(self.arrays.ledger[0]["waiting"])
 
-    def keep_free(self, blocks: int) -> None:
-        """Hold back this many free slots from STOREs that can wait. Only one thread may call."""
-        self.arrays.ledger[0]["kept"] = min(blocks, self.capacity_blocks - 1)
+    # Removal and reporting
 
     @property
     def evictable_blocks(self) -> int:
@@ -295,6 +427,21 @@ class BlockStore:
         """Return the counts of each share's owner, or an empty list if there are no shares."""
         return self.policy.figures() if isinstance(self.policy, TenantShares) else []
 
+    def shares(self) -> list[ShareFigures]:
+        """Return ``owner_figures`` in bytes, and with the shares in usual blocks."""
+        unit, usual = self.shape.unit_bytes, self.usual_bytes
+        return [
+            ShareFigures(
+                each.name,
+                each.entitled * unit // usual,
+                each.blocks,
+                each.evicted,
+                each.entitled * unit,
+                each.units * unit,
+            )
+            for each in self.owner_figures()
+        ]
+
     def _book(self) -> dict[str, int]:
         """Return a consistent copy of the ledger."""
         books = np.empty_like(self.arrays.ledger)
@@ -305,8 +452,9 @@ class BlockStore:
         """Gauges and counters."""
         book = self._book()
         return StoreStats(
-            capacity_blocks=self.capacity_blocks,
-            block_bytes=self.block_bytes,
+            capacity_blocks=self.usual_blocks,
+            block_bytes=self.usual_bytes,
+            used_bytes=book["capacity_bytes"] - book["free_bytes"],
             evicted=book["displaced"] + book["demoted"],
             **{field.name: book[field.name] for field in fields(StoreStats) if field.name in book},
         )

@@ -8,7 +8,8 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
-from dpu_agent.cache._store_kernels import StoreArrays, slot_offset
+from dpu_agent.cache._room_kernels import StoreArrays
+from dpu_agent.cache._store_kernels import slot_offset
 from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.data.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC

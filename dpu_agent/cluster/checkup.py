@@ -181,8 +181,7 @@ class Checkup:
 
 def _differences(me: Rumor, peer: Rumor) -> list[str]:
     ours, theirs = me.member, peer.member
-    names = [f"cluster.shared.{n}" for n in differing_names(ours.shared_sums, theirs.shared_sums)]
-    return names + ["store.block_bytes"] * (ours.block_bytes != theirs.block_bytes)
+    return [f"cluster.shared.{n}" for n in differing_names(ours.shared_sums, theirs.shared_sums)]
 
 
 def _nic_of(attach: Attach) -> str:

@@ -34,7 +34,7 @@ class Commands:
         self._holder = holder
         self._edge, self._own, self._most_wanted_keys = edge, own, most_wanted_keys
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
-        self._wanted_slots = 0
+        self._wanted_bytes = 0
 
     def take(self, command: DeferredCommand, execute: Execute) -> None:
         """Begin with a command that a lane has deferred."""
@@ -71,11 +71,15 @@ class Commands:
         Return 0, or the boot number of the holder from which the lane is to want the blocks.
         """
         deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
-        keys = piece = command.keys[: max(1, self._own.store.capacity_blocks // 2)]
+        store = self._own.store
+        # A buffer is as long as its block, unless it takes a part or has room to spare.
+        room = store.shape.room_of(min(command.buffer_bytes, store.block_bytes))
+        room = max(room, store.usual_bytes) if store.evictable_blocks else room
+        keys = piece = command.keys[: max(1, store.shape.capacity_bytes // room // 2)]
         statuses[len(piece) :] = PUT_OFF
-        while self._is_crowded(len(piece)) and time.monotonic_ns() < deadline:
+        while self._is_crowded(len(piece) * room) and time.monotonic_ns() < deadline:
             await asyncio.sleep(_LOOK_AGAIN_S)
-        self._wanted_slots += len(piece)
+        self._wanted_bytes += len(piece) * room
         holder, may_want, fetch_at = 0, command.may_want and len(piece) == len(statuses), 0
         lacks_room = time.monotonic_ns() >= deadline
         try:
@@ -91,7 +95,7 @@ class Commands:
                     continue
                 may_want = may_want and len(keys) <= self._most_wanted_keys
                 way = Search.retrieve_or_want if may_want else Search.retrieve
-                keys, search = await self._fetch(way, keys, command.owner, deadline)
+                keys, search = await self._fetch(way, keys, command, deadline)
                 holder, may_want, lacks_room = search.want_from, False, bool(search.without_room)
                 if search.unmoved or lacks_room:
                     fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
@@ -99,16 +103,16 @@ class Commands:
                 statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
             return holder
         finally:
-            self._wanted_slots -= len(piece)
+            self._wanted_bytes -= len(piece) * room
 
-    def _is_crowded(self, slots: int) -> bool:
-        """True while other commands need the slots that this one wants."""
+    def _is_crowded(self, nbytes: int) -> bool:
+        """True while other commands need the room that this one wants."""
         store = self._own.store
-        available = store.free_blocks + store.evictable_blocks - self._wanted_slots
-        return available < slots
+        available = store.free_bytes + store.evictable_blocks * store.usual_bytes
+        return available - self._wanted_bytes < min(nbytes, store.shape.capacity_bytes // 2)
 
     async def _fetch(
-        self, way: Way, keys: KeyArray, owner: int, deadline: int
+        self, way: Way, keys: KeyArray, command: DeferredCommand, deadline: int
     ) -> tuple[KeyArray, Search]:
         """Fetch each block once, however many commands need it.
 
@@ -121,7 +125,9 @@ class Commands:
         fetched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._fetching.update(dict.fromkeys(own, fetched))
         try:
-            search = await self._edge.search(way, keys[rows], owner, deadline)
+            search = await self._edge.search(
+                way, keys[rows], command.owner, deadline, command.buffer_bytes
+            )
             came[rows] = search.statuses == OK
             came[[rows[position] for position in search.without_room]] = True
         finally:

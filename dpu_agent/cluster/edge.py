@@ -126,11 +126,13 @@ class Edge:
             self._timer = self._loop.call_later(max(due_at - now, 0) / SECOND, self._tick)
 
     async def search(
-        self, way: Way, keys: KeyArray, owner: int = 0, deadline: int = NEVER
+        self, way: Way, keys: KeyArray, owner: int = 0, deadline: int = NEVER, block_bytes: int = 0
     ) -> Search:
         """Ask other members about keys, for ``call_timeout_ms`` at most."""
         ended: asyncio.Queue[Search] = asyncio.Queue()
-        self.node.search(way, keys, owner, ended.put_nowait, time.monotonic_ns(), deadline)
+        self.node.search(
+            way, keys, owner, ended.put_nowait, time.monotonic_ns(), deadline, block_bytes
+        )
         self.flush()
         return await ended.get()
 

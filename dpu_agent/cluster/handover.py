@@ -137,9 +137,8 @@ class Handover:
                         newcomers.remove(taker.boot)
 
     async def _batches(self, everything: Changes) -> AsyncIterator[tuple[int, KeyArray]]:
-        store = self._own.store
-        fitting = (_BATCH_BYTES // store.block_bytes, store.capacity_blocks // _BATCHES_IN_MEMORY)
-        size = max(1, min(_BATCH_BLOCKS, *fitting))
+        nbytes = min(_BATCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
+        size = max(1, min(_BATCH_BLOCKS, nbytes // self._own.usual_bytes))
         for source in np.unique(everything.sources).tolist():
             keys = everything.stored[everything.sources == source].view(np.uint8)
             for start in range(0, len(keys), size):
@@ -156,7 +155,7 @@ class Handover:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
             offer.tenant = self._sources.id_of(owner_number(ANYBODY, source))
-        pause_s = len(keys) * self._own.store.block_bytes / edge.node.settings.handover_bytes_per_s
+        pause_s = len(keys) * self._own.usual_bytes / edge.node.settings.handover_bytes_per_s
         asked = edge.ask(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + persistent * _SYNC_S
         try:

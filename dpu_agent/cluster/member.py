@@ -122,8 +122,9 @@ class ClusterMember:
         me = Member(
             address=endpoint_text(self._host, resources.sockets.tcp.getsockname()[1]),
             boot=int.from_bytes(self._agent.boot_id[:8], "big") or 1,
-            capacity_blocks=sum(store.capacity_blocks for store in self.own.stores),
-            block_bytes=self.own.store.block_bytes,
+            capacity_blocks=sum(store.shape.nominal_blocks for store in self.own.stores),
+            capacity_bytes=sum(store.shape.capacity_bytes for store in self.own.stores),
+            block_bytes=self.own.store.shape.nominal_bytes,
             zone=cluster.zone,
             events=self._reachable(events.endpoint),
             events_replay=self._reachable(events.replay_endpoint),
@@ -268,12 +269,6 @@ class ClusterMember:
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
             self._checkup.doubt(new.address)
-        if new.member.block_bytes > self.own.store.block_bytes:
-            self.edge.warn(
-                "%r has larger slots than this agent, which cannot fetch its long blocks; give all "
-                "members the same store.block_bytes",
-                new.address,
-            )
         is_new = (old is None or old.boot != new.boot) and new.state < DEAD
         if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
             self._handover.welcome(new)

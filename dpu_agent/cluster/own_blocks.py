@@ -34,7 +34,13 @@ class OwnBlocks(TierAccess):
     def spare_blocks(self) -> int:
         """The number of copies that fit without an eviction. Files evict before they are full."""
         lowest = self.stores[-1]
-        return max(0, lowest.free_blocks - (lowest.capacity_blocks // 2 if self._files else 0))
+        held_back = lowest.shape.capacity_bytes // 2 if self._files else 0
+        return min(max(0, lowest.free_bytes - held_back) // self.usual_bytes, lowest.free_slots)
+
+    @property
+    def usual_bytes(self) -> int:
+        """The mean room of a block in the tier that has the most."""
+        return max(self.stores, key=lambda store: store.evictable_blocks).usual_bytes
 
     def may_be_persistent(self, keys: KeyArray) -> Mask:
         """True for each block that was stored as persistent, or stems from files of version 1."""

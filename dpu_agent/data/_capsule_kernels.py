@@ -159,3 +159,13 @@ def write_response(command: Any, session: int, boot_id: int) -> None:
     words[3] = command.response_bytes | result << 32
     copy(command.response + _BOOT_ID_AT, boot_id, capsule.BOOT_ID_BYTES)
     words[6] = words[7] = 0
+
+
+@kernel
+def stored_length(connection: Any, command: Any, position: int, most_bytes: int) -> int:
+    """Return the bytes to reserve for a key of a STORE. The offload server trims a frame later."""
+    length = int(np.int64(descriptor_of(command, position).length))
+    if not connection.has_pipeline or length == 0:
+        return length
+    bound = connection.frame_bytes + (length * connection.frame_bytes_per_mib >> 20)
+    return int(min(bound, most_bytes))

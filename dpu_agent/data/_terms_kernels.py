@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data._tier_kernels import depths_of
@@ -44,14 +45,21 @@ def hold_back(server: Any, connection: Any, command: Any) -> None:
 
 
 @kernel
-def _has_room(serving: Serving, quota: Any, command: Any) -> bool:
+def _has_room(serving: Serving, connection: Any, quota: Any, command: Any) -> bool:
     if quota.most_stored == 0 or command.opcode != Opcode.STORE.value:
         return True
-    room = max(0, quota.most_stored - load_acquire(quota.tally)) // serving.store.block_bytes
-    if room < command.key_count:
-        for depth in depths_of(serving, capsules.keys_of(command), Depth.HOT.value):
-            room -= int(depth == NOWHERE)
-    return bool(room >= 0)
+    store, rooms = serving.store, np.zeros(command.key_count, np.int64)
+    left = max(0, quota.most_stored - load_acquire(quota.tally))
+    for i in range(command.key_count):
+        length = capsules.stored_length(connection, command, i, store.block_bytes)
+        if length <= store.block_bytes:  # a longer block is refused for its length
+            rooms[i] = room_for(store.ledger[0], length)
+        left -= rooms[i]
+    if left < 0:
+        depths = depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
+        for i in range(command.key_count):
+            left += rooms[i] * (depths[i] != NOWHERE)
+    return bool(left >= 0)
 
 
 @kernel
@@ -61,7 +69,7 @@ def ask_quota(serving: Serving, connection: Any, command: Any, now: int) -> int:
         return START
     quota = quota_at(connection.quota, 0)
     offloads = command.opcode == Opcode.OFFLOAD.value or connection.has_pipeline != 0
-    verdict = ask(quota, command, offloads, _has_room(serving, quota, command), now)
+    verdict = ask(quota, command, offloads, _has_room(serving, connection, quota, command), now)
     if verdict == START:
         command.quota = connection.quota
     return verdict

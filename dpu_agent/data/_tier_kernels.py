@@ -12,14 +12,20 @@ import numpy as np
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._slot_kernels import LEDGER
-from dpu_agent.data._capsule_kernels import SUCCEEDED, offsets, results_of
+from dpu_agent.data._capsule_kernels import (
+    SUCCEEDED,
+    descriptor_of,
+    offsets,
+    results_of,
+    stored_length,
+)
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
 from kvlane.native.atomics import load_acquire
 from kvlane.native.rawmem import bytes_at, copy, words_at
 
@@ -215,8 +221,11 @@ def _waits_for(command: Any, position: int) -> bool:
 
 
 @kernel
-def copy_awaited(connection: Any, row: int, into: Any) -> tuple[int, int, int, int, int]:
-    """Copy a command's awaited keys; return their count, its state, opcode, number and arrival."""
+def copy_awaited(
+    connection: Any, row: int, into: Any, lengths: Any
+) -> tuple[int, int, int, int, int]:
+    """Copy a command's awaited keys, and the lengths of their blocks or buffers. Return their
+    count, and the command's state, opcode, number and arrival."""
     if connection.in_use == 0 or not IS_WAITING[command_at(connection.commands, row).state]:
         return 0, 0, 0, 0, 0
     command, count = command_at(connection.commands, row), 0
@@ -224,6 +233,11 @@ def copy_awaited(connection: Any, row: int, into: Any) -> tuple[int, int, int, i
         if _waits_for(command, i):
             key = command.capsule + HEADER_BYTES + i * KEY_BYTES
             copy(into.ctypes.data + count * KEY_BYTES, key, KEY_BYTES)
+            lengths[count] = 0
+            if command.opcode == Opcode.STORE.value:
+                lengths[count] = stored_length(connection, command, i, MAX_BLOCK_BYTES)
+            elif command.opcode == Opcode.RETRIEVE.value:
+                lengths[count] = descriptor_of(command, i).length
             count += 1
     # A late STORE drops other tenants' blocks, so a wait for its own quota must not make it late.
     since = max(command.arrived_at, command.admitted_at)

@@ -92,9 +92,9 @@ def fail(connection: Any, trouble: int, slot: int) -> None:
 
 @kernel
 def watch_room(serving: Serving) -> None:
-    """Tell Python if few slots are free. Takes no lock: the next call corrects a stale count."""
+    """Tell Python if little room is free. Takes no lock: the next call corrects a stale count."""
     server = server_at(serving.server, 0)
-    if serving.store.ledger[0]["free"] < server.low_water:
+    if serving.store.ledger[0]["free_bytes"] < server.low_water:
         server.is_short = 1
         server.attention = 1
 
@@ -104,14 +104,14 @@ def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgenc
     results, held = results_of(command), slots_of(command)
     keys, lengths = keys_at(command, positions), np.empty(len(positions), np.int64)
     for i in range(len(positions)):
-        lengths[i] = np.int64(descriptor_of(command, positions[i]).length)
-        if connection.has_pipeline:  # the offload server sets the frame's length
-            lengths[i] = min(lengths[i], store.block_bytes)
+        lengths[i] = capsules.stored_length(connection, command, positions[i], store.block_bytes)
     slots, statuses, unfit = store_kernels.reserve(store, keys, lengths, connection.owner, urgency)
     waits = False
     for i in range(len(positions)):
         results[positions[i]]["status"] = statuses[i]
         held[positions[i]] = slots[i]
+        if statuses[i] == KeyStatus.BAD_LENGTH.value:
+            results[positions[i]]["length"] = store.block_bytes
         if slots[i] < 0 and urgency < AT_ONCE and statuses[i] == NO_SPACE:
             results[positions[i]]["status"] = tiers.AWAITS_SLOT
             waits = True

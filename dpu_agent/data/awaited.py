@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dpu_agent.data.state import Notices
 from kvlane.capsule import KeyArray, Opcode
@@ -22,7 +22,7 @@ class AwaitedBlocks:
     """A command that waits for the lower tiers, and the keys that it waits for."""
 
     opcode: Opcode
-    """RETRIEVE waits for promotion, STORE for slots or persistence, DELETE for durable removal."""
+    """RETRIEVE waits for promotion, STORE for room or persistence, DELETE for durable removal."""
     keys: KeyArray
     """Shape (n, 32), a copy."""
     connection: int
@@ -33,15 +33,17 @@ class AwaitedBlocks:
     arrived_at: int
     """The command's time of arrival, or of admission by its quota, in nanoseconds."""
     wants_slots: bool
-    """True for a STORE that waits for free slots."""
+    """True for a STORE that waits for room."""
+    lengths: ArrayLike = ()
+    """The bytes that such a STORE will reserve for each key."""
 
 
 class TiersBelow(Protocol):
     """The lower tiers as a lane sees them. The lane's thread calls, so no method may block."""
 
     @property
-    def low_water_blocks(self) -> int:
-        """The server calls ``press`` when the top tier has fewer free slots than this."""
+    def low_water_bytes(self) -> int:
+        """The server calls ``press`` when the top tier has less free room than this."""
 
     @property
     def notices(self) -> Notices:
@@ -54,4 +56,4 @@ class TiersBelow(Protocol):
         """Start the work that a command waits for; call the server's ``resume`` when it ends."""
 
     def press(self) -> None:
-        """Start demoting, because few slots are free."""
+        """Start demoting, because little room is free."""

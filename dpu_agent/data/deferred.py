@@ -24,6 +24,8 @@ class DeferredCommand:
     """The time of its arrival, or of its admission by a quota, in nanoseconds."""
     may_want: bool
     """False for the keys of a RETRIEVE that has had its want."""
+    buffer_bytes: int = 0
+    """The longest buffer of a RETRIEVE, which tells how long its blocks may be."""
 
 
 Execute = Callable[[DeferredCommand, Statuses, int], Future[None]]

@@ -35,7 +35,12 @@ from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import RemoteRegion
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError, SessionNotFoundError, VerbsError
-from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_QUEUE_DEPTH
+from kvlane.limits import (
+    CREDIT_SLACK,
+    KEY_BYTES,
+    MAX_KEYS_PER_CAPSULE,
+    MAX_QUEUE_DEPTH,
+)
 from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint
@@ -91,6 +96,7 @@ class CapsuleServer:
         """Written by the kernels; any thread may read them."""
         self._awaiting = np.zeros((rows, 2), np.int64)
         self._told_keys = np.zeros((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
+        self._told_lengths = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
         self._server = new_records(state.SERVER, 1)
         self._record = self._server[0]
         self._interrupt = np.asarray(self._server)["interrupt"]
@@ -136,9 +142,9 @@ class CapsuleServer:
         if self._blocks.unreadable is not None:
             record.unreadable = self._blocks.unreadable.ctypes.data
         if self._lower is not None:
-            record.has_tiers = self._lower.low_water_blocks != 0
+            record.has_tiers = self._lower.low_water_bytes != 0
             record.lowest = self._blocks.lowest
-            record.low_water = self._lower.low_water_blocks
+            record.low_water = self._lower.low_water_bytes
             record.notices = self._lower.notices
 
     @property
@@ -166,17 +172,19 @@ class CapsuleServer:
         queue_depth: int,
         tenant: int = OTHER_TENANTS,
         owner: int = ANYBODY,
-        has_pipeline: bool = False,
+        frame_bound: tuple[int, int] | None = None,
         terms: SessionTerms = DEFAULT_TERMS,
     ) -> QpEndpoint:
         """Connect a session's queue pair, and return the agent's endpoint.
 
         ``tenant`` is the session's row in ``counts.tenants``; ``owner`` owns the blocks it stores.
+        ``frame_bound`` is that of its pipeline, if it has one.
         """
         index = self._free_index()
         self._connections[index] = np.zeros(1, CONNECTION)[0]
         record = self._connections[index]
-        record.index, record.owner, record.has_pipeline = index, owner, has_pipeline
+        record.index, record.owner, record.has_pipeline = index, owner, bool(frame_bound)
+        record.frame_bytes, record.frame_bytes_per_mib = frame_bound or (0, 0)
         record.tenant = self.counts.tenants[tenant].ctypes.data
         self.counts.begin_session(index)
         connection = Connection(
@@ -378,20 +386,22 @@ class CapsuleServer:
 
     def _pass_on(self, index: int, row: int) -> None:
         connection = self._connections[index]
-        described = copy_awaited(connection, row, self._told_keys)
+        described = copy_awaited(connection, row, self._told_keys, self._told_lengths)
         count, wait, opcode, number, arrived_at = map(int, described)
         if count == 0:
             return
-        keys = self._told_keys[:count].copy()
+        keys, lengths = self._told_keys[:count].copy(), self._told_lengths[:count].copy()
         which = ResumedCommand(index, int(connection["serial"]), row, number)
         if wait in _AWAITING_MEMBERS and self._defer is not None:
             owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER
-            self._defer(DeferredCommand(Opcode(opcode), keys, owner, which, arrived_at, may_want))
+            facts = owner, which, arrived_at, may_want, int(lengths.max())
+            self._defer(DeferredCommand(Opcode(opcode), keys, *facts))
         elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
             self._purge(AwaitedBlocks(Opcode.STORE, keys, *which, arrived_at, False))
         elif self._lower is not None:
             wants_slots = wait in (CommandState.READING_AND_WAITING, CommandState.AWAITING_SLOTS)
-            self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots))
+            awaited = AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots, lengths)
+            self._lower.take(awaited)
 
     def _tell_chains(self) -> None:
         """Pass the queued MATCH chains to the lower tiers."""

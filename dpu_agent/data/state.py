@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-from dpu_agent.cache._store_kernels import StoreArrays
+from dpu_agent.cache._room_kernels import StoreArrays
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.native.rawmem import int_record, record_accessor
@@ -79,8 +79,8 @@ SERVER = int_record(
     "awaiting_tail",
     "has_tiers",  # 1 = there are lower tiers
     "lowest",  # Depth of the lowest tier
-    "low_water",  # the lower tiers are told when fewer slots are free
-    "is_short",  # 1 = fewer than low_water slots are free
+    "low_water",  # the lower tiers are told when fewer bytes are free
+    "is_short",  # 1 = fewer than low_water bytes are free
     "notices",  # Notices
     "noticed",  # ring of the lengths of the MATCH chains that Python has not seen yet
     "noticed_head",
@@ -151,6 +151,8 @@ CONNECTION = int_record(
     "is_deregistering",  # 1 = a deregistration waits for transfers to end
     "has_moved",  # 1 = some command has has_moved set
     "has_pipeline",  # 1 = the offload server encodes the blocks of STOREs
+    "frame_bytes",  # a frame has at most so many bytes,
+    "frame_bytes_per_mib",  # and so many more for each MiB of its block
     "wants_offload",  # 1 = some command has wants_offload set
     "route",  # address of the ROUTE whose wants this connection carries, or 0
     "has_due_wants",  # 1 = the route may have wants to send

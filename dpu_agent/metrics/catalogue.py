@@ -107,18 +107,20 @@ _MEANINGS = {
     },
     "Tiers": {
         "kvlane_tier_blocks tier": "published blocks",
-        "kvlane_tier_capacity_blocks tier": "slots",
+        "kvlane_tier_capacity_blocks tier": "blocks of the present mean size that the tier holds",
         "kvlane_tier_bytes tier": "payload of the published blocks",
+        "kvlane_tier_used_bytes tier": "room of the blocks, also of those being written",
+        "kvlane_tier_gathered_bytes_total tier": "bytes moved within memory to make a hole",
         "kvlane_tier_capacity_bytes tier": "bytes that the tier may take",
         "kvlane_tier_pinned_blocks tier": "blocks that are being read",
         "kvlane_tier_writing_blocks tier": "blocks that are being written",
         "kvlane_tier_fragmentation_ratio tier": (
-            "fraction of the used space without payload: slot ends in memory, dead bytes in nvme"
+            "fraction of the used space without payload: page ends in memory, dead bytes in nvme"
         ),
         "kvlane_tier_stored_blocks_total tier": "blocks stored by hosts or from another tier",
         "kvlane_tier_already_stored_blocks_total tier": "blocks already present or being written",
         "kvlane_tier_refused_blocks_total tier": (
-            "blocks refused for lack of slots or by the policy"
+            "blocks refused for lack of room or by the policy"
         ),
         "kvlane_tier_aborted_blocks_total tier": "blocks whose transfer failed",
         "kvlane_tier_policy_faults_total tier": "eviction policy failures; the first disables it",
@@ -143,7 +145,9 @@ _MEANINGS = {
         ),
     },
     "Shares": {
-        "kvlane_tenant_share_blocks namespace tier": "slots in a tenant's share",
+        "kvlane_tenant_share_blocks namespace tier": "a tenant's share, in blocks of mean size",
+        "kvlane_tenant_share_bytes namespace tier": "a tenant's share",
+        "kvlane_tenant_used_bytes namespace tier": "room of a tenant's published blocks",
         "kvlane_tenant_blocks namespace tier": "published blocks of a tenant",
         "kvlane_tenant_evicted_blocks_total namespace tier": "evicted blocks of a tenant",
     },

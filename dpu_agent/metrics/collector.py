@@ -31,6 +31,7 @@ STORE_FIGURES = {
     "blocks": "kvlane_tier_blocks",
     "capacity_blocks": "kvlane_tier_capacity_blocks",
     "bytes": "kvlane_tier_bytes",
+    "used_bytes": "kvlane_tier_used_bytes",
     "pinned": "kvlane_tier_pinned_blocks",
     "writing": "kvlane_tier_writing_blocks",
     "stored": "kvlane_tier_stored_blocks_total",
@@ -43,11 +44,13 @@ STORE_FIGURES = {
 """The metric of each field of ``StoreStats``, with the tier as its label."""
 
 OWNER_FIGURES = {
-    "entitled": "kvlane_tenant_share_blocks",
+    "share_blocks": "kvlane_tenant_share_blocks",
+    "share_bytes": "kvlane_tenant_share_bytes",
+    "used_bytes": "kvlane_tenant_used_bytes",
     "blocks": "kvlane_tenant_blocks",
     "evicted": "kvlane_tenant_evicted_blocks_total",
 }
-"""The metrics of the fields of ``OwnerFigures``, with its name and the tier as labels."""
+"""The metrics of the fields of ``ShareFigures``, with its name and the tier as labels."""
 
 TIER_FIGURES: dict[str, tuple[str, ...]] = {
     "promoted": ("kvlane_tier_moved_blocks_total", "promoted"),
@@ -232,9 +235,10 @@ def _add_store(page: Page, store: StoreFigures, tier: str, why_early: str) -> No
 def _add_memory(page: Page, store: StoreFigures, tier: str) -> None:
     _add_store(page, store, tier, "demotion")
     stats = store.stats
-    page.add("kvlane_tier_capacity_bytes", stats.capacity_blocks * stats.block_bytes, tier)
-    occupied = stats.blocks * stats.block_bytes
-    wasted = 1 - stats.bytes / occupied if occupied else 0.0
+    page.add("kvlane_tier_capacity_bytes", stats.capacity_bytes, tier)
+    page.add("kvlane_tier_gathered_bytes_total", stats.moved_bytes, tier)
+    occupied = stats.used_bytes * stats.blocks / max(stats.blocks + stats.writing, 1)
+    wasted = max(0.0, 1 - stats.bytes / occupied) if occupied else 0.0
     page.add("kvlane_tier_fragmentation_ratio", wasted, tier)
 
 

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from dpu_agent.cache.policy.tenant_shares import OwnerFigures
-from dpu_agent.cache.store import BlockStore, Guesses
+from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
 from dpu_agent.data.counting import Words
 from dpu_agent.interface import StoreStats
 from dpu_agent.segments.requests import Usage
@@ -38,15 +37,13 @@ class StoreFigures:
     displaced: int
     """Blocks evicted at once for a new block; ``demoted`` counts those evicted ahead of need."""
     demoted: int
-    owners: Sequence[OwnerFigures] = ()
+    owners: Sequence[ShareFigures] = ()
     """One entry per share and one for all other tenants; empty without shares."""
 
     @classmethod
     def of(cls, store: BlockStore) -> StoreFigures:
         """Take a snapshot of a store."""
-        return cls(
-            store.stats(), store.displaced_blocks, store.demoted_blocks, store.owner_figures()
-        )
+        return cls(store.stats(), store.displaced_blocks, store.demoted_blocks, store.shares())
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from dpu_agent.offload.work import Means
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_PIPELINE_SHRINK
+from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
 from kvlane.namespace import Namespace
 
 _PAGE_BYTES = 4096
@@ -41,22 +41,24 @@ class Offload:
         in_lane: Callable[[Callable[[], None]], object],
     ) -> OffloadServer:
         """Make the offload server of one lane."""
-        largest = MAX_PIPELINE_SHRINK * blocks.store.block_bytes
+        shape = blocks.store.shape
+        stated = shape.stated_bytes or min(shape.block_bytes, NOMINAL_BLOCK_BYTES)
+        largest = max(MAX_PIPELINE_SHRINK * stated, shape.block_bytes)
         slots = SlotBytes(blocks, lower)
         slots.on_deleted = lambda keys: self.on_unreadable(keys)
         means = Means(self.accelerators, slots, largest, Counter())
         lane_number = next(self._lane_numbers)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)
 
-    def pipeline_for(self, namespace: Namespace, asked: str, slot_bytes: int) -> Pipeline:
-        """Return a session's pipeline; raise ``ConfigError`` if its blocks would fit no slot."""
+    def pipeline_for(self, namespace: Namespace, asked: str, most_bytes: int) -> Pipeline:
+        """Return a session's pipeline; raise ``ConfigError`` if its blocks are too long."""
         pipeline, nbytes = self._pipelines.for_session(namespace, asked), namespace.block_bytes
         needed = pipeline.bound(nbytes) if nbytes and pipeline.text else nbytes
-        if needed > slot_bytes:
+        if needed > most_bytes:
             after = f" ({needed} after {pipeline.text})" if pipeline.text else ""
             raise ConfigError(
-                f"blocks of {nbytes} bytes{after} do not fit this agent's slots of {slot_bytes}; "
-                f"start the agent with larger blocks: store.block_bytes "
+                f"blocks of {nbytes} bytes{after} exceed this agent's limit of {most_bytes}; "
+                f"give it more capacity, or store.block_bytes "
                 f"{needed + -needed % _PAGE_BYTES}"
             )
         return pipeline

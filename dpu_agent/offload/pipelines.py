@@ -44,6 +44,8 @@ class _Intermediates(threading.local):
         return self._buffers[which][:nbytes]
 
 
+_ROUNDING_BYTES = 8
+"""The most that an unfinished group adds to a quantised block."""
 _intermediates = _Intermediates()
 _QUANTISED, _COMPRESSED = range(2)
 
@@ -93,6 +95,12 @@ class Pipeline:
     def bound(self, nbytes: int) -> int:
         """Return the size of the largest frame for a block of ``nbytes``."""
         return self._steps.added_bytes + self._steps.quantised_bytes(nbytes)
+
+    @property
+    def frame_bound(self) -> tuple[int, int]:
+        """A line above ``bound``: a number of bytes, and the bytes more for each MiB of a block."""
+        per_mib = self.bound(2 << 20) - self.bound(1 << 20)
+        return self.bound(0) + _ROUNDING_BYTES, per_mib + _ROUNDING_BYTES * (per_mib != 1 << 20)
 
     def encode(self, key: bytes, block: Bytes, out: Bytes) -> int:
         """Write a block's frame and return its length; raise ``CodecError`` if it cannot fit."""

@@ -52,7 +52,7 @@ class FramePurge:
     @property
     def _piece_blocks(self) -> int:
         """The number of blocks that can be promoted together without evicting others."""
-        return max(1, reserve_blocks(self._tiers.store.capacity_blocks) // 2)
+        return max(1, reserve_blocks(self._tiers.store.usual_blocks) // 2)
 
     async def _purge_piece(self, keys: KeyArray, destroyed: frozenset[bytes]) -> bool:
         async with self._turn:

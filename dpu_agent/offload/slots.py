@@ -24,7 +24,6 @@ class SlotBytes:
         self._store, self._arena, self._lower = blocks.store, blocks.pool.arena, lower
         self._lengths = blocks.store.arrays.table["length"]
         self._copy = None if self._arena.copier == SEEN else PROTOTYPE(self._arena.copier)
-        self.block_bytes = blocks.store.block_bytes
         self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
 
     def is_published(self, slot: int) -> bool:
@@ -46,8 +45,9 @@ class SlotBytes:
         return copied
 
     def write(self, slot: int, block: NDArray[np.uint8]) -> bool:
-        """Fill a slot and set its length; False if device memory has failed."""
-        self._lengths[slot], target = len(block), self._view(slot, len(block))
+        """Trim a slot to a block and fill it; False if device memory has failed."""
+        self._store.trim(slot, len(block))
+        target = self._view(slot, len(block))
         if self._copy is None:
             target[:] = block
             return True
@@ -63,4 +63,4 @@ class SlotBytes:
             self._lower.delete(keys, done)
 
     def _view(self, slot: int, nbytes: int) -> NDArray[np.uint8]:
-        return self._arena.buffer[slot * self.block_bytes :][:nbytes]
+        return self._arena.buffer[self._store.slot_offset(slot) :][:nbytes]

@@ -160,8 +160,8 @@ class StoreWork(Work):
         self.ways = [(name, False) for name in self.pipeline.algorithms]
         self._sums = self.command.descriptors["checksum"].tolist()
         for position, source in enumerate(self._ranges):
-            if self.slots[position] >= 0:
-                item = WorkItem(position, source, HostRange(), self.means.slots.block_bytes)
+            if (slot := self.slots[position]) >= 0:
+                item = WorkItem(position, source, HostRange(), self.means.slots.length(slot))
                 if source.length > self.means.max_block_bytes:
                     item.status = KeyStatus.BAD_LENGTH
                 yield item

@@ -74,7 +74,7 @@ class _Memory:
 class TierRehearsal:
     """Implements ``TiersBelow`` in the server's own thread."""
 
-    low_water_blocks = 1
+    low_water_bytes = 1
     notices = Notices.ALL
 
     def __init__(self, hot: BlockStore, address: int, clock: Clock) -> None:
@@ -91,6 +91,7 @@ class TierRehearsal:
         cold = ColdTier(self.store, _Memory(), is_short=lambda _: True)
         self._mover = TierMover(hot, cold, address, Pace(PrefetchMode.NEXT_TURN))
         _try_copies()
+        hot.make_hole(hot.block_bytes)
         self._taken: list[AwaitedBlocks] = []
 
     def take(self, awaited: AwaitedBlocks) -> None:

@@ -24,13 +24,20 @@ def _segment_bytes_for(payload_bytes: int) -> int:
     return FIRST_BATCH + MAX_HEADER_BYTES + payload_bytes + PAGE_BYTES
 
 
-def fitting_segment_bytes(capacity_bytes: int, max_block_bytes: int, found_bytes: int) -> int:
+def longest_block_in(segment_bytes: int) -> int:
+    """Return the whole pages of payload that one record of a segment can have, in bytes."""
+    return (segment_bytes - _segment_bytes_for(0)) // PAGE_BYTES * PAGE_BYTES
+
+
+def fitting_segment_bytes(
+    capacity_bytes: int, max_block_bytes: int, usual_block_bytes: int, found_bytes: int
+) -> int:
     """Choose a segment size; ``found_bytes`` is that of the existing files, or 0."""
     least = padded(_segment_bytes_for(max_block_bytes))
     if found_bytes >= least and not found_bytes % PAGE_BYTES:
         return found_bytes
     usual = min(capacity_bytes // _USUAL_SEGMENTS, _USUAL_SEGMENT_BYTES)
-    roomy = min(capacity_bytes // _FEW_SEGMENTS, _USUAL_BLOCKS * padded(max_block_bytes))
+    roomy = min(capacity_bytes // _FEW_SEGMENTS, _USUAL_BLOCKS * padded(usual_block_bytes))
     return max(usual, roomy, least) // PAGE_BYTES * PAGE_BYTES
 
 

@@ -78,14 +78,16 @@ class Tenants:
     def stats(self, stores: Sequence[BlockStore], fairness: Fairness | None) -> list[TenantStats]:
         """Describe each tenant that the settings name. ``stores`` has the agent's tiers."""
         rows = []
-        figures = [{each.name: each for each in store.owner_figures()} for store in stores]
+        figures = [{each.name: each for each in store.shares()} for store in stores]
         for name in {**self._config, **self.fairness.tenants, **self.offload.pipelines}:
             own = [tier[name] for tier in figures if name in self._config]
             rows.append(
                 TenantStats(
                     name,
                     blocks=[each.blocks for each in own],
-                    share_blocks=[each.entitled for each in own],
+                    share_blocks=[each.share_blocks for each in own],
+                    used_bytes=[each.used_bytes for each in own],
+                    share_bytes=[each.share_bytes for each in own],
                     stored_bytes=fairness.stored_bytes(name) if fairness else 0,
                     most_stored_bytes=self.fairness.tenants.get(name, TenantQuota()).stored_bytes,
                     pipeline=self.offload.steps_of(name),

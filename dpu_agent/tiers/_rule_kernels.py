@@ -17,7 +17,7 @@ _MOST_READING = 16
 
 
 def victims_needed(wanted: int, free: int, leaving: int) -> int:
-    """Return how many more victims it takes to have ``wanted`` slots free."""
+    """Return how much more room must leave to have ``wanted`` free, in bytes or in blocks."""
     return max(0, wanted - free - leaving)
 
 
@@ -52,9 +52,9 @@ def most_open(capacity_blocks: int) -> int:
     return max(1, capacity_blocks // 8)
 
 
-def may_prefetch(unused: int, limit: int, reading: int, spare_slots: int, host_waits: bool) -> bool:
+def may_prefetch(unused: int, limit: int, reading: int, spare_room: int, host_waits: bool) -> bool:
     """Decide whether to start a prefetch, with ``unused`` finished and ``reading`` pending ones."""
-    is_idle = spare_slots > 0 and not host_waits
+    is_idle = spare_room > 0 and not host_waits
     return is_idle and reading < _MOST_READING and unused + reading < limit
 
 

@@ -64,12 +64,14 @@ class TierAccess:
     def kept(self, keys: KeyArray) -> Iterator[KeyArray]:
         """Pin blocks of the first tier without counting a use; gives the keys that no tier has."""
         slots = hold(self.store.arrays, key_words(keys))
+        self.store.let_move(slots, may=True)
         try:
             missing = keys[slots < 0]
             for store in self.stores[1:]:
                 missing = missing[store.exist(missing) != OK]
             yield missing
         finally:
+            self.store.let_move(slots, may=False)
             self.unpin(slots)
 
     async def pinned_pieces(self, keys: KeyArray) -> AsyncIterator[tuple[Positions, SlotArray]]:

@@ -14,23 +14,31 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import choose_victims, peek, unpin_held
-from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
-from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, key_rows, reserve_for, soonest
+from dpu_agent.tiers.lower_tier import (
+    LowerTier,
+    Mask,
+    WrittenBlock,
+    fitting_count,
+    key_rows,
+    reserve_for,
+    soonest,
+)
 from dpu_agent.tiers.medium import DurableNotes, Medium, RecentMoves, Told, newest_of
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
 _LEAVING_FOR_ONE = 2
-"""Evictions per new block while space is short: a segment is freed only when mostly dead."""
+"""Bytes evicted per new byte while space is short: a segment is freed only when mostly dead."""
 _MOST_REFUSED = 64
 """The most refused blocks that one retry evicts for; their arrival caused evictions already."""
-_LOADED_AT_ONCE = 4096
+_LOADED_AT_ONCE, _EVICTED_AT_ONCE = 4096, 256
 _PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
 
 
@@ -67,7 +75,7 @@ class ColdTier(LowerTier):
         """The callbacks connect the tier to its medium's space management.
 
         ``full()`` is called when the medium is out of space. ``is_short(nbytes)`` says whether to
-        evict before a write even though slots are free. While ``takes_blocks()`` is false, nothing
+        evict before a write even though room is free. While ``takes_blocks()`` is false, nothing
         is written or evicted. While ``has_room()`` is false, the medium would refuse writes.
         While ``is_squeezed()`` is true, no block that may be persistent is evicted for space.
         ``promised`` gets the marks of the persistent blocks' slots, for the eviction policy.
@@ -106,23 +114,25 @@ class ColdTier(LowerTier):
         return useless
 
     def _by_claim(self, kept: Iterable[Kept]) -> list[Kept]:
-        """Order blocks by their claim to a slot: persistent ones, then each share in proportion."""
+        """Order blocks by their claim to room: persistent ones, then each share in proportion."""
         ordered = sorted(kept, key=lambda each: not each.flags & _PERSISTENT)
         entitled = [max(1, each.entitled) for each in self.store.owner_figures()]
-        held = [0] * len(entitled)
+        held, shape = [0] * len(entitled), self.store.shape
 
         def claim(each: Kept) -> tuple[bool, float]:
-            share = self.tenants.owner_of(each.tenant) % (1 << SHARE_BITS)
-            held[share] += 1
+            share = self.tenants.owner_of(each.tenant) & SHARE_MASK
+            held[share] += shape.room_of(each.length)
             return not each.flags & _PERSISTENT, held[share] / entitled[share]
 
-        is_contested = entitled and len(ordered) > self.store.free_blocks
-        return sorted(ordered, key=claim) if is_contested else ordered
+        nbytes = shape.rooms_of([each.length for each in ordered]).sum() if entitled else 0
+        is_contested = nbytes > shape.capacity_bytes or len(ordered) > shape.slots
+        return sorted(ordered, key=claim) if entitled and is_contested else ordered
 
     def _load_some(self, kept: Sequence[Kept], now: int) -> list[int]:
         """Index blocks without evicting any; return the locations of those that do not fit."""
         fits = [each for each in kept if each.length <= self.store.block_bytes]
-        fits = fits[: self.store.free_blocks]
+        rooms = self.store.shape.rooms_of([each.length for each in fits])
+        fits = fits[: min(fitting_count(rooms, self.store.free_bytes), self.store.free_slots)]
         keys = key_rows([each.key for each in fits])
         lengths = np.array([each.length for each in fits], np.int64)
         owners = np.array([self.tenants.owner_of(each.tenant) for each in fits], np.int64)
@@ -148,11 +158,11 @@ class ColdTier(LowerTier):
         for slot in slots[slots >= 0].tolist():
             self._locations[slot] = newest_of(new_of, int(self._locations[slot]))
 
-    def has_room_for(self, blocks: int) -> bool:
+    def has_room_for(self, lengths: NDArray[np.int64]) -> bool:
         """Return whether to retry refused writes now; if not, evict blocks to make room."""
         if self._has_room() or not self._takes_blocks():
             return True
-        self._make_room(min(blocks, _MOST_REFUSED))
+        self._make_room(lengths[:_MOST_REFUSED])
         return False
 
     def reserve(
@@ -164,9 +174,11 @@ class ColdTier(LowerTier):
         # Do this first, so that the evictions below cannot choose these copies.
         aside = self._set_aside(keys)
         if len(keys) and self._is_short(int(lengths.sum())):
-            self._evict(_LEAVING_FOR_ONE * len(keys))
+            self._evict(_LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum()))
+        displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
-        self._discard_evicted(slots[slots >= 0])
+        freed = self.store.freed_last(self.store.displaced_blocks - displaced)
+        self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
         for row, copy in aside.items():
             if slots[row] >= 0 and copy.length == lengths[row]:
                 self._former[int(slots[row])] = copy
@@ -304,10 +316,13 @@ class ColdTier(LowerTier):
         """Make the removal of these keys durable; see ``DurableNotes.begin``."""
         self._removals.begin(key_names(keys), told)
 
-    def _make_room(self, blocks: int = 1) -> None:
+    def _make_room(self, lengths: NDArray[np.int64] | None = None) -> None:
         """Evict blocks from a full medium, so that compaction has dead records to reclaim."""
-        leaving = _LEAVING_FOR_ONE * blocks
-        if self._is_short(leaving * self.store.block_bytes):
+        nbytes = (
+            self.store.usual_bytes if lengths is None else self.store.shape.rooms_of(lengths).sum()
+        )
+        leaving = _LEAVING_FOR_ONE * int(nbytes)
+        if self._is_short(leaving):
             self._evict(leaving)
         self._full()
 
@@ -334,13 +349,17 @@ class ColdTier(LowerTier):
                 return worked
             self._follow(moved)
 
-    def _evict(self, most: int) -> None:
-        leaving = choose_victims(self.store.arrays, most)
-        slots, generations = leaving.slots, leaving.generations
-        stays = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
-        self._discard_evicted(slots[~stays])
-        unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
-        unpin_held(self.store.arrays, slots[stays], generations[stays], False)
+    def _evict(self, nbytes: int) -> None:
+        while nbytes > 0:
+            leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
+            slots, generations = leaving.slots, leaving.generations
+            stays = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
+            self._discard_evicted(slots[~stays])
+            unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
+            unpin_held(self.store.arrays, slots[stays], generations[stays], False)
+            if stays.any() or len(slots) < _EVICTED_AT_ONCE:
+                return
+            nbytes -= int(self.store.shape.rooms_of(leaving.lengths).sum())
 
     def _discard_evicted(self, slots: SlotArray) -> None:
         self.evicted_promised += int(self._promised[slots].sum())

@@ -144,17 +144,14 @@ class CompressedMedium:
         self._medium = log
         self._compresses = compresses
         self._block_bytes = block_bytes
-        self._buffer_bytes = padded(max(block_bytes, _JOB_BYTES))
         self._new_codec, self._per_thread = new_codec, threading.local()
         # Hosts wait for reads, so reads must not queue behind writes.
         self._encoders = IoQueue("kvlane-compress", threads)
         self._decoders = IoQueue("kvlane-decompress", threads)
         self._tickets = count(1)
         self._buffers: list[memoryview] = []
-        self._buffers_left = max(
-            _LEAST_BUFFERS, min(_MOST_BUFFERS, _BUFFERED_BYTES // self._buffer_bytes)
-        )
-        """The number of buffers that may still be allocated."""
+        self._taken: list[int] = []
+        """The sizes of the buffers that jobs have."""
         self._waiting: deque[CompressionJob] = deque()
         self._started: deque[CompressionJob] = deque()
         self._decoded: deque[tuple[_DecodedRead, int, ItemStatus, int]] = deque()
@@ -255,19 +252,21 @@ class CompressedMedium:
         while self._waiting:
             job = self._waiting[0]
             if not job.is_ready:
-                job.buffer = self._take_buffer()
+                job.buffer = self._take_buffer(sum(padded(each.length) for each in job.records))
                 if job.buffer is None:
                     return
                 self._encoders.submit(partial(self._encode, job))
             self._started.append(self._waiting.popleft())
 
-    def _take_buffer(self) -> memoryview | None:
-        if self._buffers:
-            return self._buffers.pop()
-        if not self._buffers_left:
+    def _take_buffer(self, nbytes: int) -> memoryview | None:
+        is_many = len(self._taken) >= _MOST_BUFFERS or sum(self._taken) + nbytes > _BUFFERED_BYTES
+        if is_many and len(self._taken) >= _LEAST_BUFFERS:
             return None
-        self._buffers_left -= 1
-        return aligned_buffer(self._buffer_bytes)
+        buffer = self._buffers.pop() if self._buffers else None
+        if buffer is None or len(buffer) < nbytes:
+            buffer = aligned_buffer(max(nbytes, _JOB_BYTES))
+        self._taken.append(len(buffer))
+        return buffer
 
     def _encode(self, job: CompressionJob) -> None:
         """Compress a job; runs in an encoder thread."""
@@ -302,7 +301,9 @@ class CompressedMedium:
     def _end_job(self, job: CompressionJob, done: Completion) -> None:
         self._count(job, done.statuses)
         if job.buffer is not None:
-            self._buffers.append(job.buffer)
+            self._taken.remove(len(job.buffer))
+            if len(job.buffer) + sum(map(len, self._buffers)) <= _BUFFERED_BYTES:
+                self._buffers.append(job.buffer)
         append = job.append
         part = slice(job.first, job.first + len(done.statuses))
         append.statuses[part], append.locations[part] = done.statuses, done.locations

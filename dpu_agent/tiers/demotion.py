@@ -1,7 +1,7 @@
-"""Demotion: copying blocks to the lower tier, to free their slots or to make them persistent.
+"""Demotion: copying blocks to the lower tier, to free their room or to make them persistent.
 
-When free slots fall below the reserve, the policy's victims are copied down and then evicted. A
-STORE that outruns this waits. Persistent blocks are copied the same way but keep their slots.
+When the free room falls below the reserve, the policy's victims are copied down and then evicted. A
+STORE that outruns this waits. Persistent blocks are copied the same way but stay.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Completion, ItemStatus, Record
 from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers.eviction import TierPair, keys_of, reserve_blocks, select
+from dpu_agent.tiers.eviction import TierPair, kept_bytes, keys_of, reserve_bytes, select
 from dpu_agent.tiers.lower_tier import Held, Mask, WrittenBlock, key_rows
 from dpu_agent.tiers.pacing import TokenBucket
 from kvlane.capsule import KeyArray
@@ -75,7 +75,7 @@ class Demotions:
         """``limit`` paces demotions; hosts wait for ``keep``, so that ignores it."""
         self._pair, self._limit = pair, limit
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures
-        self._reserve = reserve_blocks(pair.upper.capacity_blocks)
+        self._reserve, self._kept = reserve_bytes(pair.upper), kept_bytes(pair.upper)
         self._tickets: dict[int, _Copying] = {}
         self._copying_of: dict[bytes, _Copying] = {}
         self._refused: list[_Copying] = []
@@ -86,7 +86,7 @@ class Demotions:
         self._silent_since: int | None = None
         """The time from which writes are pending and none has ended."""
         self.is_urgent: Callable[[], bool] = lambda: False
-        """Says whether a RETRIEVE or a persistent STORE waits for slots, which lifts the limit."""
+        """Says whether a RETRIEVE or a persistent STORE waits for room, which lifts the limit."""
 
     @property
     def writes(self) -> int:
@@ -94,7 +94,7 @@ class Demotions:
         return len(self._tickets) + len(self._refused)
 
     def works(self, now: int) -> bool:
-        """Return whether waiting brings free slots: the lower tier is neither full nor stalled."""
+        """Return whether waiting brings room: the lower tier is neither full nor stalled."""
         since = now if self._silent_since is None else self._silent_since
         return not self._refused and now - since < _FULL_TIER_TIMEOUT_NS and self._lower.works(now)
 
@@ -108,9 +108,15 @@ class Demotions:
         return self._is_short() and (self._limit.is_open(now) or self.is_urgent())
 
     def _is_short(self) -> bool:
-        under_way = self.under_way
-        is_short = rules.victims_needed(self._reserve, self._upper.free_blocks, under_way) > 0
-        return is_short and under_way < _MOST_UNDER_WAY
+        leaving = [each.blocks.lengths for each in self._tickets.values() if each.evicts]
+        nbytes = int(self._upper.shape.rooms_of(np.concatenate(leaving)).sum()) if leaving else 0
+        is_short = rules.victims_needed(self._wanted_bytes, self._upper.free_bytes, nbytes) > 0
+        return is_short and self.under_way < _MOST_UNDER_WAY
+
+    @property
+    def _wanted_bytes(self) -> int:
+        """The reserve, or more while a block waits that is too large for it."""
+        return max(self._reserve, self._kept + self._upper.asked_bytes)
 
     def next_step_in_ns(self) -> int | None:
         """Return the delay that the rate limit imposes on a needed demotion, or None."""
@@ -119,16 +125,19 @@ class Demotions:
 
     def begin(self) -> bool:
         """Choose a batch of victims and start demoting; return False if all of them stay."""
-        victims = choose_victims(self._upper.arrays, min(_BATCH, self._reserve))
+        victims = choose_victims(self._upper.arrays, _BATCH, self._wanted_bytes)
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))
-        fits = np.cumsum(~has_copy) <= (0 if self._refused else self._lower.room())
+        fits = has_copy.copy()
+        if not self._refused:
+            fits[np.flatnonzero(~has_copy)[: self._lower.takes(victims.lengths[~has_copy])]] = True
         fates = np.array([rules.victim_fate(has_copy[i], fits[i], True) for i in range(len(fits))])
         self._pair.apply(victims, fates)
+        crowded = self._lower.store.crowded_blocks
         if begun := self._copy(select(victims, fates == rules.DEMOTE), evicts=True):
             self._limit.take(int(begun.blocks.lengths.sum()))
-        return bool((fates != rules.STAY).any())
+        return bool((fates != rules.STAY).any()) and crowded == self._lower.store.crowded_blocks
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy down the blocks that have no copy; call ``tell()`` when all writes have ended."""
@@ -169,11 +178,12 @@ class Demotions:
         return bool(pending)
 
     def _copy(self, blocks: Victims, *, evicts: bool, flags: int = 0) -> _Copying | None:
-        """Start writing pinned blocks; return None if the lower tier has no slot for any."""
-        owners = self._upper.owners(blocks.slots)
+        """Start writing pinned blocks; return None if the lower tier has no room for any."""
+        owners, crowded = self._upper.owners(blocks.slots), self._lower.store.crowded_blocks
         slots = self._lower.reserve(keys_of(blocks), blocks.lengths, owners)
         fits = slots >= 0
-        self._figures.dropped += self._pair.unpin(blocks, ~fits, evict=evicts)
+        drops = evicts and crowded == self._lower.store.crowded_blocks  # pins below end soon
+        self._figures.dropped += self._pair.unpin(blocks, ~fits, evict=drops)
         if not fits.any():
             return None
         copying = _Copying(select(blocks, fits), slots[fits], evicts, flags)
@@ -202,8 +212,8 @@ class Demotions:
         if not self._refused or now < self._look_at:
             return
         self._look_at = now + _LOOK_AGAIN_NS
-        blocks = sum(len(copying.lower_slots) for copying in self._refused)
-        if self._lower.has_room_for(blocks) or self._waits_in_vain(now):
+        lengths = np.concatenate([copying.blocks.lengths for copying in self._refused])
+        if self._lower.has_room_for(lengths) or self._waits_in_vain(now):
             refused, self._refused = self._refused, []
             for copying in refused:
                 self._start(copying)

@@ -12,7 +12,6 @@ from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
-from dpu_agent.tiers.eviction import reserve_blocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.thread import TierThread
 from kvlane.capsule import KeyArray, Opcode
@@ -25,14 +24,14 @@ class LaneTier:
     """Passes a lane's deferred commands to the tier thread, and resumes them on the lane."""
 
     def __init__(
-        self, thread: TierThread, capacity_blocks: int, notices: Notices, clock: Clock
+        self, thread: TierThread, low_water_bytes: int, notices: Notices, clock: Clock
     ) -> None:
         self._thread = thread
         self.notices = notices
         self._clock = clock
         self._server: CapsuleServer | None = None
         self._worker: DataWorker | None = None
-        self.low_water_blocks = reserve_blocks(capacity_blocks)
+        self.low_water_bytes = low_water_bytes
 
     def attach(self, server: CapsuleServer, worker: DataWorker) -> None:
         """Set the server and worker that resume commands; call before the worker starts."""
@@ -58,7 +57,7 @@ class LaneTier:
         )
 
     def press(self) -> None:
-        """Wake the tier thread because few slots are free."""
+        """Wake the tier thread because little room is free."""
         self._thread.press()
 
     def _resume(

@@ -39,22 +39,22 @@ class LowerTier(ABC):
         """Return which keys have a usable copy in this tier or below."""
         return self.has(keys)
 
-    def room(self) -> int:
-        """Return how many blocks may be demoted to this tier now."""
-        return self.store.capacity_blocks
+    def takes(self, lengths: NDArray[np.int64]) -> int:
+        """Return how many of these blocks, from the first, may be demoted to this tier now."""
+        return fitting_count(self.store.shape.rooms_of(lengths), self.store.shape.capacity_bytes)
 
     def works(self, now: int) -> bool:  # noqa: ARG002
-        """Return False while ``room`` cannot grow, because a tier further down takes no blocks."""
+        """Return False while no room can come, because a tier further down takes no blocks."""
         return True
 
-    def has_room_for(self, blocks: int) -> bool:  # noqa: ARG002
+    def has_room_for(self, lengths: NDArray[np.int64]) -> bool:  # noqa: ARG002
         """Return whether to retry writes that got NO_SPACE; if not, start making room."""
         return True
 
     def reserve(
         self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
     ) -> SlotArray:
-        """Reserve a slot for each key; -1 if the key exists or no slot is available."""
+        """Reserve a slot for each key; -1 if the key exists or there is no room."""
         owners = np.full(len(keys), ANYBODY) if owners is None else owners
         return reserve_for(self.store, keys, lengths, owners)[0]
 
@@ -110,13 +110,18 @@ def present(store: BlockStore, keys: KeyArray) -> Mask:
     return found
 
 
+def fitting_count(rooms: NDArray[np.int64], nbytes: int) -> int:
+    """Return how many of the first blocks fit into ``nbytes``."""
+    return int(np.searchsorted(np.cumsum(rooms), nbytes, "right"))
+
+
 def soonest(*delays: int | None) -> int | None:
     """Return the shortest delay; None means never."""
     return min((delay for delay in delays if delay is not None), default=None)
 
 
 class Held:
-    """A set of pins that neither the statistics nor the policy count as uses."""
+    """A set of pins that neither the statistics nor the policy count as uses. Blocks may move."""
 
     def __init__(self, store: BlockStore) -> None:
         self._store = store
@@ -126,12 +131,14 @@ class Held:
         """Pin blocks and return their slots, -1 if absent. A key added twice is pinned twice."""
         slots = hold(self._store.arrays, key_words(keys))
         held = slots[slots >= 0]
+        self._store.let_move(held, may=True)
         self._pins.append((held, self._store.generations(held)))
         return slots
 
     def end(self) -> None:
         """Unpin all blocks."""
         for slots, generations in self._pins:
+            self._store.let_move(slots, may=False)
             self._store.unpin(slots, generations)
         self._pins.clear()
 

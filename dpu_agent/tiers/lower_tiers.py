@@ -13,7 +13,7 @@ from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.state import Notices
-from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.eviction import reserve_blocks, reserve_bytes
 from dpu_agent.tiers.lane_tier import LaneTier
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
@@ -62,7 +62,7 @@ class WriteOut:
         self._in_files = in_files
         self._done = done
         # A batch must fit the lowest memory without evicting its own blocks.
-        at_once = min(_MOST_AT_ONCE, reserve_blocks(memories[0].capacity_blocks))
+        at_once = min(_MOST_AT_ONCE, reserve_blocks(memories[0].usual_blocks))
         keys = [published_keys(store) for store in memories]
         self._keys = np.unique(np.concatenate(keys), axis=0)
         self._waiting = [
@@ -96,8 +96,8 @@ class WriteOut:
 
 def published_keys(store: BlockStore) -> KeyArray:
     """Return the keys of all blocks in a store."""
-    is_there = states(store.arrays.table) == SlotState.PUBLISHED
-    keys: KeyArray = store.arrays.by_key.keys[is_there].view(np.uint8).reshape(-1, KEY_BYTES)
+    there = np.flatnonzero(states(store.used_table) == SlotState.PUBLISHED)
+    keys: KeyArray = store.arrays.by_key.keys[there].view(np.uint8).reshape(-1, KEY_BYTES)
     return keys
 
 
@@ -135,7 +135,7 @@ class LowerTiers:
     def new_lane(self) -> LaneTier:
         """Return a new lane's connection to the tier thread."""
         assert self._thread is not None
-        return LaneTier(self._thread, self._top.capacity_blocks, self._notices, self._clock)
+        return LaneTier(self._thread, reserve_bytes(self._top), self._notices, self._clock)
 
     def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
         """Promote or delete blocks for a caller other than a lane."""

@@ -16,7 +16,7 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.io_queue import IoQueue, JobQueue
 from dpu_agent.segments.requests import Completion, ItemStatus, Record
 from dpu_agent.tiers._block_copy_kernels import copy_blocks
-from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock
+from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, fitting_count, reserve_for
 from dpu_agent.tiers.mover import TierMover
 from kvlane.capsule import KeyArray
 
@@ -90,9 +90,13 @@ class MemoryTier(LowerTier):
         here = self.has(keys)
         return here if self._lower is None else here | self._lower.lower.keeps(keys)
 
-    def room(self) -> int:
+    def takes(self, lengths: NDArray[np.int64]) -> int:
         """Return how many blocks fit without dropping one that should be demoted further."""
-        return self.store.capacity_blocks if self._lower is None else self.store.open_blocks
+        if self._lower is None or not len(lengths):
+            return super().takes(lengths)
+        rooms = self.store.shape.rooms_of(lengths)
+        has_hole = self.store.make_hole(int(rooms[0]), spares_kept=True)
+        return fitting_count(rooms, self.store.open_bytes) if has_hole else 0
 
     def works(self, now: int) -> bool:
         """Return whether the tier below takes this tier's victims."""
@@ -102,9 +106,10 @@ class MemoryTier(LowerTier):
         self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
     ) -> SlotArray:
         """Reserve slots, preferring to evict blocks that the tier below has too."""
-        if self._lower is not None:
-            self._lower.make_room(len(keys))
-        return super().reserve(keys, lengths, owners)
+        if self._lower is None or owners is None:
+            return super().reserve(keys, lengths, owners)
+        self._lower.make_room(int(self.store.shape.rooms_of(lengths).sum()))
+        return reserve_for(self.store, keys, lengths, owners, evicts=False)[0]
 
     def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
         """Start copying blocks into reserved slots."""

@@ -49,7 +49,7 @@ class TierMover:
     ) -> None:
         """``address`` is the upper tier's memory. ``has_spare`` turns ``WriteDown`` on."""
         self._pair = pair = TierPair(upper, lower, address)
-        self._upper, self.lower, self.figures = upper, lower, pair.figures
+        self.upper, self.lower, self.figures = upper, lower, pair.figures
         self._demotions = Demotions(pair, limit := TokenBucket(pace.demote_bytes_per_s))
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
@@ -62,15 +62,15 @@ class TierMover:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a RETRIEVE waits for slots of the upper tier."""
+        """Whether a RETRIEVE waits for room in the upper tier."""
         return self._promotions.has_waiting
 
     def hurry_for(self, others_wait: Callable[[], bool]) -> None:
-        """Demote without a rate limit while a RETRIEVE waits for slots, or ``others_wait()``."""
+        """Demote without a rate limit while a RETRIEVE waits for room, or ``others_wait()``."""
         self._demotions.is_urgent = lambda: self.has_waiting or others_wait()
 
     def share_slots_with(self, stores: SlotQueue) -> None:
-        """Give scarce slots to STOREs and RETRIEVEs in the order in which they began to wait."""
+        """Give scarce room to STOREs and RETRIEVEs in the order in which they began to wait."""
         self._promotions.has_older_store = stores.has_older
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
@@ -81,9 +81,9 @@ class TierMover:
         """Start promoting for an existing wish; ``wish.absent`` is complete on return."""
         self._promotions.begin(wish, now)
 
-    def make_room(self, blocks: int) -> None:
-        """Evict until ``blocks`` slots are free, dropping blocks if necessary."""
-        self._pair.make_room(blocks)
+    def make_room(self, nbytes: int) -> None:
+        """Evict until ``nbytes`` are free, dropping blocks if necessary."""
+        self._pair.make_room(nbytes)
 
     def end(self, wish: Wish) -> None:
         """Unpin the blocks that were promoted for a wish."""
@@ -105,7 +105,7 @@ class TierMover:
         self._promotions.forget(names)
         self._prefetches.forget(names)
         # A block may have been promoted since the lane deleted it from the upper tier.
-        removed: Mask = self._upper.delete(keys) == KeyStatus.OK
+        removed: Mask = self.upper.delete(keys) == KeyStatus.OK
         removed |= self.lower.remove(keys, now)
         # Pending reads and writes must end first, so that their copies are removed too.
         bury = partial(self.lower.bury, keys, told)
@@ -136,6 +136,7 @@ class TierMover:
         while self._demotions.is_due(now) and self._demotions.begin():
             worked = True
         self._prefetches.step(now)
+        self.upper.asked_bytes = 0
         if self._write_down:
             self._write_down.step(now, is_reading=not self._promotions.is_idle)
         return worked

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import partial
@@ -16,11 +16,17 @@ import numpy as np
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
-from dpu_agent.segments.config import MIN_SEGMENTS, SegmentLogConfig, fitting_segment_bytes
+from dpu_agent.segments.config import (
+    MIN_SEGMENTS,
+    SegmentLogConfig,
+    fitting_segment_bytes,
+    longest_block_in,
+)
 from dpu_agent.segments.layout import PAGE_BYTES
-from dpu_agent.segments.requests import Usage
+from dpu_agent.segments.requests import Kept, Usage
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.block_codec import BlockCodec
@@ -34,7 +40,6 @@ from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError, StorageError
 from kvlane.key_names import key_names
-from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane.seams import Clock
 from kvlane.settings.agent_settings import NvmeConfig
 from kvlane.system.processors import usable_processors
@@ -45,7 +50,7 @@ _MARGIN = 0.05
 _PAUSE_S = 0.5
 _REVIVE_EVERY_S = 5.0
 _COMPRESSED_FACTOR = 2
-"""Factor on the number of slots when blocks are compressed, because more of them fit."""
+"""Factor on the capacity when blocks are compressed, because more of them fit."""
 _MOST_MOVING = 1 << 20
 """Queue allowance for reads and writes, on top of one pending delete per stored page."""
 _log = logging.getLogger(__name__)
@@ -171,22 +176,17 @@ class NvmeTier:
         self._above = above
         self._compaction: CompactionThread | None = None
         size, compresses = above.block_bytes, config.compression != "none"
-        log_config = log_config_of(config, size)
+        log_config = log_config_of(config, size, above.shape.nominal_bytes)
         self._segments = log = SegmentLog.open(log_config)
         with ExitStack() as undo:
             undo.callback(self._segments.close)
             kept = list(self._segments.records())
-            compressed = sum(each.encoding != RAW for each in kept)
-            mean_bytes = min(config.mean_block_bytes or MAX_BLOCK_BYTES, size)
-            slots = max(1, config.capacity_bytes // mean_bytes) * len(log_config.directories)
-            if compresses or compressed:
-                slots *= _COMPRESSED_FACTOR
-            promised = np.zeros(slots, np.bool_)
-            policy = persistent_last(new_policy(config.policy, slots), promised)
-            self.store = BlockStore(
-                capacity_blocks=slots, block_bytes=size, policy=policy, seed=seed
-            )
-            self.store.note_sources()
+            is_compressed = compresses or any(each.encoding != RAW for each in kept)
+            kept = list(as_blocks(kept))
+            shape = _shape_of(config, above.shape, kept, is_compressed=is_compressed)
+            promised = np.zeros(shape.slots, np.bool_)
+            policy = persistent_last(new_policy(config.policy, shape.slots), promised)
+            self.store = BlockStore.of_shape(shape, policy, seed)
             codec = partial(BlockCodec, config.compression_level, config.element_bytes, size)
             self._medium = CompressedMedium(
                 log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
@@ -204,7 +204,7 @@ class NvmeTier:
                 promised,
             )
             self._tier.tenants = tenants or TenantIds()
-            lost = self._tier.load(as_blocks(kept), clock())
+            lost = self._tier.load(kept, clock())
             undo.pop_all()
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
@@ -296,13 +296,45 @@ def _paths_of(config: NvmeConfig) -> tuple[Path, ...]:
     return tuple(Path(part) for part in config.directories.split(":") if part)
 
 
-def segment_bytes_of(config: NvmeConfig, block_bytes: int) -> int:
+def _shape_of(
+    config: NvmeConfig, above: StoreShape, kept: Sequence[Kept], *, is_compressed: bool
+) -> StoreShape:
+    """Return the shape of the tier's index, or raise ``ConfigError`` if it would lose blocks."""
+    longest = max((each.length for each in kept), default=0)
+    if longest > above.block_bytes and not above.stated_bytes:
+        raise ConfigError(
+            f"the files have a block of {longest} bytes, but the capacities limit blocks to "
+            f"{above.block_bytes}; set store.block_bytes to {longest}, or lower to discard it"
+        )
+    factor = len(_paths_of(config)) * (_COMPRESSED_FACTOR if is_compressed else 1)
+    shape = StoreShape.of_tier(
+        config.capacity_bytes * factor, above.block_bytes, above.stated_bytes
+    )
+    if not config.mean_block_bytes:
+        return shape
+    slots = (
+        max(1, config.capacity_bytes // min(config.mean_block_bytes, above.block_bytes)) * factor
+    )
+    shape = replace(shape, slots=slots, least_bytes=min(shape.least_bytes, PAGE_BYTES))
+    kept_bytes = int(shape.rooms_of([each.length for each in kept]).sum()) * is_compressed
+    return replace(shape, capacity_bytes=max(shape.capacity_bytes, kept_bytes))
+
+
+def longest_block_for(config: NvmeConfig) -> int:
+    """Return the tier's limit for blocks where none is set. A block lies within one file."""
+    segment_bytes = config.segment_bytes or longest_segment_bytes(_paths_of(config))
+    most_bytes = longest_block_in(segment_bytes or config.capacity_bytes // MIN_SEGMENTS)
+    return max(min(longest_block_bytes(config.capacity_bytes), most_bytes), PAGE_BYTES)
+
+
+def segment_bytes_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> int:
     """Return the size of the tier's files: as it is set, as they exist, or as suits the tier."""
-    found = longest_segment_bytes(_paths_of(config))
-    return config.segment_bytes or fitting_segment_bytes(config.capacity_bytes, block_bytes, found)
+    found, usual = longest_segment_bytes(_paths_of(config)), usual_bytes or block_bytes
+    fitting = fitting_segment_bytes(config.capacity_bytes, block_bytes, usual, found)
+    return config.segment_bytes or fitting
 
 
-def log_config_of(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
+def log_config_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> SegmentLogConfig:
     """Return the settings of the tier's log, or raise ``ConfigError``."""
     paths = _paths_of(config)
     least = MIN_SEGMENTS * longest_segment_bytes(paths)
@@ -314,7 +346,7 @@ def log_config_of(config: NvmeConfig, block_bytes: int) -> SegmentLogConfig:
     return SegmentLogConfig(
         directories=paths,
         capacity_bytes=config.capacity_bytes,
-        segment_bytes=segment_bytes_of(config, block_bytes),
+        segment_bytes=segment_bytes_of(config, block_bytes, usual_bytes),
         max_block_bytes=block_bytes,
         read_depth=config.read_depth,
         write_depth=config.write_depth,

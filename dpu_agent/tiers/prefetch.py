@@ -21,7 +21,7 @@ from dpu_agent.tiers._next_turn_kernels import (
     note_request,
     take_due,
 )
-from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.eviction import kept_bytes
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import LowerTier, present
 from dpu_agent.tiers.pacing import TokenBucket
@@ -108,8 +108,7 @@ class Prefetches:
         self._figures = figures
         self._waiting: dict[bytes, int] = {}
         """The time (ns) at which each key was queued, oldest first."""
-        self._kept_free = reserve_blocks(upper.capacity_blocks) // 2
-        self._most_open = rules.most_open(upper.capacity_blocks)
+        self._kept_free = kept_bytes(upper)
 
     def notice(self, chain: KeyArray, now: int) -> None:
         """Record a MATCH's chain and queue its blocks that only the lower tier has."""
@@ -146,9 +145,10 @@ class Prefetches:
 
     def _may_follow(self, now: int) -> bool:
         unused, reading = self._upper.guessed_blocks, self._promotions.guesses_under_way
-        spare_slots = self._upper.free_blocks - self._kept_free
+        spare_bytes = self._upper.free_bytes - self._kept_free
+        most_open = rules.most_open(self._upper.usual_blocks)
         host_waits = self._promotions.has_wishes or self._upper.has_waiting
-        allowed = rules.may_prefetch(unused, self._most_open, reading, spare_slots, host_waits)
+        allowed = rules.may_prefetch(unused, most_open, reading, spare_bytes, host_waits)
         return allowed and self._budget.is_open(now)
 
     def next_step_in_ns(self, now: int) -> int | None:

@@ -1,9 +1,9 @@
 """Promotion: copying blocks from the lower tier into the upper one.
 
 A block is read straight into a reserved slot and published only after the read has succeeded.
-Several commands may wait for the same read. A promotion takes free slots and those of blocks with a
+Several commands may wait for the same read. A promotion takes free room and that of blocks with a
 copy. A request gets as many blocks as fit and comes again for the rest; only one that gets none
-waits, so no command waits for slots while it holds some.
+waits, so no command waits for room while it holds some.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dpu_agent.cache._demotion_kernels import describe, hold
 from dpu_agent.cache.index import key_words
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers.eviction import TierPair, keys_of, select
-from dpu_agent.tiers.lower_tier import key_rows, present, reserve_for
+from dpu_agent.tiers.eviction import TierPair, keys_of, rooms_in, select
+from dpu_agent.tiers.lower_tier import fitting_count, key_rows, present, reserve_for
 from dpu_agent.tiers.slot_queue import WaitEnd, late_end
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
@@ -43,6 +43,8 @@ class Wish:
     """Keys that the lower tier lacks."""
     is_cut: bool = False
     """True if some blocks have found no slot."""
+    lacks_room: bool = False
+    """True if that is for want of room, and not because a writer has their keys."""
     refusals: dict[bytes, KeyStatus] = field(default_factory=dict)
     """Keys that are not worth asking for again: unreadable, or without a slot for too long."""
 
@@ -91,7 +93,7 @@ class Promotions:
         wish.since = now
         if not self._serve(wish, now, may_read=not self._is_crowded):
             self._waiting.append(wish)
-            self._is_crowded |= not self._upper.free_blocks
+            self._is_crowded |= wish.lacks_room
 
     def step(self, now: int) -> None:
         """Serve the waiting wishes, in one order with the waiting STOREs."""
@@ -103,7 +105,7 @@ class Promotions:
                 self._waiting.append(wish)
             elif not self._serve(wish, now, may_read=True, end=end):
                 self._waiting.append(wish)
-                self._is_crowded |= not self._upper.free_blocks
+                self._is_crowded |= wish.lacks_room
 
     def _serve(self, wish: Wish, now: int, *, may_read: bool, end: WaitEnd | None = None) -> bool:
         """Pin or read what is possible now; return False if the wish has nothing and must wait."""
@@ -115,10 +117,13 @@ class Promotions:
         wanted = list(compress(new, is_below))
         if may_read and wanted:
             self._read(wanted, now, may_drop=end is WaitEnd.DROP)
+        if unread := [name for name in wanted if name not in self._readings][:1]:
+            room = int(rooms_in(self._upper, self._lower.store, key_rows(unread))[0])
+            wish.lacks_room = not (may_read and self._upper.make_hole(room))
         for name in filter(self._readings.__contains__, left):
             self._readings[name].wishes.append(wish)
             wish.missing += 1
-        wish.is_cut = not self._readings.keys() >= set(wanted)
+        wish.is_cut = bool(unread)
         if wish.is_cut and wish.may_wait and not (wish.pins or wish.missing):
             if end is None:
                 return False
@@ -160,8 +165,10 @@ class Promotions:
     def _read(self, names: Sequence[bytes], now: int, *, may_drop: bool = False) -> list[_Reading]:
         """Reserve upper slots for as many lower blocks as fit, pin those and start reading."""
         store, upper = self._lower.store, self._upper
-        with self._pair.room_for(key_rows(names), may_drop=may_drop):
-            found = store.pin(key_rows(names[: upper.free_blocks]), now)
+        keys = key_rows(names)
+        rooms = rooms_in(upper, store, keys)
+        with self._pair.room_for(keys, int(rooms.sum()), may_drop=may_drop):
+            found = store.pin(keys[: fitting_count(rooms, upper.free_bytes)], now)
             chosen = np.array([rules.should_promote(False, slot >= 0) for slot in found], np.bool_)
             blocks = describe(store.arrays, found[chosen])
             owners = store.owners(blocks.slots)
@@ -234,6 +241,7 @@ class Promotions:
         slots = hold(self._upper.arrays, key_words(key_rows(names)))
         held = slots[slots >= 0]
         generations = self._upper.generations(held)
+        self._upper.let_move(held, may=True)  # a wish may wait long, and reads no byte
         wish.pins += zip(held.tolist(), generations.tolist(), strict=True)
         return [names[row] for row in np.flatnonzero(slots < 0).tolist()]
 
@@ -241,6 +249,7 @@ class Promotions:
         """Unpin the blocks that were held for this wish."""
         if wish.pins:
             slots, generations = zip(*wish.pins, strict=True)
+            self._upper.let_move(np.array(slots), may=False)
             self._upper.unpin(np.array(slots), np.array(generations, np.uint32))
             wish.pins.clear()
 

@@ -1,4 +1,4 @@
-"""The queue of STOREs that wait for demotion to free slots."""
+"""The queue of STOREs that wait for demotion to free room."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
+
+import numpy as np
+from numpy.typing import ArrayLike
 
 from dpu_agent.cache.store import BlockStore
 
@@ -44,12 +47,13 @@ GoOn = Callable[[WaitEnd, Callable[[], None]], None]
 class _Waiting:
     since: int
     turn: int
-    blocks: int = field(compare=False)
+    first_bytes: int = field(compare=False)
+    all_bytes: int = field(compare=False)
     go_on: GoOn = field(compare=False)
 
 
 class SlotQueue:
-    """Gives free slots to the oldest STORE first; new STOREs cannot overtake."""
+    """Gives free room to the oldest STORE first; new STOREs cannot overtake."""
 
     def __init__(
         self,
@@ -58,7 +62,7 @@ class SlotQueue:
         lower_works: Callable[[int], bool],
         passed: Sequence[BlockStore] = (),
     ) -> None:
-        """``make_room(blocks)`` frees slots at once, dropping blocks if necessary. ``passed`` lists
+        """``make_room(nbytes)`` frees room at once, dropping blocks if necessary. ``passed`` lists
         middle tiers, which are also marked as having waiters."""
         self._store = store
         self._passed = passed
@@ -66,24 +70,28 @@ class SlotQueue:
         self._waiting: list[_Waiting] = []
         self._turns = 0
         self._given = 0
-        """Slots granted to resumed STOREs whose lanes have not reserved them yet."""
+        """Bytes granted to resumed STOREs whose lanes have not reserved them yet."""
 
-    def add(self, since: int, blocks: int, go_on: GoOn) -> None:
-        """Queue a STORE that arrived at ``since``. If it gets too few slots, it queues again."""
+    def add(self, since: int, lengths: ArrayLike, go_on: GoOn) -> None:
+        """Queue a STORE that arrived at ``since``. If it gets too little room, it queues again."""
         self._turns += 1
-        heapq.heappush(self._waiting, _Waiting(since, self._turns, blocks, go_on))
+        rooms = self._store.shape.rooms_of(np.minimum(lengths, self._store.block_bytes))
+        sizes = int(rooms[0]), int(rooms.sum())
+        heapq.heappush(self._waiting, _Waiting(since, self._turns, *sizes, go_on))
         self._let_others_wait()
 
     def step(self, now: int) -> None:
-        """Resume the STOREs that can get slots or have timed out."""
+        """Resume the STOREs that can get room or have timed out."""
         while self._waiting:
             first = self._waiting[0]
-            free = self._store.open_blocks - self._given
-            end = WaitEnd.ROOM if free > 0 else late_end(now - first.since, self._lower_works(now))
+            free, room = self._store.open_bytes - self._given, first.first_bytes
+            may_ask = free >= room or not self._given  # else the room of the grants may return
+            fits = may_ask and self._store.make_hole(room, spares_kept=True)
+            end = WaitEnd.ROOM if fits else late_end(now - first.since, self._lower_works(now))
             if end is None:
                 return
             heapq.heappop(self._waiting)
-            given = first.blocks if end is WaitEnd.DROP else max(0, min(first.blocks, free))
+            given = first.all_bytes if end is WaitEnd.DROP else max(0, min(first.all_bytes, free))
             self._given += given
             if end is WaitEnd.DROP:
                 self._make_room(self._given)
@@ -100,8 +108,8 @@ class SlotQueue:
         self._let_others_wait()
 
     def _let_others_wait(self) -> None:
-        """Make new STOREs wait while others are queued or all free slots are granted."""
-        is_given = 0 < self._given >= self._store.open_blocks
+        """Make new STOREs wait while others are queued or all free room is granted."""
+        is_given = 0 < self._given >= self._store.open_bytes
         for store in (self._store, *self._passed):
             store.let_wait(len(self._waiting) + is_given)
 

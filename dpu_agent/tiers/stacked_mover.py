@@ -12,11 +12,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.lower_tier import Held, Mask, key_rows, present, soonest
+from dpu_agent.tiers.eviction import rooms_in
+from dpu_agent.tiers.lower_tier import Held, Mask, fitting_count, key_rows, present, soonest
 from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
@@ -24,7 +29,7 @@ _PASSING_PART = 2
 """Passing blocks may take half of the middle tier; other moves need the rest."""
 
 Carry = Callable[[KeyArray, Callable[[], None]], None]
-"""Moves blocks through the middle tier, and calls back when they need no slots there any more."""
+"""Moves blocks through the middle tier, and calls back when they need no room there any more."""
 
 
 @dataclass(slots=True)
@@ -32,6 +37,7 @@ class _Passage:
     """One command's keys that have not started yet, and the count of its pieces under way."""
 
     left: KeyArray
+    rooms: NDArray[np.int64]
     carry: Carry
     ended: Callable[[], None]
     under_way: int = 0
@@ -41,20 +47,22 @@ class Passages:
     """Splits commands into pieces that fit the middle tier, which may be smaller than a command."""
 
     def __init__(self, middle: BlockStore) -> None:
-        """Call ``go_on`` whenever the middle tier may have freed slots."""
+        """Call ``go_on`` whenever the middle tier may have freed room."""
         self._middle = middle
         self.may_drop = False
-        """True while the lowest tier takes no blocks, so that waiting frees no slots."""
-        self._most = max(1, middle.capacity_blocks // _PASSING_PART)
+        """True while the lowest tier takes no blocks, so that waiting frees no room."""
+        self._most = middle.shape.capacity_bytes // _PASSING_PART
         self._passing = 0
         self._waiting: deque[_Passage] = deque()
 
-    def begin(self, keys: KeyArray, carry: Carry, ended: Callable[[], None]) -> None:
-        """Queue blocks behind those of earlier commands; call ``ended()`` when all have passed."""
+    def begin(
+        self, keys: KeyArray, source: BlockStore, carry: Carry, ended: Callable[[], None]
+    ) -> None:
+        """Queue blocks of ``source`` behind earlier ones; call ``ended()`` when all have passed."""
         if len(keys) == 0:
             ended()
             return
-        self._waiting.append(_Passage(keys, carry, ended))
+        self._waiting.append(_Passage(keys, rooms_in(self._middle, source, keys), carry, ended))
         self.go_on()
 
     @property
@@ -65,32 +73,37 @@ class Passages:
     def go_on(self) -> bool:
         """Start the pieces that fit; return whether any started."""
         has_begun = False
-        while self._waiting and (room := self._room()) > 0:
+        while self._waiting and (count := self._fitting(self._waiting[0].rooms)) > 0:
             has_begun = True
-            self._begin_piece(self._waiting[0], room)
+            self._begin_piece(self._waiting[0], count)
         return has_begun
 
-    def _begin_piece(self, passage: _Passage, room: int) -> None:
-        piece, passage.left = passage.left[:room], passage.left[room:]
+    def _begin_piece(self, passage: _Passage, count: int) -> None:
+        piece, passage.left = passage.left[:count], passage.left[count:]
+        nbytes, passage.rooms = int(passage.rooms[:count].sum()), passage.rooms[count:]
         if len(passage.left) == 0:
             self._waiting.popleft()
         passage.under_way += 1
-        self._passing += len(piece)
+        self._passing += nbytes
 
         def end() -> None:
-            self._passing -= len(piece)
+            self._passing -= nbytes
             passage.under_way -= 1
             if passage.under_way == 0 and len(passage.left) == 0:
                 passage.ended()
 
         passage.carry(piece, end)
 
-    def _room(self) -> int:
-        free = self._middle.free_blocks
-        if free == 0 and self.may_drop:
-            # A host is waiting, so evict unpinned blocks even if they have no copy.
-            free = self._middle.evictable_blocks
-        return min(free, self._most - self._passing)
+    def _fitting(self, rooms: NDArray[np.int64]) -> int:
+        """Return how many blocks may pass now. One that exceeds the limit passes alone."""
+        middle, first = self._middle, int(rooms[0])
+        most = self._most - self._passing if self._passing else max(self._most, first)
+        if first > most:
+            return 0
+        if middle.make_hole(first):
+            return fitting_count(rooms, min(middle.free_bytes, most))
+        # A host is waiting, so evict unpinned blocks even if they have no copy.
+        return min(middle.evictable_blocks, fitting_count(rooms, most)) if self.may_drop else 0
 
 
 class Mover(Protocol):
@@ -126,7 +139,7 @@ class StackedMover:
     """A ``Mover`` over three tiers."""
 
     def __init__(self, middle: BlockStore, upper: TierMover, lower: TierMover) -> None:
-        self._upper, self._lower = upper, lower
+        self._middle, self._upper, self._lower = middle, upper, lower
         self._passages, self._now = Passages(middle), 0
         lower.hurry_for(lambda: self._passages.has_waiting or upper.has_waiting)
 
@@ -139,7 +152,9 @@ class StackedMover:
         far = key_rows(near.absent)
         far = far[present(self._lower.lower.store, far)]
         rest = Wish(far, partial(_add, whole), is_alone, is_cut=near.is_cut)
-        self._passages.begin(rest.keys, partial(self._lift, rest), lambda: rest.tell(rest))
+        self._passages.begin(
+            far, self._lower.lower.store, partial(self._lift, rest), lambda: rest.tell(rest)
+        )
 
     def _lift(self, rest: Wish, piece: KeyArray, ended: Callable[[], None]) -> None:
         def go_on(in_middle: Wish) -> None:
@@ -169,16 +184,28 @@ class StackedMover:
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy blocks through the middle tier to the lowest, unless they are there already."""
-        has_copy = self._lower.lower.has(keys)
+        self._keep(keys, tell, persistent, len(keys) + 1)
+
+    def _keep(
+        self, keys: KeyArray, tell: Callable[[], None], persistent: bool, before: int
+    ) -> None:
+        """Pins in the middle tier may leave a block no hole. Try again while that helps: while
+        fewer blocks lack a copy than ``before``."""
+        has_copy, crowded = self._lower.lower.has(keys), self._middle.crowded_blocks
+        missing = int((~has_copy).sum())
         # Without pins, a full tier could evict these copies to make room for the rest.
         copies = self._lower.hold_copies(keys[has_copy])
 
         def end() -> None:
-            tell()
+            if 0 < missing < before and crowded != self._middle.crowded_blocks:
+                self._keep(keys, tell, persistent, missing)
+            else:
+                tell()
             copies.end()
 
         promise = partial(self._lower.lower.promise, keys[has_copy], end) if persistent else end
-        self._passages.begin(keys[~has_copy], partial(self._sink, copies, persistent), promise)
+        sink = partial(self._sink, copies, persistent)
+        self._passages.begin(keys[~has_copy], self._upper.upper, sink, promise)
 
     def hold_copies(self, keys: KeyArray) -> Held:
         """Pin the lowest tier's copies of these blocks."""
@@ -211,7 +238,7 @@ class StackedMover:
         self._upper.notice(chain, now)
 
     def step(self, now: int) -> bool:
-        """Step the lower mover first to free middle slots; commands get them before demotions."""
+        """Step the lower mover first to free middle room; commands get it before demotions."""
         self._now, worked = now, self._lower.step(now)
         self._passages.may_drop = not self._lower.works(now)
         while self._passages.go_on() or self._upper.step(now):
@@ -221,7 +248,10 @@ class StackedMover:
 
     def next_step_in_ns(self, now: int) -> int | None:
         """Return the shorter delay of the two movers."""
-        return soonest(self._upper.next_step_in_ns(now), self._lower.next_step_in_ns(now))
+        asking_ns = LOOK_AGAIN_NS if self._passages.has_waiting else None
+        return soonest(
+            self._upper.next_step_in_ns(now), self._lower.next_step_in_ns(now), asking_ns
+        )
 
 
 def _add(whole: Wish, part: Wish) -> None:

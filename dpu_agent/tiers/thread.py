@@ -87,7 +87,7 @@ class TierThread:
         self.call(partial(self._begin, awaited, resume))
 
     def press(self) -> None:
-        """Wake the thread to check for work, such as a shortage of free slots."""
+        """Wake the thread to check for work, such as a shortage of room."""
         os.eventfd_write(self._wake_fd, 1)
 
     def notice(self, chain: KeyArray) -> None:
@@ -108,7 +108,7 @@ class TierThread:
             self._delete(awaited, resume, now)
         elif awaited.wants_slots:
             go_on = partial(self._go_on, awaited, resume)
-            self._slots.add(awaited.arrived_at, len(awaited.keys), go_on)
+            self._slots.add(awaited.arrived_at, awaited.lengths, go_on)
         elif awaited.opcode is Opcode.STORE:
             self._mover.keep(awaited.keys, partial(self._end_keep, awaited, resume))
         else:

@@ -80,7 +80,7 @@ class SingleJob(Job):
         if opcode == OFFLOAD:
             return statuses[1:count:2].copy(), lengths[1:count:2].copy()
         if opcode == STORE:
-            return StoreResult(statuses[:count].copy())
+            return StoreResult.of_answers(statuses[:count].copy(), self.lengths, lengths)
         return self._statuses[:count] == _OK if opcode == EXIST else self._statuses[:count].copy()
 
 

@@ -49,7 +49,7 @@ _logger = logging.getLogger(__name__)
 
 
 class _LargeBlocksError(SessionError, ConfigError):
-    """The agent refuses a namespace whose blocks exceed its slots. Callers catch either class."""
+    """The agent refuses a namespace whose blocks exceed its limit. Callers catch either class."""
 
 
 class Opening:
@@ -212,7 +212,7 @@ def _require_usable(agent: AgentCapabilities, namespace: Namespace, config: Driv
     if namespace.block_bytes > agent.max_block_bytes:
         raise SessionError(
             f"blocks of namespace {namespace.name!r} have {namespace.block_bytes} bytes, the "
-            f"agent's slots {agent.max_block_bytes}; give the agent larger ones (block_bytes)"
+            f"agent's limit is {agent.max_block_bytes}; give the agent a larger block_bytes"
         )
 
 

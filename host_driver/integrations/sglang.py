@@ -273,7 +273,7 @@ class KvlaneHiCache(HiCacheStorage):
         if (result.statuses == KeyStatus.BAD_LENGTH).any():
             longest = max(part.nbytes for part in parts)
             size = f"what {dpu.pipeline} makes of {longest} bytes" if dpu.pipeline else longest
-            _logger.error("the agent's slots are too small: block_bytes must be %s", size)
+            _logger.error("the agent's limit for blocks is too low: block_bytes must be %s", size)
         return result.ok
 
     def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:

@@ -189,7 +189,8 @@ class StoreOperation(Transfer[StoreResult]):
 
     def result(self) -> StoreResult:
         """Each key's status."""
-        return StoreResult(self._results["status"].copy())
+        statuses, answered = self._results["status"].copy(), self._results["length"]
+        return StoreResult.of_answers(statuses, self._blocks.lengths, answered)
 
     def _sums(self, addrs: NDArray[np.int64], lengths: NDArray[np.int64]) -> NDArray[np.uint32]:
         if not self._checksums:

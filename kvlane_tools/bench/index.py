@@ -7,7 +7,9 @@ from pathlib import Path
 
 import numpy as np
 
+from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache.policy.classic import LruPolicy
+from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES, MIN_BLOCK_BYTES
@@ -16,7 +18,7 @@ from kvlane_tools.bench.rounds import Progress
 
 NAME = "index"
 BLOCKS = 10_000_000
-GOAL = Goal(64, Better.LOWER)
+GOAL = Goal(100, Better.LOWER)
 _BATCH_KEYS = 4096
 """Keys per batch; few enough that temporary arrays do not affect the result."""
 _SEED = 1
@@ -30,8 +32,9 @@ def resident_bytes() -> int:
 
 def filled_store(blocks: int) -> BlockStore:
     """Return a store without payload that has a published block in every slot."""
-    store = BlockStore(
-        capacity_blocks=blocks, block_bytes=MIN_BLOCK_BYTES, policy=LruPolicy(blocks), seed=_SEED
+    shape = StoreShape.of_equal_slots(blocks, MIN_BLOCK_BYTES)
+    store = BlockStore.of_shape(
+        shape, LruPolicy(blocks), _SEED, Extents(blocks, shape.capacity_bytes)
     )
     rng = np.random.default_rng(_SEED)
     for first in range(0, blocks, _BATCH_KEYS):
@@ -47,7 +50,7 @@ def filled_store(blocks: int) -> BlockStore:
 
 
 def bytes_per_block(blocks: int) -> float:
-    """Return the process's growth per block: index, slots, policy and allocator overhead.
+    """Return the process's growth per block: index, slots, extents, policy and allocator overhead.
 
     Use millions of blocks, because small arrays may reuse freed memory.
     """

@@ -218,6 +218,9 @@ def _traffic(namespaces: Sequence[Mapping[str, Value]]) -> Table:
     return table
 
 
+_BY_TIER = ("blocks", "share_blocks", "used_bytes", "share_bytes")
+
+
 def _tenant_fields(tenant: control_pb2.TenantStats) -> dict[str, Any]:
-    lists = {"blocks": list(tenant.blocks), "share_blocks": list(tenant.share_blocks)}
+    lists = {name: list(getattr(tenant, name)) for name in _BY_TIER}
     return {each.name: getattr(tenant, each.name) for each in tenant.DESCRIPTOR.fields} | lists

@@ -19,6 +19,7 @@ from kvlane.jit.ahead import compile_sets
 from kvlane.report.plain_text import plain_text
 from kvlane.report.run import RunCommand, run_of
 from kvlane.report.terminal import cell, figures_table
+from kvlane.text.byte_sizes import parse_bytes
 from kvlane.text.saved_files import title_of
 from kvlane.trace import TraceReader
 from kvlane.trace.options import TRACE_FILE, time_unit_option
@@ -41,10 +42,20 @@ _UNLIKELY_DIGITS = 9
 @click.command(cls=RunCommand)
 @click.argument("trace", type=TRACE_FILE)
 @options.compared
-@click.option("--capacities", required=True, help="Capacities in blocks, such as 1000,3000,10000.")
+@click.option(
+    "--capacities", required=True, help="Capacities in blocks or bytes: 1000,3000 or 4GiB,16GiB."
+)
+@click.option("--block-bytes", metavar="SIZE", help="Size of a block, for capacities in bytes.")
 @time_unit_option
 @options.as_json
-def plan(trace: Path, compared: str, capacities: str, time_unit: str | None, as_json: bool) -> None:
+def plan(
+    trace: Path,
+    compared: str,
+    capacities: str,
+    block_bytes: str | None,
+    time_unit: str | None,
+    as_json: bool,
+) -> None:
     """Simulate a cache over TRACE and print its hit rates.
 
     TRACE has one JSON object per line. Only hash_ids, the blocks of a prompt, is required;
@@ -54,7 +65,7 @@ def plan(trace: Path, compared: str, capacities: str, time_unit: str | None, as_
     hit_rate counts every cached block. prefix_hit_rate counts only those before a request's first
     miss, because an engine must recompute everything after it.
     """
-    names, sizes = policy_names(compared), parse_capacities(capacities)
+    names, sizes = policy_names(compared), parse_capacities(_in_blocks(capacities, block_bytes))
     errors = Console(stderr=True)
     title = plain_text(title_of(trace))
     with errors.status(escape(f"reading {title}")):
@@ -79,6 +90,21 @@ def plan(trace: Path, compared: str, capacities: str, time_unit: str | None, as_
         console.print(_table(rates))
         told = ", ".join(f"{name} {value}" for name, value in run.rows())
         console.print(cell(told), soft_wrap=True)
+
+
+def _in_blocks(capacities: str, block_bytes: str | None) -> str:
+    """Replace each capacity that has a unit of bytes by its number of blocks."""
+    words = capacities.split(",")
+    if not any(is_size := [word.strip().upper().endswith("B") for word in words]):
+        return capacities
+    if not block_bytes or not (size := parse_bytes(block_bytes)):
+        raise ConfigError(
+            "--capacities has bytes, which need the size of a block; give --block-bytes"
+        )
+    pairs = zip(words, is_size, strict=True)
+    return ", ".join(
+        str(parse_bytes(word.strip()) // size) if is_it else word for word, is_it in pairs
+    )
 
 
 def _is_ambiguous(group: str) -> bool:

@@ -245,7 +245,7 @@ class ReplayCommand(RunCommand):
     "--block-bytes",
     default="64KiB",
     callback=lambda _ctx, _option, size: parse_bytes(size),
-    help="Payload of a block: a multiple of 8 that fits the agent's slots.",
+    help="Payload of a block: a multiple of 8 within the agent's limit.",
 )
 @block_tokens_option
 @time_unit_option

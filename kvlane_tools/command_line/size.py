@@ -107,7 +107,7 @@ def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tup
     if stored := cache.stored:
         rows += [
             ("a block", _exact(stored.block_bytes)),
-            ("a slot", _exact(stored.slot_bytes)),
+            ("its room in the agent", _exact(stored.slot_bytes)),
             (f"blocks for {stored.block_tokens:,} tokens", f"{stored.blocks:,}"),
             (f"tokens in {bytes_text(setup.capacity_bytes)}", f"{stored.capacity_tokens:,}"),
         ]

@@ -121,7 +121,7 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     rate, found, keys = report.lookups.hit_rate, report.lookups.found, report.lookups.keys
     counts = f"{found:,} of {keys:,} blocks looked up"
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
-    yield "room", _room(report.store)
+    yield "room", _room(report.store, number(report.agent, "max_block_bytes"))
     yield from _lower_tiers(report.device_counters)
     for tenant in report.tenants[:_MOST_TENANTS]:
         yield "tenant", _tenant(tenant)
@@ -142,11 +142,13 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
 
 
 def _tenant(tenant: Mapping[str, Any]) -> str:
-    tiers = zip(tenant["blocks"], tenant["share_blocks"], strict=True)
-    held = " and ".join(f"{blocks:,} of {share:,}" for blocks, share in tiers)
+    tiers = zip(tenant["used_bytes"], tenant["share_bytes"], strict=True)
+    held = " and ".join(f"{bytes_text(used)} of {bytes_text(share)}" for used, share in tiers)
+    counts = zip(tenant["blocks"], tenant["share_blocks"], strict=True)  # from earlier agents
+    held = held or " and ".join(f"{blocks:,} of {share:,} blocks" for blocks, share in counts)
     limit = tenant["most_stored_bytes"]
     parts = (
-        held and f"{held} blocks of its share",
+        held and f"{held} of its share",
         limit and f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}",
         tenant["pipeline"],
     )
@@ -181,11 +183,16 @@ def _state(agent: Mapping[str, Value]) -> str:
     return f"{state}; {sessions:,} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"
 
 
-def _room(store: Mapping[str, Value]) -> str:
-    blocks, capacity = number(store, "blocks"), number(store, "capacity_blocks")
-    share = f" ({blocks / capacity:.0%})" if capacity else ""
-    used = f"{blocks:,} of {capacity:,} blocks used{share}, {bytes_text(number(store, 'bytes'))}"
-    return f"{used}; {number(store, 'evicted'):,} evicted"
+def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:
+    blocks, slot_bytes = number(store, "blocks"), number(store, "block_bytes")
+    used, capacity = number(store, "used_bytes"), number(store, "capacity_bytes")
+    if not capacity:  # an agent with equal slots
+        used, capacity = blocks * slot_bytes, number(store, "capacity_blocks") * slot_bytes
+    share = f" ({used / capacity:.0%})" if capacity else ""
+    return (
+        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks of up to "
+        f"{bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
+    )
 
 
 def _lower_tiers(counters: Mapping[str, Value]) -> Iterator[tuple[str, str]]:

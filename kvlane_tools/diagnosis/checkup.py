@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from dpu_agent.open_tiers import top_shape
 from dpu_agent.tiers.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
 from kvlane.report.units import bytes_text
@@ -62,7 +63,8 @@ def _limits(machine: ExaminedMachine) -> Iterator[Finding]:
         "unlimited" if is_free else f"{bytes_text(locked)}; RDMA hardware pins all blocks",
         "ulimit -l unlimited; the systemd unit has LimitMEMLOCK=infinity",
     )
-    segment_bytes = segment_bytes_of(config.nvme, config.store.block_bytes)
+    shape = top_shape(config)
+    segment_bytes = segment_bytes_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     segments = len(_directories(machine)) * config.nvme.capacity_bytes // segment_bytes
     wanted = segments + config.sessions.max_sessions + _BESIDE_FILES
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -18,6 +18,7 @@ from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
+from dpu_agent.open_tiers import top_shape
 from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key
@@ -249,7 +250,8 @@ def _storage(config: AgentConfig) -> Iterator[_Check]:
 
 
 def _segment_log(config: AgentConfig) -> None:
-    log = log_config_of(config.nvme, config.store.block_bytes)
+    shape = top_shape(config)
+    log = log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     if not all(map(os.path.isdir, log.directories)):
         return  # each has a finding of its own
     volumes = [*map(_UnlockedVolume, log.directories)]

@@ -1,10 +1,11 @@
-"""Computes the blocks that each integration stores for a model, and their slots. Sans-IO."""
+"""Computes the blocks that each integration stores for a model, and their room. Sans-IO."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
 
+from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.frames import Recipe
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import DTYPES, ENCRYPT, QUANTISE, Step, parse_pipeline
@@ -41,6 +42,7 @@ class StoredBlocks:
     blocks: int
     """The blocks that hold ``block_tokens`` tokens, over all ranks."""
     slot_bytes: int
+    """The room that a block takes."""
     capacity_tokens: int
     settings: dict[str, str]
     notes: list[str]
@@ -154,28 +156,38 @@ def _stored(
     block_bytes = token_bytes * setup.block_tokens // parts
     has_heads = engine != "lmcache" and not (engine == "sglang" and model.is_latent)
     group = model.head_dim if has_heads else _DEFAULT_GROUP
-    slot_bytes = _slot_bytes(max([block_bytes, *states]), steps, group)
+    longest = _frame_bytes(max([block_bytes, *states]), steps, group)
+    slot_bytes, limit = (
+        _frame_bytes(block_bytes, steps, group),
+        longest_block_bytes(setup.capacity_bytes),
+    )
+    # The limit is stated where the agent's own would refuse the blocks, or waste room on them.
+    is_small = slot_bytes < StoreShape.of_tier(setup.capacity_bytes, limit or 1).least_bytes
+    stated = longest if longest > limit or is_small else 0
+    slot_bytes = StoreShape.of_tier(setup.capacity_bytes, stated or limit, stated).room_of(
+        slot_bytes
+    )
     tokens = setup.capacity_bytes // slot_bytes // blocks * setup.block_tokens
-    if not tokens:
-        least = format_bytes(slot_bytes * blocks)
+    if not tokens or longest > setup.capacity_bytes:
+        least = format_bytes(max(slot_bytes * blocks, longest))
         raise ConfigError(f"{setup.block_tokens} tokens take {least}; raise --capacity")
     notes = []
     if engine == "vllm" and setup.block_tokens % 128:
         notes.append("On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.")
     if states:
         notes.append(
-            f"A slot must hold a state. Each saved state takes {len(states) * setup.ranks} "
-            f"slots from the tokens above. kvlane is not tested with a running model of this kind."
+            f"Each saved state takes {format_bytes(sum(states) * setup.ranks)} "
+            f"from the tokens above. kvlane is not tested with a running model of this kind."
         )
     if ENCRYPT in steps:
         notes.append("The agent also needs keys: see `kvlane keys init --help`.")
-    settings = _settings(model, setup, dtype, slot_bytes)
+    settings = _settings(model, setup, dtype, stated)
     return StoredBlocks(
         setup.block_tokens, block_bytes, blocks, slot_bytes, tokens, settings, notes
     )
 
 
-def _slot_bytes(nbytes: int, steps: dict[str, str], group: int) -> int:
+def _frame_bytes(nbytes: int, steps: dict[str, str], group: int) -> int:
     """Return the whole pages that hold a block's frame, even if the block does not compress."""
     if QUANTISE in steps:
         nbytes = output_bound([Step(steps[QUANTISE], group=group)], nbytes) or nbytes
@@ -190,12 +202,12 @@ def _slot_bytes(nbytes: int, steps: dict[str, str], group: int) -> int:
 
 
 def _settings(
-    model: ModelLayers, setup: EngineSetup, dtype: str, slot_bytes: int
+    model: ModelLayers, setup: EngineSetup, dtype: str, stated_bytes: int
 ) -> dict[str, str]:
     """Return the options that the sizes assume, by the program or mapping that takes them."""
     engine, tokens, steps = setup.engine, setup.block_tokens, parse_pipeline(setup.pipeline)
-    capacity, slot = format_bytes(setup.capacity_bytes), format_bytes(slot_bytes)
-    settings = {"kvlane emulate": f"--capacity {capacity} --block-bytes {slot}"}
+    limit = f" --block-bytes {format_bytes(stated_bytes)}" if stated_bytes else ""
+    settings = {"kvlane emulate": f"--capacity {format_bytes(setup.capacity_bytes)}{limit}"}
     extra = {"pipeline": ",".join(steps.values())} if steps else {}
     if engine == "transformers":
         named = "".join(f', {name}="{value}"' for name, value in extra.items())

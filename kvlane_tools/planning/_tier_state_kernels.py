@@ -54,6 +54,7 @@ TIER = np.dtype(
         ("asked", "i8"),
         ("serving", "i8"),
         ("moving", "i8"),
+        ("planned", "i8"),
         ("slot_table", "i8"),  # address of the table that the policy reads
         ("block_in", "i8"),  # address of the block number in each slot
         ("free_slots", "i8"),  # address of a stack of ``free`` slots

@@ -93,7 +93,7 @@ class ReplayOptions:
     """How to replay."""
 
     block_bytes: int = 65536
-    """Payload of every block: a multiple of 8 that fits the agent's slots."""
+    """Payload of every block: a multiple of 8 within the agent's limit."""
     concurrency: int = 8
     """Requests in flight."""
     speed: float = 0.0

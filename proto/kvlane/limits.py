@@ -32,13 +32,19 @@ MAX_NAMESPACE_FIELD_CHARS = 512
 
 MIN_BLOCK_BYTES = 64
 MAX_BLOCK_BYTES = 1 << 30
+MAX_DEFAULT_BLOCK_BYTES = 256 << 20
+NOMINAL_BLOCK_BYTES = 1 << 20
+"""Without ``store.block_bytes``, the limit for blocks lies between these two if the tiers allow."""
+MIN_DEFAULT_CAPACITY_BYTES = 64 << 10
+MAX_DEFAULT_SLOTS = 1 << 22
+"""A tier has more slots only if it holds more blocks of ``store.block_bytes``, or of 1 MiB."""
 
 MAX_STEPS = 8
 """The most steps of one offload job."""
 MAX_AAD_BYTES = 1024
 MAX_OFFLOAD_THREADS = 6
 MAX_PIPELINE_SHRINK = 16
-"""A block that passes a pipeline may be so many times as large as a slot."""
+"""A block that passes a pipeline may be so many times as large as ``store.block_bytes``."""
 
 DEFAULT_CONTROL_PORT = 50057
 ROCE_V2_UDP_PORT = 4791

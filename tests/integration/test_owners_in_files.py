@@ -45,7 +45,8 @@ def test_a_share_protects_the_blocks_of_an_earlier_start(tmp_path: Path) -> None
     assert not any(b"a secret" in path.read_bytes() for path in (tmp_path / "files").iterdir())
     with AgentProcess(*common, entry + ", share: 0.5}") as agent, host(agent, ENGINE) as dpu:
         lines = dict(overview(fetch_report(agent.control, "")))
-        assert lines["tenant"] == f"team-b: 0 of 16 and 40 of 128 blocks of its share; {AES}"
+        shares = "0 B of 512.0 KiB and 1.2 MiB of 4.0 MiB of its share"
+        assert lines["tenant"] == f"team-b: {shares}; {AES}"
         flood(agent, "team-a")
         into = [bytearray(len(BLOCK)) for _ in keys]
         assert dpu.retrieve(keys, into).ok.all()

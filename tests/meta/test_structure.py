@@ -123,4 +123,4 @@ def test_former_policy_functions_give_their_addresses() -> None:
     functions = import_module("dpu_agent.cache.policy.base").PolicyFunctions
     context = np.zeros(1)
     calls = functions(*(SimpleNamespace(address=n) for n in range(1, 7))).on(context)
-    assert calls == (context.ctypes.data, 1, 2, 3, 4, 5, 6, 0, 0)
+    assert calls == (context.ctypes.data, 1, 2, 3, 4, 5, 6, 0, 0, 0)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
+from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.classic import LruKPolicy, MqPolicy
@@ -133,7 +133,7 @@ def test_a_store_with_pins_stays_consistent(
             held = np.empty(0, np.int64)
         if leaving is not None:
             unpin_held(store.arrays, leaving.slots, leaving.generations, bool(rng.integers(2)))
-        leaving = choose_victims(store.arrays, int(rng.integers(3)))
+        leaving = choose_victims(store.arrays, int(rng.integers(3)), ALL_BYTES)
         check_invariants(store)
     assert store.stats().policy_faults == 0
     assert store.stats().evicted > 0

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
+from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.classic import LruPolicy
@@ -176,7 +176,7 @@ class SharesMachine(StoreMachine):
 
     @rule(most=st.integers(1, 3))
     def choose_victims(self, most: int) -> None:
-        chosen = choose_victims(self.store.arrays, most)
+        chosen = choose_victims(self.store.arrays, most, ALL_BYTES)
         blocks = self.model.choose_victims(most)
         assert chosen.slots.tolist() == self.slots(blocks).tolist()
         self.leaving += zip(blocks, chosen.generations.tolist(), strict=True)

@@ -52,7 +52,7 @@ NUMBER = st.integers(0, NUMBERS - 1)
 SEVERAL = st.lists(NUMBER, min_size=1, max_size=4, unique=True)
 SEED = st.integers(0, 1 << 16)
 POLICIES = st.sampled_from(["lru", "s3_fifo", "reuse"])
-COLD_BLOCKS = st.sampled_from([NUMBERS + 1, 3])
+COLD_BLOCKS = st.sampled_from([NUMBERS + 1, 2])
 FAULTS = st.sampled_from(["fail_writes", "fail_reads", "fail_syncs", "no_space", "no_new_files"])
 YOUNG = 4
 """A life that is shorter, in rounds of changes, is not worth a restart."""
@@ -74,7 +74,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
     """The size of the middle tier."""
 
     @initialize(
-        hot=st.integers(2, 4),
+        hot=st.integers(1, 4),
         cold=COLD_BLOCKS,
         policy=POLICIES,
         cold_policy=POLICIES,
@@ -378,10 +378,10 @@ class TieredStoreMachine(RuleBasedStateMachine):
         if store.warm is not None:
             warm = store.warm.store.stats()
             assert (warm.pinned, warm.writing) == (0, 0)
-            assert store.warm.store.free_blocks + warm.blocks == warm.capacity_blocks
+            assert store.warm.store.free_slots + warm.blocks == store.warm.store.capacity_blocks
         condemned = held - set(store.slots_of(store.hot).values())
-        assert store.hot.free_blocks + hot.blocks + hot.writing + len(condemned) == (
-            hot.capacity_blocks
+        assert store.hot.free_slots + hot.blocks + hot.writing + len(condemned) == (
+            store.hot.capacity_blocks
         )
         for number, slot in store.slots_of(store.cold).items():
             version = self.model.files[number]
@@ -444,7 +444,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
         return found
 
     @precondition(lambda self: self.age >= YOUNG)
-    @rule(hot=st.integers(2, 4), cold=COLD_BLOCKS)
+    @rule(hot=st.integers(1, 4), cold=COLD_BLOCKS)
     def restart(self, hot: int, cold: int) -> None:
         self.store.close()
         sizes = self.store.sizes
@@ -452,7 +452,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
         self.open(Sizes(hot, cold, *policies, sizes.warm_blocks))
 
     @precondition(lambda self: self.age >= YOUNG)
-    @rule(numbers=SEVERAL, seed=SEED, hot=st.integers(2, 4), cold=COLD_BLOCKS)
+    @rule(numbers=SEVERAL, seed=SEED, hot=st.integers(1, 4), cold=COLD_BLOCKS)
     def crash(self, numbers: list[int], seed: int, hot: int, cold: int) -> None:
         """The power fails in the midst of something."""
         rng = random.Random(seed)

@@ -46,8 +46,7 @@ class Case:
     def arguments(self, folder: str) -> list[str]:
         """Options of the emulated agent; with files, memory is too small for all blocks."""
         numbers = [f"--workers={self.workers}", f"--channels={self.channels}"]
-        sizes = [f"--block-bytes={BLOCK_BYTES}"]
-        sizes.append("--capacity=24MiB" if self.has_files else "--capacity=256MiB")
+        sizes = ["--capacity=12MiB" if self.has_files else "--capacity=256MiB"]
         if self.has_files:
             sizes += [f"--nvme={folder}", "--nvme-capacity=1GiB", "--nvme-segment=64MiB"]
         return [f"--link={self.link}", *numbers, *sizes]
@@ -92,24 +91,31 @@ def shift_of(turn: int) -> np.uint64:
     return shift
 
 
+def rows_of(memory: np.ndarray, turn: int) -> list[np.ndarray]:
+    """The blocks of a turn in a batch's memory: whole rows every fourth turn, else any length."""
+    lengths = np.random.default_rng(turn).integers(1, BLOCK_BYTES + 1, BATCH_BLOCKS)
+    rows = memory.view(np.uint8).reshape(BATCH_BLOCKS, BLOCK_BYTES)
+    return [row[: n if turn % 4 else None] for row, n in zip(rows, lengths, strict=True)]
+
+
 def exchange(dpu: SyncDpu, host: int, goes_on: Callable[[], bool]) -> Tally:
     """Store a batch a turn, and compare the one of some turns ago with what it was."""
     tally = Tally()
-    shape = (BATCH_BLOCKS, BLOCK_BYTES)
     mine = dpu.alloc(BATCH_BLOCKS * BLOCK_BYTES)
-    back = dpu.alloc(BATCH_BLOCKS * BLOCK_BYTES).reshape(shape)
+    back = dpu.alloc(BATCH_BLOCKS * BLOCK_BYTES)
     first = np.frombuffer(np.random.default_rng(host).bytes(mine.nbytes), np.uint64)
     expected = np.empty_like(first)
     turn = 0
     while goes_on():
         np.add(first, shift_of(turn), out=mine.view(np.uint64))
-        stored = dpu.store(keys_of(host, turn), mine.reshape(shape)).statuses
+        stored = dpu.store(keys_of(host, turn), rows_of(mine, turn)).statuses
         tally.refused += int((stored == KeyStatus.CHECKSUM_MISMATCH).sum())
         if turn >= WAITING_TURNS:
             old = turn - WAITING_TURNS
-            found = dpu.retrieve(keys_of(host, old), back).ok
+            found = dpu.retrieve(keys_of(host, old), rows_of(back, old)).ok
             np.add(first, shift_of(old), out=expected)
-            differs = (back != expected.view(np.uint8).reshape(shape)).any(axis=1)
+            pairs = zip(rows_of(back, old), rows_of(expected, old), strict=True)
+            differs = np.array([not np.array_equal(*pair) for pair in pairs])
             tally.compared += int(found.sum())
             tally.missing += int((~found).sum())
             tally.wrong += int((differs & found).sum())

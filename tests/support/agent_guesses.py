@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from dpu_agent.cache.shape import StoreShape
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.pacing import TokenBucket
 from dpu_agent.tiers.prefetch import NextTurns, Prefetches
@@ -102,8 +103,8 @@ class _Hot:
 
     def __init__(self, guesses: AgentGuesses, capacity: int) -> None:
         self._guesses = guesses
-        self.capacity_blocks = capacity
-        self.free_blocks = _ALWAYS_FREE
+        self.usual_blocks, self.shape = capacity, StoreShape.of_equal_slots(capacity, 1)
+        self.free_bytes = _ALWAYS_FREE
 
     @property
     def guessed_blocks(self) -> int:

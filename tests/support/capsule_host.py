@@ -161,7 +161,7 @@ class NotedTier:
     """Remembers what was handed over."""
 
     def __init__(self, low_water_blocks: int, notices: Notices) -> None:
-        self.low_water_blocks = low_water_blocks
+        self.low_water_bytes = low_water_blocks * BLOCK_BYTES
         self.notices = notices
         self.noticed: list[KeyArray] = []
         self.awaited: list[AwaitedBlocks] = []

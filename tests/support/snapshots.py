@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from dpu_agent.cache.policy.tenant_shares import OwnerFigures
-from dpu_agent.cache.store import Guesses
+from dpu_agent.cache.store import Guesses, ShareFigures
 from dpu_agent.data.counting import LATENCY_ROWS, LATENCY_WORDS, MAX_TENANTS, TENANT_WORDS
 from dpu_agent.interface import StoreStats
 from dpu_agent.metrics.figures import (
@@ -48,7 +47,7 @@ BUSY = replace(
     IDLE,
     tenants={0: "a tenant"},
     data=replace(IDLE.data, nic_counters={"rx_frames": 7}),
-    reached=StoreFigures(StoreStats(), 0, 0, [OwnerFigures("a tenant", 8, 4, 1)]),
+    reached=StoreFigures(StoreStats(), 0, 0, [ShareFigures("a tenant", 8, 4, 1, 8000, 4000)]),
     nvme=NvmeFigures(
         BELOW,
         CompressionFigures(),

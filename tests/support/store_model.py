@@ -129,5 +129,8 @@ class StoreModel:
             "pinned": sum(block.pins > 0 for block in held),
             "writing": len(self.writing),
             "policy_faults": 0,
+            "capacity_bytes": self.capacity_blocks * self.block_bytes,
+            "used_bytes": (len(held) + len(self.writing)) * self.block_bytes,
+            "moved_bytes": 0,
             **{name: self.counted[name] for name in (*counters, "aborted", "refused")},
         }

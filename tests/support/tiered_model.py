@@ -226,12 +226,12 @@ class TieredModel:
             found[number] = version
         for number in range(NUMBERS):
             self._check_found(number, found.get(number, ABSENT))
-        room = store.sizes.cold_blocks
-        assert store.unfit == max(len(found) - room, 0)
         self.memory, self.warm, self.files = {}, {}, found
         self._stores, self._loaded = 0, store.cold.stats().blocks
         left = store.slots_of(store.cold)
-        assert len(left) == min(len(found), room)
+        unfit = [length_of(version) for number, version in found.items() if number not in left]
+        assert store.unfit == len(unfit)
+        assert not unfit or max(unfit) > store.cold.free_bytes, "blocks that fit are discarded"
         self.files = {number: version for number, version in found.items() if number in left}
 
     def _check_found(self, number: int, version: int) -> None:

@@ -11,7 +11,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
@@ -34,13 +36,13 @@ SEGMENT_BYTES = 72 << 10
 SEGMENTS = 5
 NUMBERS = 7
 """Blocks that may exist."""
-LENGTHS = (100, 4095, 4096, 4097, BLOCK_BYTES)
+LENGTHS = (100, BLOCK_BYTES, 4096, 4097, BLOCK_BYTES, 8191, BLOCK_BYTES - 1)
 """Block lengths; each is long enough to encode the block's version."""
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """The configuration between two restarts."""
+    """The configuration between two restarts. Capacities are in blocks of the greatest length."""
 
     hot_blocks: int
     cold_blocks: int
@@ -136,9 +138,9 @@ class TieredStore:
     ) -> None:
         self.config, self.sizes = config, sizes
         self.faults, self.turns = Faults(), Turns()
-        self.hot = _new_store(sizes.hot_blocks, sizes.hot_policy, seed=1)
-        self.cold = _new_store(sizes.cold_blocks, sizes.cold_policy, seed=2)
         self.memory = Memory(sizes.hot_blocks * BLOCK_BYTES)
+        self.hot = _new_store(sizes.hot_blocks, sizes.hot_policy, 1, self.memory)
+        self.cold = _new_store(sizes.cold_blocks, sizes.cold_policy, 2, None)
         open_volume = partial(SlowVolume, faults=self.faults, turns=self.turns)
         self.log = SegmentLog.open(config, open_volume, self.turns.workers())
         self.kept = list(self.log.records())
@@ -162,7 +164,7 @@ class TieredStore:
         blocks = self.sizes.warm_blocks
         self.warm_memory = Memory(blocks * BLOCK_BYTES)
         self._copies = BlockCopies(WITHIN_HOST.address, self.turns.workers().new_queue("copies", 1))
-        books = _new_store(blocks, self.sizes.hot_policy, seed=3)
+        books = _new_store(blocks, self.sizes.hot_policy, 3, self.warm_memory)
         return MemoryTier(books, self.warm_memory.address, self._copies)
 
     def close(self) -> None:
@@ -185,13 +187,13 @@ class TieredStore:
 
     def bytes_in(self, slot: int, nbytes: int, memory: Memory | None = None) -> bytes:
         """Return a slot's bytes, by default from the top tier."""
-        at = slot * BLOCK_BYTES
+        at = (self.hot if memory in (None, self.memory) else self.warm.store).slot_offset(slot)
         return (memory or self.memory).bytes[at : at + nbytes].tobytes()
 
     def put(self, slot: int, payload: bytes) -> None:
         """Fill a slot as a host's RDMA transfer would."""
-        at = slot * BLOCK_BYTES
-        self.memory.bytes[at : at + BLOCK_BYTES] = 0xEE
+        at = self.hot.slot_offset(slot)
+        self.memory.bytes[at : at + self.hot.shape.room_of(len(payload))] = 0xEE
         self.memory.bytes[at : at + len(payload)] = np.frombuffer(payload, np.uint8)
 
     def slots_of(self, store: BlockStore) -> dict[int, int]:
@@ -221,13 +223,10 @@ class TieredStore:
         return payload if status is ItemStatus.OK else None
 
 
-def _new_store(blocks: int, policy: str, seed: int) -> BlockStore:
-    return BlockStore(
-        capacity_blocks=blocks,
-        block_bytes=BLOCK_BYTES,
-        policy=make_policy(policy, blocks),
-        seed=seed,
-    )
+def _new_store(blocks: int, policy: str, seed: int, memory: Memory | None) -> BlockStore:
+    shape = StoreShape.of_tier(blocks * BLOCK_BYTES, BLOCK_BYTES, BLOCK_BYTES)
+    extents = memory and Extents(shape.slots, shape.capacity_bytes, memory.address)
+    return BlockStore.of_shape(shape, make_policy(policy, shape.slots), seed, extents)
 
 
 def slots(*numbers: int) -> NDArray[np.int64]:

@@ -131,3 +131,10 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
         elif state.once + state.often + first + second >= 2 * state.capacity:
             ghosts.forget_oldest(state.ghosts, ghosts.SECOND)
     return _replaced(context, slot_table)
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    state.capacity = ghosts.keep_ghosts(state.ghosts, 2 * blocks) // 2
+    state.target = min(state.target, float(state.capacity))
+    return 0

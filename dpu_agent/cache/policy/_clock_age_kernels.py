@@ -77,3 +77,8 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
         unlink(state.links, slot)
         append(state.links, state.head, slot)
     return NO_VICTIM
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    _state_at(context, 0).capacity = blocks
+    return 0

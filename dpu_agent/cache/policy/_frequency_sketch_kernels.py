@@ -39,6 +39,12 @@ class FrequencySketch(KernelState):
 
 
 @kernel
+def set_sample(sketch: int, blocks: int) -> None:
+    """Let the counts age at the pace of a cache of so many blocks."""
+    _sketch_at(sketch, 0).sample = _SAMPLE_PER_BLOCK * blocks
+
+
+@kernel
 def _place_of(key: int, row: int, width: int) -> int:
     """Return the position of a key's counter in a row, by double hashing."""
     step = (key >> _STEP_SHIFT) | 1

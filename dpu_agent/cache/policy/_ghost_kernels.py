@@ -19,7 +19,7 @@ FIRST, SECOND, _CLAIMED, _FREE = 0, 1, 2, 3
 _LISTS = 4
 ABSENT = -1
 
-_GHOSTS = record_type(i8="rows row_count buckets bucket_count links counts kept")
+_GHOSTS = record_type(i8="rows row_count buckets bucket_count links counts kept most_kept")
 _ROW = record_type(i8="key value", i4="list next")
 _CHAIN = np.dtype(np.int32)
 """The first row of a bucket's chain. Like ``next``, it holds row + 1, or 0 for no row."""
@@ -48,6 +48,7 @@ class GhostMemory(KernelState):
             links=new_links(count, _LISTS),
             counts=np.zeros(_LISTS, np.int64),
             kept=kept,
+            most_kept=kept,
         )
         _free_all(self.address)
 
@@ -161,9 +162,17 @@ def remember_bounded(ghosts: int, key: int, value: int) -> int:
     kept = _ghosts_at(ghosts, 0).kept
     if kept == 0:
         return ABSENT
-    if count_in(ghosts, FIRST) >= kept:
+    while count_in(ghosts, FIRST) >= kept:
         forget_oldest(ghosts, FIRST)
     return remember(ghosts, FIRST, key, value)
+
+
+@kernel
+def keep_ghosts(ghosts: int, count: int) -> int:
+    """Set ``kept``, as far as the table has room, and return it."""
+    state = _ghosts_at(ghosts, 0)
+    state.kept = min(count, state.most_kept)
+    return int(state.kept)
 
 
 @kernel

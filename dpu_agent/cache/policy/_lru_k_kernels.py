@@ -9,7 +9,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, remember_bounded, row_of, take
+from dpu_agent.cache.policy._ghost_kernels import (
+    ABSENT,
+    claim,
+    keep_ghosts,
+    remember_bounded,
+    row_of,
+    take,
+)
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, push
 from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
@@ -17,7 +24,7 @@ from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor, words_at
 
-STATE = record_type(i8="links heap slots times ghosts ghost_times head k clock")
+STATE = record_type(i8="links heap slots times ghosts ghost_times head k clock retained")
 """``times`` and ``ghost_times`` are addresses of K words for each slot, and for each ghost: when
 the latest accesses were, the latest first."""
 SLOT = record_type(i8="key accesses")
@@ -122,3 +129,9 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     if slot == NO_VICTIM:
         slot = least_unpinned(state.heap, slot_table)
     return slot
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    keep_ghosts(state.ghosts, state.retained * blocks)
+    return 0

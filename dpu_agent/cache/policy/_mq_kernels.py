@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy._ghost_kernels import claim, remember_bounded, take
+from dpu_agent.cache.policy._ghost_kernels import claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
@@ -16,6 +16,7 @@ from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor
 
 QUEUES = 8
+GHOSTS_PER_BLOCK = 4
 STATE = record_type(i8="links slots ghosts head lifetime clock")
 SLOT = record_type(i8="key frequency expires queue")
 _state_at = record_accessor(STATE)
@@ -95,3 +96,8 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
         if slot != NO_VICTIM:
             return slot
     return NO_VICTIM
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    keep_ghosts(_state_at(context, 0).ghosts, GHOSTS_PER_BLOCK * blocks)
+    return 0

@@ -14,7 +14,7 @@ from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, record_accessor
 
-CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked")
+CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
 STATE = record_type(i8=" ".join(CALLS) + " links head persistent listed")
 """The policy's ``PolicyCalls``, the list, and the addresses of two flags for each slot."""
 _state_at = record_accessor(STATE)
@@ -80,3 +80,8 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
 def asked(context: int, keys: int, count: int, now: int) -> int:
     state = _state_at(context, 0)
     return int(call(state.asked, state.context, keys, count, now))
+
+
+def planned(context: int, blocks: int, units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    return int(call(state.planned, state.context, blocks, units, 0))

@@ -194,6 +194,15 @@ def _move(context: int, row: int, target: int) -> None:
 
 
 @kernel
+def _give_back(context: int, row: int) -> None:
+    state = state_at(context, 0)
+    record = row_at(state.rows, row)
+    state.used_rows -= 1 - record.is_free
+    record.is_free = 1
+    _move(context, row, UNUSED)
+
+
+@kernel
 def set_tip(context: int, block: int, row: int) -> None:
     """Make a block the tip of a row, and of no other."""
     state = state_at(context, 0)
@@ -242,8 +251,7 @@ def retire(context: int, row: int) -> None:
     record = row_at(state.rows, row)
     record.is_live = 0
     if record.blocks == 0:
-        record.is_free = 1
-        _move(context, row, UNUSED)
+        _give_back(context, row)
 
 
 @kernel
@@ -251,11 +259,12 @@ def new_row(context: int) -> int:
     """Allocate a live row without blocks."""
     state = state_at(context, 0)
     unused = np.int64(state.row_count) + UNUSED
-    if newest(state.age_links, unused) == unused:
-        ghost = oldest(state.age_links, state.row_count + GHOSTS)
+    ghost = oldest(state.age_links, state.row_count + GHOSTS)
+    if state.used_rows >= min(state.most_rows, state.row_count) and ghost < state.row_count:
         end(context, ghost, False)
         _clear_tip_and_anchor(context, ghost)
-        _move(context, ghost, UNUSED)
+        _give_back(context, ghost)
+    state.used_rows += 1
     row = newest(state.age_links, unused)
     _move(context, row, GHOSTS)
     record = row_at(state.rows, row)
@@ -315,8 +324,7 @@ def detach(context: int, block: int) -> None:
     if owner.is_live:
         _move(context, row, GHOSTS)
     else:
-        owner.is_free = 1
-        _move(context, row, UNUSED)
+        _give_back(context, row)
 
 
 @kernel

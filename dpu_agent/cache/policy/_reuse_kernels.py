@@ -9,6 +9,7 @@ from dpu_agent.cache.policy import _reuse_block_kernels as tables
 from dpu_agent.cache.policy._list_kernels import newer_than, oldest
 from dpu_agent.cache.policy._reuse_layout_kernels import (
     MAX_CHAIN,
+    MIN_GHOSTS,
     NONE,
     block_at,
     row_at,
@@ -212,3 +213,9 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
             row = newer_than(state.candidate_links, row)
         rank = next_rank(context, rank + 1)
     return _any_unpinned(context, slot_table)
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = state_at(context, 0)
+    state.capacity, state.most_rows = blocks, 2 * blocks + MIN_GHOSTS
+    return 0

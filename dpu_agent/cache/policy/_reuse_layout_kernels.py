@@ -59,12 +59,13 @@ MIN_GHOSTS = 16_384
 REUSE = record_type(
     i8="blocks block_count block_links buckets bucket_count rows row_count candidate_links "
     "age_links block_in chain single ranked history hazards effects indices slots capacity "
-    "resident awaited chain_count cursor latest before request missed hand",
+    "resident awaited chain_count cursor latest before request missed hand used_rows most_rows",
     f8="clock_ms",
 )
 """The policy's state: addresses and lengths of its arrays, then gauges. ``capacity`` is the planned
 number of blocks. ``block_in`` maps a slot to its block, ``chain`` holds the current request's
-blocks, ``single`` the key of a one-block request, and ``hand`` the cursor of ``_any_unpinned``."""
+blocks, ``single`` the key of a one-block request, and ``hand`` the cursor of ``_any_unpinned``.
+Ghosts are forgotten from ``most_rows`` on, so that a store of large blocks touches few records."""
 
 BLOCK = record_type(
     i8="key parent_key asked",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache._slot_kernels import is_pinned_at
-from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, remember_bounded, take
+from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
@@ -129,3 +129,11 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     if slot == NO_VICTIM:
         slot = oldest_unpinned(state.links, state.head + SMALL, slot_table)
     return slot
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    state.small_capacity = int(0.1 * blocks)
+    state.main_capacity = blocks - state.small_capacity
+    keep_ghosts(state.ghosts, int(0.9 * blocks))
+    return 0

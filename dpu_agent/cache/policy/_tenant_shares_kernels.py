@@ -1,9 +1,9 @@
 """Tenant shares: forwards each call to an owner's policy, and picks the owner that must evict.
 
 A call goes to the policy of the slot's owner, or of the owner being served. The owner furthest
-above its share evicts; an owner within its share never evicts for one above. A slot counts from its
-reservation until its block is removed or chosen for demotion, because many blocks can be in transit
-at once.
+above its share evicts; an owner within its share never evicts for one above. Shares are in the
+store's units. A block counts from its reservation until it is removed or chosen for demotion,
+because many blocks can be in transit at once.
 """
 
 from __future__ import annotations
@@ -20,16 +20,17 @@ from kvlane.native.calls import call
 from kvlane.native.rawmem import record_accessor
 
 MAX_OWNERS = MAX_TENANT_SHARES + 1
+_ROUNDING = 1e-6
 
-SHARES = record_type(i8="owners owner_count slots slot_count blocks serving")
-"""Addresses and lengths of both tables, all published blocks, and the owner being served."""
+SHARES = record_type(i8="owners owner_count slots capacity units serving wanted")
+"""Both tables, the units of the tier and of its blocks, the served owner and what it wants."""
 
-CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked")
-OWNER = record_type(i8=" ".join(CALLS) + " entitled counted blocks evicted")
-"""An owner's ``PolicyCalls``, the slots of its share, the slots that count towards the share, its
-published blocks, and its evictions so far."""
+CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
+OWNER = record_type(i8=" ".join(CALLS) + " entitled counted blocks units evicted")
+"""An owner's ``PolicyCalls``, the units of its share, the units that count towards the share, its
+published blocks and their units, and its evictions so far."""
 
-SLOT = record_type(i2="owner is_leaving")
+SLOT = record_type(i4="units", i1="owner is_leaving")
 
 shares_at = record_accessor(SHARES)
 owner_at = record_accessor(OWNER)
@@ -54,8 +55,23 @@ def _owner_of(context: int, slot: int) -> int:
 
 
 @kernel
-def _count(context: int, slot: int, change: int) -> None:
-    owner_at(shares_at(context, 0).owners, _owner_of(context, slot)).counted += change
+def _units_of(context: int, slot: int) -> int:
+    return int(np.int64(slot_at(shares_at(context, 0).slots, slot).units))
+
+
+@kernel
+def _count(context: int, slot: int, sign: int) -> None:
+    owner = owner_at(shares_at(context, 0).owners, _owner_of(context, slot))
+    owner.counted += sign * _units_of(context, slot)
+
+
+@kernel
+def _count_published(context: int, slot: int, sign: int) -> None:
+    state = shares_at(context, 0)
+    owner = owner_at(state.owners, _owner_of(context, slot))
+    state.units += sign * _units_of(context, slot)
+    owner.units += sign * _units_of(context, slot)
+    owner.blocks += sign
 
 
 @kernel
@@ -67,9 +83,14 @@ def _set_leaving(context: int, slot: int, is_leaving: int) -> None:
         _count(context, slot, -1 if is_leaving else 1)
 
 
-def moving(context: int, slot: int, what: int, _third: int) -> int:
-    if what == base.BEGUN:
-        slot_at(shares_at(context, 0).slots, slot).owner = _served(context)
+def moving(context: int, slot: int, what: int, units: int) -> int:
+    record = slot_at(shares_at(context, 0).slots, slot)
+    if what in (base.BEGUN, base.TRIMMED):
+        if what == base.BEGUN:
+            record.owner = _served(context)
+        else:
+            _count(context, slot, -1)
+        record.units = max(units, 1)
         _count(context, slot, 1)
     elif what == base.GIVEN_UP:
         _count(context, slot, -1)
@@ -81,8 +102,7 @@ def moving(context: int, slot: int, what: int, _third: int) -> int:
 def inserted(context: int, slot: int, key: int, now: int) -> int:
     state = shares_at(context, 0)
     owner = owner_at(state.owners, _owner_of(context, slot))
-    state.blocks += 1
-    owner.blocks += 1
+    _count_published(context, slot, 1)
     return int(call(owner.inserted, owner.context, slot, key, now))
 
 
@@ -96,27 +116,26 @@ def removed(context: int, slot: int, evicted: int, _third: int) -> int:
     owner = owner_at(state.owners, _owner_of(context, slot))
     _set_leaving(context, slot, 0)
     _count(context, slot, -1)
-    state.blocks -= 1
-    owner.blocks -= 1
+    _count_published(context, slot, -1)
     owner.evicted += evicted
     return int(call(owner.removed, owner.context, slot, evicted, 0))
 
 
-def missed(context: int, key: int, _second: int, _third: int) -> int:
+def missed(context: int, key: int, units: int, _third: int) -> int:
     """Forward the miss, but overrule the policy's refusal until the whole tier is full."""
     state = shares_at(context, 0)
     owner = owner_at(state.owners, _served(context))
     answer: int = call(owner.missed, owner.context, key, 0, 0)
-    if answer == base.NOT_WORTH_A_SLOT and state.blocks < state.slot_count:
+    if answer == base.NOT_WORTH_A_SLOT and state.units + max(units, 1) <= state.capacity:
         return 0
     return answer
 
 
 @kernel
 def _wanted(context: int, row: int) -> int:
-    """Return the slots that count for an owner, plus one if the owner is asking for a slot."""
+    """Return the units that count for an owner, with those that it is asking for."""
     state = shares_at(context, 0)
-    return int(np.int64(owner_at(state.owners, row).counted) + (1 if row == state.serving else 0))
+    return int(owner_at(state.owners, row).counted + (state.wanted if row == state.serving else 0))
 
 
 @kernel
@@ -140,7 +159,7 @@ def _is_for_one_beyond(context: int) -> bool:
 
 @kernel
 def _excess(context: int, row: int) -> float:
-    """Return an owner's slots as a multiple of its share."""
+    """Return an owner's units as a multiple of its share."""
     entitled = np.int64(owner_at(shares_at(context, 0).owners, row).entitled)
     wanted = _wanted(context, row)
     if entitled == 0:
@@ -163,8 +182,9 @@ def _next_to_give(context: int, tried: int) -> int:
     return furthest
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: int, units: int, _third: int) -> int:
     state = shares_at(context, 0)
+    state.wanted = max(units, 1)
     is_for_one_beyond = _is_for_one_beyond(context)
     tried = 0
     while True:
@@ -184,3 +204,12 @@ def asked(context: int, keys: int, count: int, now: int) -> int:
     if owner.asked == base.NOT_INTERESTED:
         return 0
     return int(call(owner.asked, owner.context, keys, count, now))
+
+
+def planned(context: int, _blocks: int, units: int, _third: int) -> int:
+    """Tell the served owner how many of its own blocks its share holds."""
+    owner = owner_at(shares_at(context, 0).owners, _served(context))
+    if owner.planned == base.NOT_INTERESTED:
+        return 0
+    blocks = int(owner.entitled * ((owner.blocks + 1) / (owner.units + units)) + _ROUNDING)
+    return int(call(owner.planned, owner.context, max(blocks, 1), units, 0))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, remember_bounded, take
+from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
@@ -67,3 +67,10 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     if slot == NO_VICTIM:
         slot = oldest_unpinned(state.links, state.head + 1 - preferred, slot_table)
     return slot
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    state.in_capacity = blocks // 4
+    keep_ghosts(state.ghosts, blocks // 2)
+    return 0

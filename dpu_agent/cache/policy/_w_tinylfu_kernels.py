@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate
+from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate, set_sample
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
@@ -116,3 +116,11 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     _drop(context, candidate)
     _add_to(context, candidate, TRIAL)
     return incumbent
+
+
+def planned(context: int, blocks: int, _units: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    state.window_capacity = max(int(0.01 * blocks), 1)
+    state.kept_capacity = int(0.8 * (blocks - state.window_capacity))
+    set_sample(state.sketch, blocks)
+    return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol
 
@@ -23,28 +24,30 @@ NOT_WORTH_A_SLOT = 1
 """The result of ``PolicyCalls.missed`` that refuses a block."""
 
 NOT_INTERESTED = 0
-"""The address of an optional function that a policy lacks: ``asked``, ``serving`` or ``moving``."""
+"""The address of an optional function that a policy lacks: ``asked`` and those after it."""
 
 ANYBODY = 0
 """The owner of all blocks that belong to no tenant with a share."""
 NOBODY = -1
 """The owner being served while the agent itself makes room."""
 
-BEGUN, GIVEN_UP, LEAVING, STAYING = 0, 1, 2, 3
+BEGUN, GIVEN_UP, LEAVING, STAYING, TRIMMED = range(5)
 """Events of ``PolicyCalls.moving``: a slot was reserved for the served owner; the write was
-aborted; the block was chosen for demotion; the block stays after all."""
+aborted; the block was chosen for demotion; the block stays after all; the reserved slot needs less
+room."""
 
 
 class PolicyCalls(NamedTuple):
     """A policy's functions by address (``kvlane.native.calls``), for the store's kernels.
 
-    For a new key the store calls ``missed``, then ``victim`` and ``removed`` if it is full. It
+    For a new key the store calls ``missed``, then ``victim`` and ``removed`` until it fits. It
     calls ``inserted`` when the block is published: maybe much later, and never after an abort. Any
     number of ``touched`` and one ``removed`` follow. A policy depends on these calls alone.
 
     A key is a 62-bit fingerprint (``_index_kernels.identity_of``). An *owner* is a tenant's number,
-    or ``ANYBODY``. Unnamed arguments are 0. A negative result other than ``NO_VICTIM`` is a fault,
-    such as an exception in ``kvlane.native.calls.Callbacks``; the policy is not called again.
+    or ``ANYBODY``. Room is in the store's *units*; with equal slots a block has one. Unnamed
+    arguments are 0. A negative result other than ``NO_VICTIM`` is a fault, such as an exception in
+    ``kvlane.native.calls.Callbacks``; the policy is not called again.
     """
 
     context: int
@@ -56,9 +59,9 @@ class PolicyCalls(NamedTuple):
     removed: int
     """(context, slot, 1 if evicted or 0 if deleted): the block has left its slot."""
     missed: int
-    """(context, key): a new block is about to be written. ``NOT_WORTH_A_SLOT`` refuses it."""
+    """(context, key, units): a new block is about to come. ``NOT_WORTH_A_SLOT`` refuses it."""
     victim: int
-    """(context, address of the slot table): return the best unpinned slot to evict (see
+    """(context, address of the slot table, wanted units): return the best unpinned slot (see
     ``is_pinned_at``), or ``NO_VICTIM``. The slot stays in the policy until ``removed``."""
     asked: int = NOT_INTERESTED
     """(context, address of keys, count, now ns): a request has this chain. Any ``touched`` and
@@ -66,7 +69,10 @@ class PolicyCalls(NamedTuple):
     serving: int = NOT_INTERESTED
     """(context, owner): later requests, misses, reservations and evictions are for this owner."""
     moving: int = NOT_INTERESTED
-    """(context, slot, what): ``BEGUN``, ``GIVEN_UP``, ``LEAVING`` or ``STAYING``."""
+    """(context, slot, what, units): one of the events from ``BEGUN`` to ``TRIMMED``."""
+    planned: int = NOT_INTERESTED
+    """(context, blocks, units), before ``missed``: the store holds about so many blocks of the
+    present sizes. A store with equal slots never calls it."""
 
 
 class EvictionPolicy(Protocol):
@@ -96,6 +102,12 @@ class CompiledPolicy(KernelState):
         names = [name for name in PolicyCalls._fields if name in functions]
         addresses = {name: _exported_once(functions[name]).address for name in names}
         self.calls = PolicyCalls(self.address, **addresses)
+
+    def forward_only_to(self, inner: Sequence[EvictionPolicy]) -> None:
+        """Give up ``asked`` and ``planned``, if none of the wrapped policies has them."""
+        for name in ("asked", "planned"):
+            if all(getattr(policy.calls, name) == NOT_INTERESTED for policy in inner):
+                self.calls = self.calls._replace(**{name: NOT_INTERESTED})
 
     def take_fault(self) -> BaseException | None:
         """Return None, because kernels raise no exceptions."""

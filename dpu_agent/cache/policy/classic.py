@@ -1,6 +1,7 @@
 """The policies from the literature. Each class lays out the state that its kernel module uses.
 
-``planned_blocks`` is the number of blocks that a policy expects to hold; by default all slots.
+``planned_blocks`` is the number of blocks that a policy expects to hold; by default all slots. The
+module's ``planned`` derives the sizes of the policy's parts from it.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ from dpu_agent.cache.policy._ghost_kernels import ABSENT, GhostMemory
 from dpu_agent.cache.policy._heap_kernels import SlotHeap
 from dpu_agent.cache.policy._list_kernels import listed, new_links
 from dpu_agent.cache.policy.base import NO_VICTIM, CompiledPolicy, SlotArray
+from kvlane.native.calls import PROTOTYPE
 
 
 class _ClassicPolicy(CompiledPolicy):
     """Allocates the standard parts that the module's ``STATE`` names: ``links`` for ``lists`` lists
     whose heads begin at row ``head``, a ``heap``, and ``slots`` with one ``SLOT`` for each slot."""
 
-    def __init__(self, kernels: ModuleType, slots: int, lists: int = 1, **parts: Any) -> None:
+    def __init__(
+        self, kernels: ModuleType, slots: int, lists: int = 1, planned: int = 0, **parts: Any
+    ) -> None:
         self._heads = range(slots, slots + lists)
         if "links" in kernels.STATE.names:
             parts.update(links=new_links(slots, lists), head=slots)
@@ -42,6 +46,8 @@ class _ClassicPolicy(CompiledPolicy):
         if "slots" in kernels.STATE.names:
             parts["slots"] = np.zeros(slots, kernels.SLOT)
         super().__init__(kernels, kernels.STATE, **parts)
+        if planned:
+            PROTOTYPE(self.calls.planned)(self.address, planned, 0, 0)
 
     def ordered(self) -> SlotArray:
         """Return the slots of each list, oldest first, and then the heap's, least first."""
@@ -111,7 +117,8 @@ class LruKPolicy(_ClassicPolicy):
         ghosts = GhostMemory(retained_per_block * planned, capacity_blocks)
         times = np.zeros(capacity_blocks * k, np.int64)
         past = np.zeros(ghosts.row_count * k, np.int64)
-        super().__init__(lru_k, capacity_blocks, k=k, times=times, ghosts=ghosts, ghost_times=past)
+        parts = {"k": k, "times": times, "ghosts": ghosts, "ghost_times": past}
+        super().__init__(lru_k, capacity_blocks, 1, planned, retained=retained_per_block, **parts)
 
 
 class MqPolicy(_ClassicPolicy):
@@ -124,7 +131,9 @@ class MqPolicy(_ClassicPolicy):
         planned_blocks: int | None = None,
         lifetime_accesses: int = 10_000,
     ) -> None:
-        ghosts = GhostMemory(4 * (planned_blocks or capacity_blocks), capacity_blocks)
+        ghosts = GhostMemory(
+            mq.GHOSTS_PER_BLOCK * (planned_blocks or capacity_blocks), capacity_blocks
+        )
         super().__init__(mq, capacity_blocks, mq.QUEUES, ghosts=ghosts, lifetime=lifetime_accesses)
 
 
@@ -143,8 +152,8 @@ class TwoQPolicy(_ClassicPolicy):
 
     def __init__(self, capacity_blocks: int, *, planned_blocks: int | None = None) -> None:
         planned = planned_blocks or capacity_blocks
-        ghosts, trial = GhostMemory(planned // 2, capacity_blocks), planned // 4
-        super().__init__(two_q, capacity_blocks, two_q.QUEUES, ghosts=ghosts, in_capacity=trial)
+        ghosts = GhostMemory(planned // 2, capacity_blocks)
+        super().__init__(two_q, capacity_blocks, two_q.QUEUES, planned, ghosts=ghosts)
 
 
 class S3FifoPolicy(_ClassicPolicy):
@@ -152,9 +161,8 @@ class S3FifoPolicy(_ClassicPolicy):
 
     def __init__(self, capacity_blocks: int, *, planned_blocks: int | None = None) -> None:
         planned = planned_blocks or capacity_blocks
-        ghosts, small = GhostMemory(int(0.9 * planned), capacity_blocks), int(0.1 * planned)
-        sizes = {"small_capacity": small, "main_capacity": planned - small}
-        super().__init__(s3_fifo, capacity_blocks, s3_fifo.QUEUES, ghosts=ghosts, **sizes)
+        ghosts = GhostMemory(int(0.9 * planned), capacity_blocks)
+        super().__init__(s3_fifo, capacity_blocks, s3_fifo.QUEUES, planned, ghosts=ghosts)
 
 
 class WTinyLfuPolicy(_ClassicPolicy):
@@ -162,6 +170,5 @@ class WTinyLfuPolicy(_ClassicPolicy):
 
     def __init__(self, capacity_blocks: int, *, planned_blocks: int | None = None) -> None:
         planned = planned_blocks or capacity_blocks
-        sketch, window = FrequencySketch(planned), max(int(0.01 * planned), 1)
-        sizes = {"window_capacity": window, "kept_capacity": int(0.8 * (planned - window))}
-        super().__init__(w_tinylfu, capacity_blocks, w_tinylfu.SEGMENTS, sketch=sketch, **sizes)
+        sketch = FrequencySketch(planned)
+        super().__init__(w_tinylfu, capacity_blocks, w_tinylfu.SEGMENTS, planned, sketch=sketch)

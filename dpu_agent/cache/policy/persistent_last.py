@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.policy import _persistent_last_kernels as kernels
 from dpu_agent.cache.policy._list_kernels import listed, new_links
-from dpu_agent.cache.policy.base import NOT_INTERESTED, CompiledPolicy, EvictionPolicy, SlotArray
+from dpu_agent.cache.policy.base import CompiledPolicy, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 
 
@@ -25,8 +25,7 @@ class PersistentLast(CompiledPolicy):
         super().__init__(
             kernels, kernels.STATE, links=self._links, head=self._head, **calls, **flags
         )
-        if policy.calls.asked == NOT_INTERESTED:
-            self.calls = self.calls._replace(asked=NOT_INTERESTED)
+        self.forward_only_to([policy])
 
     def take_fault(self) -> BaseException | None:
         """Return the fault of the wrapped policy."""

@@ -41,7 +41,7 @@ def _at_cache_lines(count: int, dtype: np.dtype[np.void]) -> NDArray[np.void]:
 
 
 class ReusePolicy(CompiledPolicy):
-    """Evicts the block of least value. Needs 7 MiB plus about 0.7 KiB for each slot."""
+    """Evicts the block of least value. Needs 7 MiB, 0.1 KiB a slot and 0.6 KiB a block."""
 
     def __init__(
         self, capacity_blocks: int, *, planned_blocks: int | None = None, learnt: bytes = b""
@@ -82,6 +82,7 @@ class ReusePolicy(CompiledPolicy):
             indices=self._indices,
             slots=capacity_blocks,
             capacity=planned,
+            most_rows=rows,
             latest=layout.NONE,
             before=layout.NONE,
         )

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy import _tenant_shares_kernels as kernels
 from dpu_agent.cache.policy.base import (
     ANYBODY,
-    NOT_INTERESTED,
     CompiledPolicy,
     EvictionPolicy,
     SlotArray,
 )
 
+_FIGURES = ["entitled", "blocks", "evicted", "units"]
 _EPSILON = 1e-9
 """Offsets rounding, so that a share of 0.29 gives 29 slots of 100."""
 
@@ -33,6 +33,7 @@ class Owner:
 
     name: str
     entitled: int
+    """The share in slots."""
     policy: EvictionPolicy
     """Created for all slots of the tier, with ``entitled`` as its planned blocks."""
 
@@ -43,9 +44,12 @@ class OwnerFigures:
 
     name: str
     entitled: int
+    """The share in the store's units, which are slots if those are equal."""
     blocks: int
     """Published blocks."""
     evicted: int
+    units: int = 0
+    """The room of the published blocks, in units."""
 
 
 class TenantShares(CompiledPolicy):
@@ -60,14 +64,19 @@ class TenantShares(CompiledPolicy):
             for name in kernels.CALLS:
                 row[name] = getattr(owner.policy.calls, name)
             row["entitled"] = owner.entitled
-        counts = {"owner_count": len(owners), "slot_count": slots, "serving": ANYBODY}
+        counts = {"owner_count": len(owners), "capacity": slots, "serving": ANYBODY}
         super().__init__(kernels, kernels.SHARES, owners=self._rows, slots=self._slots, **counts)
-        if all(owner.policy.calls.asked == NOT_INTERESTED for owner in owners):
-            self.calls = self.calls._replace(asked=NOT_INTERESTED)
+        self.forward_only_to([owner.policy for owner in owners])
+
+    def count_in(self, units: int) -> None:
+        """Convert the shares to the units of a store that has so many."""
+        before, entitled = int(self._state["capacity"][0]), self._rows["entitled"].tolist()
+        self._rows["entitled"] = [each * units // before for each in entitled]
+        self._state["capacity"] = units
 
     def entitle(self, shares: Sequence[float]) -> None:
-        """Change the tenants' shares. Their policies keep their original planned blocks."""
-        self._rows["entitled"] = entitled_slots(shares, len(self._slots))
+        """Change the tenants' shares."""
+        self._rows["entitled"] = entitled_slots(shares, int(self._state["capacity"][0]))
 
     def take_fault(self) -> BaseException | None:
         """The fault of the first policy that has one."""
@@ -83,7 +92,7 @@ class TenantShares(CompiledPolicy):
 
     def owners_of(self, slots: SlotArray) -> NDArray[np.int64]:
         """Return the owners of slots that are published or being written."""
-        rows: NDArray[np.int16] = self._slots["owner"][slots]
+        rows: NDArray[np.int8] = self._slots["owner"][slots]
         return rows.astype(np.int64)
 
     def leaving(self) -> NDArray[np.bool_]:
@@ -92,13 +101,13 @@ class TenantShares(CompiledPolicy):
         return leaving
 
     def counted(self) -> list[int]:
-        """Return each owner's count of slots: reserved, or published and not being demoted."""
+        """Return each owner's count of units: reserved, or published and not being demoted."""
         counted: list[int] = self._rows["counted"].tolist()
         return counted
 
     def figures(self) -> list[OwnerFigures]:
         """Return each owner's counts. Any thread may call."""
         return [
-            OwnerFigures(owner.name, int(row["entitled"]), int(row["blocks"]), int(row["evicted"]))
-            for owner, row in zip(self.owners, self._rows, strict=True)
+            OwnerFigures(owner.name, *row)
+            for owner, row in zip(self.owners, self._rows[_FIGURES].tolist(), strict=True)
         ]

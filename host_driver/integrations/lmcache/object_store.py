@@ -100,7 +100,7 @@ class ObjectStore:
         if not self._told_too_long and (statuses == KeyStatus.BAD_LENGTH).any():
             self._told_too_long = True
             _logger.error(
-                "kvlane: objects of %d bytes do not fit the agent's slots; raise its block_bytes",
+                "kvlane: objects of %d bytes exceed the agent's limit; raise its block_bytes",
                 lengths_of(blocks).max(),
             )
         return statuses

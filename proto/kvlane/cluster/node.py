@@ -170,10 +170,11 @@ class Node:
         done: Callable[[Search], None],
         now: int,
         deadline: int = NEVER,
+        block_bytes: int = 0,
     ) -> None:
         """Ask other members about keys; ``done`` is called within the call timeout at most."""
         search, counts = (
-            Search(self.around(), keys, owner, now < self._settled_at),
+            Search(self.around(), keys, owner, now < self._settled_at, block_bytes),
             self.mail.counts,
         )
 

@@ -58,7 +58,10 @@ class KeyPlacement:
         self.members = sorted(members, key=lambda member: member.address)
         self.replicas = min(replicas, len(members))
         self._seeds = np.array([_seed_of(each.address) for each in self.members], np.int64)
-        self._lightness = 1 / np.array([max(e.member.capacity_blocks, 1) for e in self.members])
+        weights = [each.member.capacity_bytes for each in self.members]
+        if not all(weights):  # a member of an earlier release places by blocks, so all must
+            weights = [max(each.member.capacity_blocks, 1) for each in self.members]
+        self._lightness = 1 / np.array(weights)
 
     def homes(self, fingerprints: Words) -> Words:
         """Positions in ``members``: one row of ``replicas`` for each fingerprint, best first."""

@@ -52,8 +52,17 @@ class Surroundings:
 class Search:
     """``statuses`` is right at any moment, so a deadline may end the rounds wherever they are."""
 
-    def __init__(self, around: Surroundings, keys: KeyArray, owner: int, is_settling: bool) -> None:
-        """``is_settling`` says that members have changed lately."""
+    def __init__(
+        self,
+        around: Surroundings,
+        keys: KeyArray,
+        owner: int,
+        is_settling: bool,
+        block_bytes: int = 0,
+    ) -> None:
+        """``is_settling`` says that members have changed lately. ``block_bytes`` bounds the
+        blocks to fetch, where they may exceed this member's nominal size."""
+        self._block_bytes = max(block_bytes, around.roster.me.member.block_bytes, 1)
         self._is_settling, self._wants_all = is_settling, False
         self._cut_short: set[int] = set()
         """Positions that may have more holders than their hints."""
@@ -265,7 +274,7 @@ class Search:
         roster, is_transfer = self._around.roster, kind in ("fetch", "remove")
         size = MAX_KEYS_PER_CAPSULE if is_transfer else KEYS_PER_QUESTION
         if kind == "fetch":
-            size = min(size, FETCH_BYTES // max(roster.me.member.block_bytes, 1) or 1)
+            size = min(size, FETCH_BYTES // self._block_bytes or 1)
         for boot, positions in groups.items():
             if (peer := roster.by_boot.get(boot)) is None:
                 continue

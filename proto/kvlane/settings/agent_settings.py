@@ -9,7 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_BLOCK_BYTES, MAX_CHANNELS, MAX_WORKERS, MIN_BLOCK_BYTES
+from kvlane.limits import (
+    MAX_BLOCK_BYTES,
+    MAX_CHANNELS,
+    MAX_WORKERS,
+    MIN_BLOCK_BYTES,
+    MIN_DEFAULT_CAPACITY_BYTES,
+)
 from kvlane.settings.config import BYTES, parse_endpoint, setting
 
 POLICY_NAMES = {
@@ -32,32 +38,46 @@ DEFAULT_SPIN_US = 50
 _PREFETCH_MODES = ("none", "match", "next_turn")
 
 
+def check_block_bytes(block_bytes: int) -> None:
+    """Raise ``ConfigError`` for a limit for blocks that is set, and too small."""
+    if 0 < block_bytes < MIN_BLOCK_BYTES:
+        raise ConfigError(
+            f"block_bytes: {block_bytes} is out of range; expected at least {MIN_BLOCK_BYTES}, or 0"
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class StoreConfig:
     """The dram tier: the agent's memory for blocks."""
 
     capacity_bytes: int = setting(
         1 << 30,
-        "Memory for blocks. It holds capacity_bytes / block_bytes blocks, rounded down.",
+        "Memory for blocks, which blocks of all sizes share.",
         unit=BYTES,
         rule="Leave a quarter of the DPU's memory for everything else.",
     )
     block_bytes: int = setting(
-        1 << 20,
-        "Size of a slot, and so of the longest block that can be stored.",
+        0,
+        "Length of the longest block; 0 allows an eighth of the smallest tier, 1 to 256 MiB.",
         unit=BYTES,
-        rule="Use the largest block of any namespace; shorter blocks waste the rest of a slot.",
-        minimum=MIN_BLOCK_BYTES,
+        rule="Set it only for longer blocks, or for very many below 4 KiB.",
+        minimum=0,
         maximum=MAX_BLOCK_BYTES,
     )
     policy: str = setting("lru", "Eviction policy of the dram tier.", choices=POLICY_NAMES)
 
     def validate(self) -> None:
         """Raise ``ConfigError`` if no block fits."""
+        check_block_bytes(self.block_bytes)
         self.require_one_block("capacity_bytes", self.capacity_bytes)
 
     def require_one_block(self, name: str, capacity_bytes: int) -> None:
-        """Raise ``ConfigError`` if the capacity setting ``name`` is smaller than one slot."""
+        """Raise ``ConfigError`` if the capacity setting ``name`` is smaller than one block."""
+        if not self.block_bytes and capacity_bytes < MIN_DEFAULT_CAPACITY_BYTES:
+            raise ConfigError(
+                f"{name} ({capacity_bytes}) is below {MIN_DEFAULT_CAPACITY_BYTES} bytes; raise it, "
+                f"with a unit such as GiB"
+            )
         if capacity_bytes < self.block_bytes:
             raise ConfigError(
                 f"{name} ({capacity_bytes}) must hold at least one block of store.block_bytes "
@@ -113,9 +133,9 @@ class NvmeConfig:
     )
     mean_block_bytes: int = setting(
         0,
-        "Average block length, which sets the tier's number of slots; 0 uses store.block_bytes.",
+        "Average block length, which sets the tier's number of slots; 0 follows capacity_bytes.",
         unit=BYTES,
-        rule="Set it if hosts store much shorter blocks. A slot costs about 80 bytes of memory.",
+        rule="Set it for small blocks in more than 64 GiB. A block costs 80 bytes of memory.",
         minimum=0,
     )
     policy: str = setting("lru", "Eviction policy of the nvme tier.", choices=POLICY_NAMES)

@@ -12,7 +12,6 @@ from kvlane.settings.config import declaration, render, setting
 NIC_SECTION = "device.options"
 PRIVATE_PRESET = {
     "store.capacity_bytes": 256 << 20,
-    "store.block_bytes": 64 << 10,
     "nvme.write_out_ms": 3_000,
 }
 """Values that a private agent is started with unless its target sets them. It shares a machine with
@@ -63,7 +62,8 @@ class EmulatedOptions:
     settings: tuple[str, ...] = setting((), "Other settings as SECTION.NAME=VALUE, like --set.")
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` for a negative seed."""
+        """Raise ``ConfigError`` for a negative seed, or a limit below the shortest allowed."""
+        agent_settings.check_block_bytes(self.block_bytes)
         if self.seed < 0:
             raise ConfigError(f"seed: {self.seed} is out of range; expected at least 0")
 

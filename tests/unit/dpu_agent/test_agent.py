@@ -225,7 +225,7 @@ async def test_refusals_leave_nothing_behind() -> None:
         bad = replace(host.qp.endpoint, gid=b"short")
         with pytest.raises(VerbsError):
             await world.agent.open_session("test", NAMESPACE, bad, [], 4)
-        with pytest.raises(ConfigError, match="slots"):
+        with pytest.raises(ConfigError, match="limit of 256"):
             await world.open(namespace=Namespace(block_bytes=BLOCK_BYTES + 1))
         await world.agent.stats()
         assert world.agent_qps() == 0
@@ -303,7 +303,7 @@ async def test_session_ids_differ_between_starts() -> None:
 async def test_blocks_longer_than_the_device_can_move_are_refused() -> None:
     (device,) = LoopbackFabric(devices=1).devices
     device.max_message_bytes = 4096
-    with pytest.raises(ConfigError, match="smaller blocks"):
+    with pytest.raises(ConfigError, match="at most 4096 bytes at once"):
         open_blocks([device], StoreConfig(capacity_bytes=1 << 20, block_bytes=8192), index_seed=1)
 
 

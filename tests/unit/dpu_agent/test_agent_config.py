@@ -20,7 +20,7 @@ def test_defaults() -> None:
     assert parse_endpoint(config.control.listen) == ("127.0.0.1", 50057)
     assert config.metrics.listen == ""
     assert (config.device.verbs, config.device.options) == ("emulator", {})
-    assert config.store == StoreConfig(capacity_bytes=1 << 30, block_bytes=1 << 20, policy="lru")
+    assert config.store == StoreConfig(capacity_bytes=1 << 30, block_bytes=0, policy="lru")
     assert config.sessions == SessionsConfig(
         max_sessions=64, max_queue_depth=64, watch_grace_ms=10000
     )
@@ -52,7 +52,8 @@ def test_every_setting_is_documented() -> None:
         ({"device": {"options": "udp"}}, "device.options"),
         ({"store": {"block_bytes": MIN_BLOCK_BYTES - 1}}, "store.block_bytes"),
         ({"store": {"block_bytes": MAX_BLOCK_BYTES + 1}}, "store.block_bytes"),
-        ({"store": {"capacity_bytes": "1023KiB"}}, "store.capacity_bytes"),
+        ({"store": {"capacity_bytes": "63KiB"}}, "store.capacity_bytes"),
+        ({"store": {"capacity_bytes": "1023KiB", "block_bytes": "1MiB"}}, "store.capacity_bytes"),
         ({"store": {"policy": "newest"}}, "store.policy"),
         ({"nvme": {"compression": "lz4"}}, "nvme.compression"),
         ({"nvme": {"compression_level": 0}}, "nvme.compression_level"),

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from dpu_agent.cache.store import empty_store
 from dpu_agent.cluster import commands
 from dpu_agent.data.deferred import DeferredCommand
 from kvlane.capsule import KeyStatus, Opcode
@@ -38,7 +39,7 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
         )
         return searches[-1]
 
-    edge, store = Mock(search=search), Mock(free_blocks=9, evictable_blocks=0, capacity_blocks=9)
+    edge, store = Mock(search=search), empty_store()
     edge.node.settings.call_timeout_ms = 100_000
     keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
     command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), True)

@@ -43,7 +43,7 @@ from tests.support.user_texts import USER_TEXTS
 
 LATENCY = "kvlane_command_latency_seconds"
 JITTER = "kvlane_command_jitter_seconds"
-SHOWN_APART = {"block_bytes", "hits", "misses", "evicted"}
+SHOWN_APART = {"capacity_bytes", "moved_bytes", "block_bytes", "hits", "misses", "evicted"}
 """Fields of ``StoreStats`` that are shown as bytes, by tenant or by cause."""
 
 
@@ -146,7 +146,7 @@ def test_what_memory_misses_is_looked_for_below() -> None:
 def test_memory_below_hbm_is_a_tier_of_its_own() -> None:
     tenants = IDLE.data.tenants.copy()
     tenants[0, :4] = (10, 5, 4, 3)
-    stats = StoreStats(capacity_blocks=10, block_bytes=1000, blocks=4, bytes=3000)
+    stats = StoreStats(10, 1000, blocks=4, bytes=3000, capacity_bytes=10_000, used_bytes=4000)
     moves = TierFigures(promoted=6, promoted_bytes=600, demoted=7, dropped=2, prefetched=1)
     guesses = Guesses(1, 10, 2, 20, 3, 30)
     memory = TierBelowFigures(StoreFigures(stats, 3, 5), moves, guesses)
@@ -191,7 +191,7 @@ def test_any_name_of_a_namespace_is_a_label(name: str) -> None:
 
 
 def test_fragmentation_of_both_tiers() -> None:
-    stats = StoreStats(capacity_blocks=10, block_bytes=1000, blocks=4, bytes=3000)
+    stats = StoreStats(10, 1000, blocks=4, bytes=3000, capacity_bytes=10_000, used_bytes=4000)
     log = Usage(8000, 600, 200, 7200, 5, 500, 900, 100, 0, 0, ("gone",))
     assert BUSY.nvme is not None
     nvme = replace(BUSY.nvme, log=log)

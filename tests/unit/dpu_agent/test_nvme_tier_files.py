@@ -83,21 +83,22 @@ def test_there_are_more_rows_where_blocks_are_or_were_compressed(tmp_path: Path)
             return tier.store.capacity_blocks
 
     plain = rows("none")
-    assert plain == SEGMENTS * SEGMENT_BYTES // BLOCK_BYTES
+    assert plain == SEGMENTS * SEGMENT_BYTES // 4096
     assert rows("zstd") == 2 * plain
     assert rows("none") == plain
     write(tmp_path, "zstd")
     assert rows("none") == 2 * plain
 
 
-def test_files_hold_blocks_that_are_shorter_than_slots(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mean_block_bytes", [0, 4096])
+def test_files_hold_short_blocks(tmp_path: Path, mean_block_bytes: int) -> None:
     count = 3 * SEGMENTS * SEGMENT_BYTES // BLOCK_BYTES
     log = SegmentLog.open(log_config(tmp_path))
     memory = Memory(4096)
     done = append(log, [memory.record(number, 1, 4096) for number in range(count)])
     assert set(done.statuses) == {ItemStatus.OK}
     log.close()
-    with opened(tmp_path, "none", mean_block_bytes=4096) as tier:
+    with opened(tmp_path, "none", mean_block_bytes) as tier:
         assert tier.store.stats().blocks == count
         assert tier.store.capacity_blocks == SEGMENTS * SEGMENT_BYTES // 4096
 

@@ -49,9 +49,10 @@ class OffloadRig(ServerRig):
 
     def host(self, session: int, steps: str = "") -> CapsuleHost:
         host = CapsuleHost(self.fabric.devices[1])
-        self.offload.pipelines[session] = self.parts.pipeline_for(Namespace(), steps, BLOCK_BYTES)
+        pipeline = self.parts.pipeline_for(Namespace(), steps, BLOCK_BYTES)
+        self.offload.pipelines[session], bound = pipeline, pipeline.frame_bound if steps else None
         remote = (host.qp.endpoint, [host.remote_region])
-        host.attach(self.server.open(session, *remote, 4, has_pipeline=bool(steps)), session)
+        host.attach(self.server.open(session, *remote, 4, frame_bound=bound), session)
         return host
 
     def response(self, host: CapsuleHost) -> Response:

@@ -37,12 +37,16 @@ class Rig:
         self.store.publish(slots, np.zeros(SLOTS, np.uint32), 0)
         self.made: list[int] = []
         self.lower_works = False
-        self.queue = SlotQueue(self.store, self.made.append, lambda _: self.lower_works)
+        self.queue = SlotQueue(
+            self.store,
+            lambda nbytes: self.made.append(nbytes // BLOCK_BYTES),
+            lambda _: self.lower_works,
+        )
         self.told: list[tuple[str, WaitEnd]] = []
         self.has_gone_on: list[Callable[[], None]] = []
 
     def add(self, name: str, since: int, blocks: int) -> None:
-        self.queue.add(since, blocks, partial(self._tell, name))
+        self.queue.add(since, [BLOCK_BYTES] * blocks, partial(self._tell, name))
 
     def _tell(self, name: str, end: WaitEnd, then: Callable[[], None]) -> None:
         self.told.append((name, end))
@@ -146,7 +150,7 @@ def test_guesses_take_no_slots_on_the_way_of_what_leaves_for_a_store() -> None:
     rig.leave(1)
     queue = SlotQueue(rig.hot, rig.upper.make_room, lambda _: False, [rig.warm])
     rig.hot.keep_free(3)
-    queue.add(0, 8, lambda _, then: then())
+    queue.add(0, [rig.hot.block_bytes] * 8, lambda _, then: then())
     rig.store(2)
     queue.step(1)
     rig.mover.notice(key_array(1), rig.now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
+from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.reuse import ReusePolicy
@@ -170,12 +170,12 @@ def test_what_was_chosen_to_leave_counts_no_more() -> None:
     shared = Shared(lru_shares(SLOTS, [0.5]))
     shared.put(CALM, *range(100, 108))
     shared.put(OTHERS, *range(12))
-    leaving = choose_victims(shared.store.arrays, 4)
+    leaving = choose_victims(shared.store.arrays, 4, ALL_BYTES)
     owners = shared.store.owners(leaving.slots).tolist()
     assert owners == [OTHERS] * 4
     assert shared.policy.counted() == [8, 8]
     assert shared.blocks() == [12, 8]
-    further = choose_victims(shared.store.arrays, 2)
+    further = choose_victims(shared.store.arrays, 2, ALL_BYTES)
     assert sorted(shared.store.owners(further.slots).tolist()) == [OTHERS, CALM]
     unpin_held(shared.store.arrays, leaving.slots, leaving.generations, True)
     unpin_held(shared.store.arrays, further.slots, further.generations, False)
@@ -188,16 +188,16 @@ def test_room_is_not_made_ahead_by_who_is_within_its_share_while_others_are_beyo
     shared = Shared(lru_shares(SLOTS, [0.5]))
     shared.put(CALM, *range(100, 108))
     slots, _ = shared.begin(OTHERS, *range(12))
-    assert len(choose_victims(shared.store.arrays, 4).slots) == 0
+    assert len(choose_victims(shared.store.arrays, 4, ALL_BYTES).slots) == 0
     shared.end(slots)
-    leaving = choose_victims(shared.store.arrays, 2)
+    leaving = choose_victims(shared.store.arrays, 2, ALL_BYTES)
     assert shared.store.owners(leaving.slots).tolist() == [OTHERS] * 2
 
 
 def test_what_is_deleted_while_it_leaves_is_counted_once() -> None:
     shared = Shared(lru_shares(SLOTS, [0.5]))
     shared.put(CALM, 100, 101)
-    leaving = choose_victims(shared.store.arrays, 1)
+    leaving = choose_victims(shared.store.arrays, 1, ALL_BYTES)
     shared.store.delete(key_array(100, 101))
     assert shared.policy.counted() == [0, 0]
     unpin_held(shared.store.arrays, leaving.slots, leaving.generations, True)

@@ -36,7 +36,8 @@ def test_slots_are_a_stores_until_its_lane_says_that_it_has_them() -> None:
     thread.start()
     keys = key_array(*range(1, HOT_BLOCKS + 1))
     arrived_at = time.monotonic_ns()
-    thread.take(AwaitedBlocks(Opcode.STORE, keys, 0, 0, 0, 0, arrived_at, True), resume)
+    lengths = [rig.hot.block_bytes] * HOT_BLOCKS
+    thread.take(AwaitedBlocks(Opcode.STORE, keys, 0, 0, 0, 0, arrived_at, True, lengths), resume)
     may_wait, then = resumed.get(timeout=PATIENCE_S)
     assert (may_wait, rig.hot.has_waiting) == (True, True)
     then()

@@ -142,9 +142,9 @@ def test_config_show_prints_a_documented_file_that_loads_again(tmp_path: Path) -
     shown = kvlane("config", "show")
     assert shown.exit_code == 0
     assert "# " in shown.stdout
-    assert "block_bytes: 1MiB" in shown.stdout
+    assert "  block_bytes: 0" in shown.stdout
     path = tmp_path / "agent.yaml"
-    path.write_text(shown.stdout.replace("block_bytes: 1MiB", "block_bytes: 64KiB"))
+    path.write_text(shown.stdout.replace("  block_bytes: 0", "  block_bytes: 64KiB"))
     again = kvlane("config", "show", "--config", str(path))
     assert again.stdout == path.read_text()
 

@@ -46,7 +46,7 @@ def test_only_the_scheme_makes_a_target_emulated() -> None:
 def test_without_options_a_small_agent_is_meant() -> None:
     options = parse_emulated("emulated:")
     assert options == parse_emulated("emulated:?") == EmulatedOptions()
-    assert options.capacity % options.block_bytes == 0
+    assert (options.capacity, options.block_bytes) == (256 << 20, 0)
 
 
 def test_options_are_read_as_in_a_url() -> None:

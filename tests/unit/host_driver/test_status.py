@@ -46,7 +46,7 @@ def stats(**changed: Any) -> control_pb2.GetStatsResponse:
         "uptime_ms": 90_061_500,
         "sessions": 2,
         "store": control_pb2.StoreStats(
-            capacity_blocks=1024, blocks=512, bytes=1 << 20, hits=12345, evicted=7
+            capacity_blocks=1024, block_bytes=2048, blocks=512, bytes=1 << 20, hits=12345, evicted=7
         ),
         "namespaces": [
             attached(llama, 2, keys_looked_up=1346, keys_found=152, retrieved_bytes=3 << 30),
@@ -82,7 +82,9 @@ def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     text = shown(report())
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
     assert row(text, "hit rate") == "11.3%, 152 of 1,346 blocks looked up"
-    assert row(text, "room") == "512 of 1,024 blocks used (50%), 1.0 MiB; 7 evicted"
+    assert (
+        row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks of up to 1.0 MiB; 7 evicted"
+    )
     assert row(text, "moved") == "0 B stored, 3.0 GiB retrieved"
     assert row(text, "trouble") == "cq_overflow 1"
     assert row(text, "sent again") == "retransmitted_packets 3"

@@ -28,6 +28,7 @@ ETCD = {"cluster.listen": "127.0.0.1:7", "cluster.key_file": "keys", "cluster.et
 ETCD_ACCESS = {f"cluster.etcd_{name}": "a" for name in ("tls_directory", "user", "password_file")}
 EXAMPLES: dict[str, dict[str, Any]] = {
     "tenants": {"tenants.a": {"share": 0.5}},
+    "store.block_bytes": {"store.block_bytes": "64KiB"},
     "hbm.capacity_bytes": {"hbm.capacity_bytes": "2MiB"},
     "events.replay_endpoint": {"events.replay_endpoint": "ipc://a", "events.endpoint": "ipc://b"},
     "cluster.listen": {"cluster.listen": "127.0.0.1:7", "cluster.key_file": "keys"},

@@ -79,7 +79,7 @@ def test_bytes_of_a_state(config: Any, options: str, state_mib: float) -> None:
         (models.DEEPSEEK_V3, "--ranks 8", 16 * 70_272, 8, 7616),
         (models.DEEPSEEK_V3, "--ranks 8 --engine sglang", 64 * 70_272, 1, 61056),
         (models.DEEPSEEK_V3, "--ranks 8 --engine lmcache", 256 * 70_272, 1, 60928),
-        (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 1792),  # in slots of 72 MiB
+        (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 174_720),
     ],
 )
 def test_blocks_of_an_engine(
@@ -90,11 +90,16 @@ def test_blocks_of_an_engine(
     assert found == (block_bytes, blocks, tokens)
 
 
+def test_the_limit_for_blocks_is_set_only_where_an_eighth_is_too_little() -> None:
+    stored = sized(LLAMA_8B, "--engine", "lmcache", "--capacity", "128MiB")["stored"]
+    assert stored["settings"]["kvlane emulate"] == "--capacity 128MiB --block-bytes 32MiB"
+
+
 def test_the_table_has_the_figures_and_the_flag_for_windows() -> None:
     text = run_size("-", "--ranks", "2", stdin=json.dumps(models.GPT_OSS)).stdout
     assert "18 full, 18 with a window of 128" in text
     assert "36,864 bytes (36.0 KiB)" in text
-    assert "--capacity 4GiB --block-bytes 576KiB" in text
+    assert "--capacity 4GiB\n" in text
     assert "--tensor-parallel-size 2 --block-size 16 --disable-hybrid-kv-cache-manager" in text
 
 

@@ -22,7 +22,7 @@ MEMBER_STATE_DEAD: MemberState
 MEMBER_STATE_LEFT: MemberState
 
 class Member(_message.Message):
-    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums")
+    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +38,7 @@ class Member(_message.Message):
     BLOCK_BYTES_FIELD_NUMBER: _ClassVar[int]
     FILES_ID_FIELD_NUMBER: _ClassVar[int]
     SHARED_SUMS_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
     address: str
     boot: int
     incarnation: int
@@ -53,7 +54,8 @@ class Member(_message.Message):
     block_bytes: int
     files_id: int
     shared_sums: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ...) -> None: ...
+    capacity_bytes: int
+    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ...) -> None: ...
 
 class Packet(_message.Message):
     __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge")

@@ -241,7 +241,7 @@ class GetStatsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StoreStats(_message.Message):
-    __slots__ = ("capacity_blocks", "block_bytes", "blocks", "bytes", "hits", "misses", "stored", "already_stored", "evicted", "deleted", "aborted", "refused", "pinned", "writing", "policy_faults")
+    __slots__ = ("capacity_blocks", "block_bytes", "blocks", "bytes", "hits", "misses", "stored", "already_stored", "evicted", "deleted", "aborted", "refused", "pinned", "writing", "policy_faults", "capacity_bytes", "used_bytes", "moved_bytes")
     CAPACITY_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_BYTES_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -257,6 +257,9 @@ class StoreStats(_message.Message):
     PINNED_FIELD_NUMBER: _ClassVar[int]
     WRITING_FIELD_NUMBER: _ClassVar[int]
     POLICY_FAULTS_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MOVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     capacity_blocks: int
     block_bytes: int
     blocks: int
@@ -272,7 +275,10 @@ class StoreStats(_message.Message):
     pinned: int
     writing: int
     policy_faults: int
-    def __init__(self, capacity_blocks: _Optional[int] = ..., block_bytes: _Optional[int] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ..., misses: _Optional[int] = ..., stored: _Optional[int] = ..., already_stored: _Optional[int] = ..., evicted: _Optional[int] = ..., deleted: _Optional[int] = ..., aborted: _Optional[int] = ..., refused: _Optional[int] = ..., pinned: _Optional[int] = ..., writing: _Optional[int] = ..., policy_faults: _Optional[int] = ...) -> None: ...
+    capacity_bytes: int
+    used_bytes: int
+    moved_bytes: int
+    def __init__(self, capacity_blocks: _Optional[int] = ..., block_bytes: _Optional[int] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ..., misses: _Optional[int] = ..., stored: _Optional[int] = ..., already_stored: _Optional[int] = ..., evicted: _Optional[int] = ..., deleted: _Optional[int] = ..., aborted: _Optional[int] = ..., refused: _Optional[int] = ..., pinned: _Optional[int] = ..., writing: _Optional[int] = ..., policy_faults: _Optional[int] = ..., capacity_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., moved_bytes: _Optional[int] = ...) -> None: ...
 
 class NamespaceTraffic(_message.Message):
     __slots__ = ("keys_looked_up", "keys_found", "stored_bytes", "retrieved_bytes", "keys_requested", "keys_retrieved")
@@ -363,20 +369,24 @@ class GetStatsResponse(_message.Message):
     def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ...) -> None: ...
 
 class TenantStats(_message.Message):
-    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline")
+    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SHARE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     MOST_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SHARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     blocks: _containers.RepeatedScalarFieldContainer[int]
     share_blocks: _containers.RepeatedScalarFieldContainer[int]
     stored_bytes: int
     most_stored_bytes: int
     pipeline: str
-    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ...) -> None: ...
+    used_bytes: _containers.RepeatedScalarFieldContainer[int]
+    share_bytes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ..., used_bytes: _Optional[_Iterable[int]] = ..., share_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

@@ -41,4 +41,4 @@ def test_a_full_store_is_resident(tmp_path: Path) -> None:
     code = f"from kvlane_tools.bench import index; print(index.bytes_per_block({MANY}))"
     ran = run_python(["-c", code], cwd=tmp_path, env={"NUMBA_DISABLE_JIT": "0"})
     assert ran.returncode == 0, ran.stderr
-    assert 45 < float(ran.stdout) < 90
+    assert 75 < float(ran.stdout) < 120

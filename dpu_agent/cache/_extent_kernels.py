@@ -1,0 +1,202 @@
+"""The allocator of a tier's memory: one extent for each slot, by two-level segregated fit.
+
+The extents form a list in the order of their addresses. A hole is the gap behind an extent and is
+named by that extent's row, so freeing merges holes by itself. Rows with a hole are listed by the
+hole's class: its power of two, in 16 steps (Masmano et al., "TLSF", 2004). All records lie outside
+the tier's memory, which may be a GPU's.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache.records import KernelState, record_type
+from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.native.rawmem import record_accessor, words_at
+
+NO_ROW = -1
+_STEPS, _LEVELS = 16, 52
+CLASSES = _STEPS * _LEVELS
+_LOOKED_AT = 8
+"""Holes that a search examines in the block's own class, where some are too small."""
+
+EXTENT = record_type(i8="start", u4="room resting", i4="before after previous next")
+"""``before`` and ``after`` are neighbours in memory, ``previous`` and ``next`` in a class.
+``resting`` counts the pins that let the block move."""
+_STATE = record_type(i8="moving rows first spare last heads steps levels memory copier gate")
+"""``first`` and ``last`` are empty extents at both ends. ``steps`` and ``levels`` are bitmaps of
+the classes with holes. ``moving``, ``spare`` and ``gate`` serve ``_gathering_kernels``."""
+state_at, extent_at = record_accessor(_STATE), record_accessor(EXTENT)
+assert _STATE.names is not None
+assert _STATE.names[0] == "moving", "it is read by the state's address"
+
+
+class Extents(KernelState):
+    """The allocator of ``capacity_bytes`` at ``address``, or of no memory if that is 0."""
+
+    def __init__(
+        self,
+        slots: int,
+        capacity_bytes: int,
+        address: int = 0,
+        copier: int = 0,
+        owner: object = None,
+    ) -> None:
+        """``copier`` is as in ``Arena``. ``owner`` keeps the memory alive."""
+        self.rows, self._owner = np.zeros(slots + 3, EXTENT), owner
+        self.first, spare, self.last = range(slots, slots + 3)
+        self.rows["after"][self.first], self.rows["before"][self.last] = self.last, self.first
+        self.rows["start"][self.last] = capacity_bytes
+        self.heads = np.full(CLASSES, NO_ROW, np.int64)
+        ends = {"first": self.first, "spare": spare, "last": self.last}
+        lists = {"heads": self.heads, "steps": np.zeros(_LEVELS, np.int64)}
+        moves = {"moving": NO_ROW, "gate": np.zeros(GATE_WORDS, np.int64), "copier": copier}
+        super().__init__(_STATE, rows=self.rows, memory=address, **ends, **lists, **moves)
+        _list(self.address, self.first)
+
+
+@kernel
+def _highest_bit(word: int) -> int:
+    return math.frexp(float(word))[1] - 1
+
+
+@kernel
+def class_of(nbytes: int) -> int:
+    level = _highest_bit(nbytes)
+    return int(level * _STEPS + ((nbytes * _STEPS) >> level) - _STEPS)
+
+
+@kernel
+def start_of(extents: int, row: int) -> int:
+    return int(extent_at(state_at(extents, 0).rows, row).start)
+
+
+@kernel
+def bytes_of(extents: int, row: int) -> int:
+    return int(np.int64(extent_at(state_at(extents, 0).rows, row).room))
+
+
+@kernel
+def row_after(extents: int, row: int) -> int:
+    return int(np.int64(extent_at(state_at(extents, 0).rows, row).after))
+
+
+@kernel
+def hole_after(extents: int, row: int) -> int:
+    """Return the free bytes between an extent and the next."""
+    end = start_of(extents, row) + bytes_of(extents, row)
+    return int(start_of(extents, row_after(extents, row)) - end)
+
+
+@kernel
+def _list(extents: int, row: int) -> None:
+    """Put a row into the class of its hole, if it has one."""
+    hole, state = hole_after(extents, row), state_at(extents, 0)
+    if hole == 0:
+        return
+    which, heads, record = (
+        class_of(hole),
+        words_at(state.heads, CLASSES),
+        extent_at(state.rows, row),
+    )
+    record.previous, record.next = NO_ROW, heads[which]
+    if heads[which] != NO_ROW:
+        extent_at(state.rows, heads[which]).previous = row
+    heads[which] = row
+    words_at(state.steps, _LEVELS)[which // _STEPS] |= 1 << which % _STEPS
+    state.levels |= 1 << which // _STEPS
+
+
+@kernel
+def _unlist(extents: int, row: int) -> None:
+    """Take a row out of its class, before its hole changes."""
+    hole, state = hole_after(extents, row), state_at(extents, 0)
+    if hole == 0:
+        return
+    record = extent_at(state.rows, row)
+    previous, following = np.int64(record.previous), np.int64(record.next)
+    if following != NO_ROW:
+        extent_at(state.rows, following).previous = previous
+    if previous != NO_ROW:
+        extent_at(state.rows, previous).next = following
+        return
+    which, steps = class_of(hole), words_at(state.steps, _LEVELS)
+    words_at(state.heads, CLASSES)[which] = following
+    if following == NO_ROW:
+        steps[which // _STEPS] &= ~(1 << which % _STEPS)
+        if steps[which // _STEPS] == 0:
+            state.levels &= ~(1 << which // _STEPS)
+
+
+@kernel
+def find_hole(extents: int, nbytes: int) -> int:
+    """Return a row with one of the smallest holes that hold ``nbytes``, or ``NO_ROW``."""
+    state, which = state_at(extents, 0), class_of(nbytes)
+    heads, steps = words_at(state.heads, CLASSES), words_at(state.steps, _LEVELS)
+    row = int(heads[which])
+    for _ in range(_LOOKED_AT):
+        if row == NO_ROW:
+            break
+        if hole_after(extents, row) >= nbytes:
+            return row
+        row = int(np.int64(extent_at(state.rows, row).next))
+    level = which // _STEPS
+    larger = int(steps[level]) & -(2 << which % _STEPS)
+    if larger == 0:
+        levels = int(state.levels) & -(2 << level)
+        if levels == 0:
+            return NO_ROW
+        level = _highest_bit(levels & -levels)
+        larger = int(steps[level])
+    return int(heads[level * _STEPS + _highest_bit(larger & -larger)])
+
+
+@kernel
+def largest_holes(extents: int, rows: NDArray[np.int64]) -> int:
+    """Fill ``rows`` with holes of the highest classes, the highest first; return their number."""
+    state, count = state_at(extents, 0), 0
+    heads = words_at(state.heads, CLASSES)
+    for which in range((_highest_bit(int(state.levels)) + 1) * _STEPS - 1, -1, -1):
+        row = heads[which]
+        while row != NO_ROW:
+            rows[count] = row
+            count += 1
+            if count == len(rows):
+                return count
+            row = np.int64(extent_at(state.rows, row).next)
+    return count
+
+
+@kernel
+def place(extents: int, row: int, before: int, nbytes: int) -> None:
+    """Give a row the first ``nbytes`` of the hole behind ``before``."""
+    rows, after = state_at(extents, 0).rows, row_after(extents, before)
+    _unlist(extents, before)
+    record = extent_at(rows, row)
+    record.start = start_of(extents, before) + bytes_of(extents, before)
+    record.room, record.before, record.after = nbytes, before, after
+    extent_at(rows, before).after = extent_at(rows, after).before = row
+    _list(extents, row)
+
+
+@kernel
+def release(extents: int, row: int) -> int:
+    """Free a row's extent, and return the row that names the hole."""
+    rows, after = state_at(extents, 0).rows, row_after(extents, row)
+    before = int(np.int64(extent_at(rows, row).before))
+    _unlist(extents, before)
+    _unlist(extents, row)
+    extent_at(rows, before).after, extent_at(rows, after).before = after, before
+    _list(extents, before)
+    return before
+
+
+@kernel
+def prefer(extents: int, row: int) -> None:
+    """Make a hole the first of its class, so that ``find_hole`` cannot miss it."""
+    _unlist(extents, row)
+    _list(extents, row)

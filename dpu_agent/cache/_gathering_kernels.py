@@ -1,0 +1,160 @@
+"""Gathering: move blocks aside until free bytes that lie scattered form one hole.
+
+A hole grows towards higher addresses. Its neighbour moves into another hole if one fits, and else
+slides to the hole's start. Blocks that are being read or written stay; a *resting* pin only keeps
+its block from eviction. The store's lock is free during each copy: the allocator's ``spare`` row
+holds the hole, and readers of the ``moving`` block wait in ``await_move``.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dpu_agent.cache._extent_kernels import (
+    NO_ROW,
+    bytes_of,
+    extent_at,
+    find_hole,
+    hole_after,
+    largest_holes,
+    place,
+    release,
+    row_after,
+    start_of,
+    state_at,
+)
+from dpu_agent.cache._slot_kernels import SlotState, SlotTable, pins_of, state_of
+from dpu_agent.cache.policy.base import SlotArray
+from kvlane.jit import kernel
+from kvlane.native._scheduling_kernels import yield_core
+from kvlane.native.atomics import load_acquire, store_release
+from kvlane.native.calls import call
+from kvlane.native.rawmem import copy
+
+_WRITING = int(SlotState.WRITING)
+_CANDIDATES = 32
+"""The number of large holes whose growth is priced."""
+_UNLIMITED = 1 << 62
+
+
+@kernel
+def rest(extents: int, slots: SlotArray, change: int) -> None:
+    """Make a pin of each slot resting (1), or an ordinary one again (-1). Skip negative slots."""
+    for i in range(len(slots) if extents != 0 else 0):
+        if slots[i] >= 0:
+            record = extent_at(state_at(extents, 0).rows, slots[i])
+            record.resting = np.int64(record.resting) + change
+
+
+@kernel
+def is_movable(extents: int, table: SlotTable, row: int) -> bool:
+    """Return whether a row is the slot of a whole block whose pins all rest."""
+    if row >= len(table) or state_of(table, row) == _WRITING:
+        return False
+    return bool(pins_of(table, row) == extent_at(state_at(extents, 0).rows, row).resting)
+
+
+@kernel
+def has_stretch(extents: int, table: SlotTable, nbytes: int) -> bool:
+    """Return whether ``nbytes`` lie anywhere between two blocks that cannot move."""
+    state = state_at(extents, 0)
+    row, begin = int(state.first), 0
+    while row != state.last:
+        row = row_after(extents, row)
+        if start_of(extents, row) - begin >= nbytes:
+            return True
+        if not is_movable(extents, table, row):
+            begin = start_of(extents, row) + bytes_of(extents, row)
+    return False
+
+
+@kernel
+def _price(
+    extents: int, table: SlotTable, row: int, sizes: tuple[int, int, int], most_bytes: int
+) -> tuple[int, int]:
+    """Return the bytes to copy for a hole behind ``row``, or -1, and the last row examined.
+
+    ``sizes`` are the wanted bytes, all free bytes, and the largest block that other holes take.
+    """
+    nbytes, free_bytes, small_bytes = sizes
+    gathered, copied = hole_after(extents, row), 0
+    while gathered < nbytes:
+        row = row_after(extents, row)
+        if not is_movable(extents, table, row) or copied >= most_bytes:
+            return -1, row
+        block = bytes_of(extents, row)
+        copied += block
+        gathered += hole_after(extents, row)
+        if block <= min(small_bytes, free_bytes - gathered):
+            gathered += block
+    return copied, row
+
+
+@kernel
+def choose_hole(extents: int, table: SlotTable, nbytes: int, free_bytes: int, hopes: bool) -> int:
+    """Return the row whose hole grows to ``nbytes`` with few copies, or ``NO_ROW``. A choice
+    without ``hopes`` counts on sliding alone, which succeeds unless a pin gets in its way."""
+    rows = np.empty(_CANDIDATES, np.int64)
+    count = largest_holes(extents, rows)
+    small_bytes = hole_after(extents, rows[count // 2]) if hopes and count > 1 else 0
+    sizes, best, least = (nbytes, free_bytes, small_bytes), NO_ROW, _UNLIMITED
+    for i in range(count):
+        copied, _ = _price(extents, table, rows[i], sizes, least)
+        if 0 <= copied < least:
+            best, least = int(rows[i]), copied
+    state = state_at(extents, 0)
+    row = int(state.first)
+    while best == NO_ROW and row != state.last:
+        copied, stop = _price(extents, table, row, sizes, _UNLIMITED)
+        best, row = row if copied >= 0 else NO_ROW, stop
+    return best
+
+
+@kernel
+def hold_hole(extents: int, row: int) -> int:
+    """Give the hole behind ``row`` to the spare row, and return the row behind it."""
+    spare = int(state_at(extents, 0).spare)
+    place(extents, spare, row, hole_after(extents, row))
+    return int(row_after(extents, spare))
+
+
+@kernel
+def free_hole(extents: int) -> int:
+    """End ``hold_hole``, and return the row that names the hole."""
+    return int(release(extents, int(state_at(extents, 0).spare)))
+
+
+@kernel
+def begin_move(extents: int, slot: int) -> int:
+    """Give the spare row's neighbour its new place, hold its old one, and return the old start."""
+    source, nbytes = start_of(extents, slot), bytes_of(extents, slot)
+    other = find_hole(extents, nbytes)
+    before = free_hole(extents)
+    release(extents, slot)
+    if other in (NO_ROW, slot):
+        other, before = before, slot
+    place(extents, slot, other, nbytes)
+    hold_hole(extents, before)
+    store_release(extents, slot)
+    return int(source)
+
+
+@kernel
+def end_move(extents: int, slot: int, source: int, length: int) -> bool:
+    """Copy the block without the lock; return False if the device has failed to."""
+    state, target, done = state_at(extents, 0), start_of(extents, slot), 0
+    if state.copier == 0 and state.memory != 0 and target != source:
+        copy(state.memory + target, state.memory + source, length)
+    while state.copier != 0 and target != source and 0 <= done < length:
+        # A device's copy must not overlap its source.
+        part, at = min(length - done, abs(source - target)), state.memory + done
+        done = done + part if call(state.copier, at + target, at + source, part, 0) >= 0 else -1
+    store_release(extents, NO_ROW)
+    return done >= 0
+
+
+@kernel
+def await_move(extents: int, slot: int) -> None:
+    """Wait while a block that was pinned during its move has not arrived."""
+    while load_acquire(extents) == slot:
+        yield_core()

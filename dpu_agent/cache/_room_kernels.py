@@ -1,0 +1,290 @@
+"""A store's room: take it for a block, give it back, and make it by evicting and gathering.
+
+A block's *room* is its length in whole units, and at least the store's least room. All functions
+need the store's lock. ``make_room`` and ``gather`` let other threads have it in between.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache import _extent_kernels as allocator
+from dpu_agent.cache import _gathering_kernels as gathering
+from dpu_agent.cache import _slot_kernels as slot_table
+from dpu_agent.cache._extent_kernels import NO_ROW
+from dpu_agent.cache._index_kernels import IndexArrays, remove
+from dpu_agent.cache._source_kernels import share_of
+from dpu_agent.cache._tally_kernels import tally
+from dpu_agent.cache.policy import base
+from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.calls import call
+
+_PUBLISHED = int(slot_table.SlotState.PUBLISHED)
+_CONDEMNED = int(slot_table.SlotState.CONDEMNED)
+
+UNFIT = -2
+"""``UNFIT - slot`` reports that the policy chose a slot that cannot be evicted."""
+NO_ROOM, HAS_ROOM, HAS_ROOM_AFTER_PAUSE = -1, 0, 1
+"""Results of ``make_room``. After a pause, other threads may have changed the store."""
+_EVICTED_AT_ONCE = 256
+"""The most evictions for one hold of the lock."""
+_SLACK_BLOCKS, _SLACK_PART = 5, 13
+"""Before blocks are moved for a new one, eviction goes on until so many times its room is free
+beside it, or this part of the store. Scattered room would make moves long."""
+_HOPEFUL_TRIES = 3
+
+
+class StoreArrays(NamedTuple):
+    """All metadata of one store."""
+
+    by_key: IndexArrays
+    table: slot_table.SlotTable
+    ledger: slot_table.Ledger
+    policy: base.PolicyCalls
+    block_bytes: int
+    """The length of the longest block."""
+    may_refuse: bool
+    """Whether the policy may refuse a new block. False if a lower tier could take the block."""
+    gate: int
+    """Address of the lock of ``_ticket_kernels`` that ``_shared_store_kernels`` take."""
+    sources: NDArray[np.uint16]
+    """The namespace of each slot's block. Empty unless ``BlockStore.note_sources`` was called."""
+    extents: int = 0
+    """Address of the ``Extents``; 0 if slots are equal, or the payload lies in files."""
+
+
+@kernel
+def ask_policy(
+    arrays: StoreArrays, function: int, first: int, second: int = 0, third: int = 0
+) -> int:
+    """Call a policy function and return its answer, which is negative after a fault. A policy that
+    has failed may have lost track of its slots, so it is never called again."""
+    book = arrays.ledger[0]
+    if book["policy_faults"] != 0:
+        return base.NO_VICTIM
+    answer: int = call(function, arrays.policy.context, first, second, third)
+    if answer < 0 and answer != base.NO_VICTIM:
+        book["policy_faults"] += 1
+    return answer
+
+
+@kernel
+def serve(arrays: StoreArrays, owner: int) -> None:
+    """Tell the policy which owner the next calls are for, if it implements ``serving``."""
+    if arrays.policy.serving != base.NOT_INTERESTED:
+        ask_policy(arrays, arrays.policy.serving, share_of(owner))
+
+
+@kernel
+def tell_move(arrays: StoreArrays, slot: int, what: int) -> None:
+    """Report an event of a slot to the policy, if it implements ``moving``."""
+    if arrays.policy.moving != base.NOT_INTERESTED:
+        units = room_in(arrays, slot) // arrays.ledger[0]["unit_bytes"]
+        ask_policy(arrays, arrays.policy.moving, slot, what, units)
+
+
+@kernel
+def tell_plan(arrays: StoreArrays, room: int) -> None:
+    """Tell the policy how many blocks the store will hold, before a block of ``room`` comes."""
+    book = arrays.ledger[0]
+    if arrays.policy.planned == base.NOT_INTERESTED or book["least_bytes"] >= arrays.block_bytes:
+        return
+    blocks, free_bytes = len(arrays.table) - book["free"], book["free_bytes"]
+    if free_bytes >= room:
+        mean_bytes = (book["capacity_bytes"] - free_bytes + room) // (blocks + 1)
+        blocks = min(blocks + free_bytes // mean_bytes, len(arrays.table))
+    ask_policy(arrays, arrays.policy.planned, max(blocks, 1), room // book["unit_bytes"])
+
+
+@kernel
+def room_in(arrays: StoreArrays, slot: int) -> int:
+    """Return the room of a slot's block."""
+    return int(slot_table.room_for(arrays.ledger[0], np.int64(arrays.table[slot]["length"])))
+
+
+@kernel
+def occupy(arrays: StoreArrays, slot: int, length: int) -> None:
+    """Give a slot with a key the room for ``length`` bytes; there must be a hole for it."""
+    arrays.table[slot]["length"] = length
+    book, room = arrays.ledger[0], room_in(arrays, slot)
+    book["free_bytes"] -= room
+    tally(book, arrays.by_key.keys, slot, room)
+    if arrays.extents != 0:
+        allocator.place(arrays.extents, slot, allocator.find_hole(arrays.extents, room), room)
+
+
+@kernel
+def vacate(arrays: StoreArrays, slot: int) -> None:
+    """Give a slot's room back."""
+    arrays.ledger[0]["free_bytes"] += room_in(arrays, slot)
+    if arrays.extents != 0:
+        allocator.release(arrays.extents, slot)
+
+
+@kernel
+def free_slot(arrays: StoreArrays, slot: int) -> None:
+    """Free a slot whose key has left the index, and its room."""
+    vacate(arrays, slot)
+    slot_table.give_free(arrays.table, arrays.ledger, slot)
+
+
+@kernel
+def drop_pin(arrays: StoreArrays, slot: int) -> None:
+    """Remove a pin. The last pin of a deleted block frees its slot."""
+    table = arrays.table
+    slot_table.drop_pin(table, arrays.ledger, slot)
+    if slot_table.state_of(table, slot) == _CONDEMNED and slot_table.pins_of(table, slot) == 0:
+        free_slot(arrays, slot)
+
+
+@kernel
+def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
+    """Remove a PUBLISHED block. Its slot is free at once, or else after its last pin."""
+    book = arrays.ledger[0]
+    slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
+    ask_policy(arrays, arrays.policy.removed, slot, evicted)
+    tally(book, arrays.by_key.keys, slot, -room_in(arrays, slot))
+    remove(arrays.by_key, slot)
+    book["blocks"] -= 1
+    book["bytes"] -= np.int64(arrays.table[slot]["length"])
+    if slot_table.pins_of(arrays.table, slot) > 0:
+        slot_table.set_state(arrays.table, slot, _CONDEMNED)
+    else:
+        free_slot(arrays, slot)
+
+
+@kernel
+def _is_evictable(arrays: StoreArrays, slot: int) -> bool:
+    known = slot < len(arrays.table) and slot_table.state_of(arrays.table, slot) == _PUBLISHED
+    return bool(known and slot_table.pins_of(arrays.table, slot) == 0)
+
+
+@kernel
+def _next_in_turn(arrays: StoreArrays) -> int:
+    """Return the next evictable slot in round-robin order, or -1. Replaces a failed policy."""
+    book = arrays.ledger[0]
+    for _ in range(book["fresh"]):
+        slot: int = book["next_evicted"]
+        book["next_evicted"] = slot + 1 if slot + 1 < book["fresh"] else 0
+        if _is_evictable(arrays, slot):
+            return slot
+    return -1
+
+
+@kernel
+def next_victim(arrays: StoreArrays, wanted_units: int) -> int:
+    """Return the slot to evict next, -1 if none, or ``UNFIT - slot`` for an invalid choice."""
+    slot = ask_policy(arrays, arrays.policy.victim, int(arrays.table.ctypes.data), wanted_units)
+    if arrays.ledger[0]["policy_faults"] != 0:
+        slot = _next_in_turn(arrays)
+    if slot < 0:
+        return -1
+    return slot if _is_evictable(arrays, slot) else UNFIT - slot
+
+
+@kernel
+def is_free(book: Any, room: int) -> bool:
+    """Return whether a slot and so many bytes are free, in one piece or not."""
+    return bool(book["free"] > 0 and book["free_bytes"] >= room)
+
+
+@kernel
+def has_hole(arrays: StoreArrays, room: int) -> bool:
+    """Return whether ``occupy`` would succeed."""
+    if not is_free(arrays.ledger[0], room):
+        return False
+    return bool(arrays.extents == 0 or allocator.find_hole(arrays.extents, room) != NO_ROW)
+
+
+@kernel
+def _grow_hole(arrays: StoreArrays, row: int, room: int) -> None:
+    """Move the blocks behind a hole until it holds ``room``, or a block cannot move."""
+    extents, book = arrays.extents, arrays.ledger[0]
+    while allocator.hole_after(extents, row) < room and not has_hole(arrays, room):
+        slot = allocator.row_after(extents, row)
+        if not gathering.is_movable(extents, arrays.table, slot):
+            return
+        gathering.hold_hole(extents, row)
+        slot_table.add_pin(arrays.table, arrays.ledger, slot)
+        source = gathering.begin_move(extents, slot)
+        length = np.int64(arrays.table[slot]["length"])
+        book["moved_bytes"] += length if allocator.start_of(extents, slot) != source else 0
+        leave(arrays.gate)
+        has_arrived = gathering.end_move(extents, slot, source, length)
+        enter(arrays.gate)
+        if not has_arrived and slot_table.state_of(arrays.table, slot) == _PUBLISHED:
+            withdraw(arrays, slot, 1)
+            book["displaced"] += 1
+        drop_pin(arrays, slot)
+        row = gathering.free_hole(extents)
+    allocator.prefer(extents, row)
+
+
+@kernel
+def gather(arrays: StoreArrays, room: int) -> bool:
+    """Move blocks until a hole holds ``room``; return False if pins or too few bytes prevent it."""
+    if has_hole(arrays, room) or not is_free(arrays.ledger[0], room):
+        return bool(has_hole(arrays, room))
+    # One thread gathers at a time. It needs the store's lock, so wait without that.
+    extents, book = arrays.extents, arrays.ledger[0]
+    turn = allocator.state_at(extents, 0).gate
+    leave(arrays.gate)
+    enter(turn)
+    enter(arrays.gate)
+    for tries in range(_HOPEFUL_TRIES + 1):
+        if has_hole(arrays, room) or not is_free(book, room):
+            break
+        hopes = tries < _HOPEFUL_TRIES
+        row = gathering.choose_hole(extents, arrays.table, room, book["free_bytes"], hopes)
+        if row == NO_ROW:
+            break
+        _grow_hole(arrays, row, room)
+    leave(turn)
+    return bool(has_hole(arrays, room))
+
+
+@kernel
+def make_room(arrays: StoreArrays, room: int, owner: int, evicts: bool) -> int:
+    """Make a hole for a block of ``owner``. Eviction follows the policy alone, never a block's
+    place. A result up to ``UNFIT`` is that of ``next_victim``."""
+    book, result, evicted = arrays.ledger[0], HAS_ROOM, 0
+    # A tier above another loses what it evicts here, so it moves blocks first.
+    slack = min(_SLACK_BLOCKS * room, book["capacity_bytes"] // _SLACK_PART) * arrays.may_refuse
+    enough = room + slack
+    while not has_hole(arrays, room):
+        if is_free(book, enough if evicts else room):
+            result, is_gathered = HAS_ROOM_AFTER_PAUSE, gather(arrays, room)
+            serve(arrays, owner)
+            if is_gathered:
+                break
+            if not evicts or not gathering.has_stretch(arrays.extents, arrays.table, room):
+                book["crowded"] += 1
+                return NO_ROOM
+            enough = book["free_bytes"] + room
+        if not evicts:
+            return NO_ROOM
+        # Asking for more than is free keeps the slack from being taken out of another's share.
+        slot = next_victim(arrays, max(room // book["unit_bytes"], _free_units(book) + 1))
+        if slot == -1 and is_free(book, room):
+            evicts = False
+            continue
+        if slot < 0:
+            return int(slot)
+        withdraw(arrays, slot, 1)
+        book["displaced"] += 1
+        evicted += 1
+        if evicted % _EVICTED_AT_ONCE == 0 and arrays.extents != 0:
+            leave(arrays.gate)
+            enter(arrays.gate)
+            serve(arrays, owner)
+            result = HAS_ROOM_AFTER_PAUSE
+    return result
+
+
+@kernel
+def _free_units(book: Any) -> int:
+    return int(book["free_bytes"] // book["unit_bytes"]) if book["free"] > 0 else 0
