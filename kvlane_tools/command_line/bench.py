@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench import policy
+from kvlane_tools.bench import packing, policy
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.charts import Curves
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
@@ -24,7 +24,7 @@ ALL = "all"
 @click.option(
     "--trace",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Trace for the policy benchmark.  [default: synthetic chat]",
+    help="Trace for the benchmarks policy and packing.  [default: synthetic chat]",
 )
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
@@ -70,8 +70,8 @@ def bench(
 def _outcome(name: str, trace: Path | None, rounds: int, link: str) -> Report:
     """Run a benchmark. A failure goes into the report, so that the other benchmarks still run."""
     try:
-        if name == policy.NAME and trace is not None:
-            return policy.run(rounds, _say, trace)
+        if name in (policy.NAME, packing.NAME) and trace is not None:
+            return (policy.run if name == policy.NAME else packing.run)(rounds, _say, trace)
         return BENCHES[name](rounds, _say, link)
     except Exception as error:
         reason = (

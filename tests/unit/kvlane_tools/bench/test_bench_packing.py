@@ -1,0 +1,14 @@
+"""The benchmark of packing measures real agents, and finds them full."""
+
+from __future__ import annotations
+
+from kvlane_tools.bench import packing
+
+
+def test_small_agents_are_mostly_full_in_every_mix():
+    report = packing.run(1, lambda _: None, capacity_bytes=128 << 20, requests=200)
+    ratios = {each.name.removeprefix("packing-"): each.ratio for each in report.results}
+    for mix in ("one-size", "two-sizes", "random-sizes", "new-model"):
+        assert 0.88 < ratios[mix] <= 1, mix
+    assert ratios["int4"] > 3.5
+    assert ratios["hits"] > 0.9
