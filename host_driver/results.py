@@ -17,7 +17,7 @@ _BAD_LENGTH = int(KeyStatus.BAD_LENGTH)
 _STORED = {
     KeyStatus.EXISTS: "stored by an earlier writer",
     KeyStatus.NO_SPACE: "no room came free in time; store again, or give the agent more memory",
-    KeyStatus.BAD_LENGTH: "too long; give the agent more capacity, or a larger block_bytes",
+    KeyStatus.BAD_LENGTH: "too long; raise the agent's store.block_bytes",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way, and not kept; store again",
     KeyStatus.ABORTED: "unknown whether they are stored; connect anew and store again",
     KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",

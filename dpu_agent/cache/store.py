@@ -428,8 +428,8 @@ class BlockStore:
         return self.policy.figures() if isinstance(self.policy, TenantShares) else []
 
     def shares(self) -> list[ShareFigures]:
-        """Return ``owner_figures`` in bytes, and with the shares in usual blocks."""
-        unit, usual = self.shape.unit_bytes, self.usual_bytes
+        """Return ``owner_figures`` in bytes, and with the shares in blocks too."""
+        unit, usual = self.shape.unit_bytes, self._shown_bytes
         return [
             ShareFigures(
                 each.name,
@@ -442,6 +442,11 @@ class BlockStore:
             for each in self.owner_figures()
         ]
 
+    @property
+    def _shown_bytes(self) -> int:
+        """The block in which figures count room: of the stated size, or else the usual one."""
+        return self.shape.stated_bytes or self.usual_bytes
+
     def _book(self) -> dict[str, int]:
         """Return a consistent copy of the ledger."""
         books = np.empty_like(self.arrays.ledger)
@@ -450,10 +455,10 @@ class BlockStore:
 
     def stats(self) -> StoreStats:
         """Gauges and counters."""
-        book = self._book()
+        book, block_bytes = self._book(), self._shown_bytes
         return StoreStats(
-            capacity_blocks=self.usual_blocks,
-            block_bytes=self.usual_bytes,
+            capacity_blocks=min(self.shape.capacity_bytes // block_bytes, self.capacity_blocks),
+            block_bytes=block_bytes,
             used_bytes=book["capacity_bytes"] - book["free_bytes"],
             evicted=book["displaced"] + book["demoted"],
             **{field.name: book[field.name] for field in fields(StoreStats) if field.name in book},

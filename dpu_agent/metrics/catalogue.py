@@ -107,7 +107,7 @@ _MEANINGS = {
     },
     "Tiers": {
         "kvlane_tier_blocks tier": "published blocks",
-        "kvlane_tier_capacity_blocks tier": "blocks of the present mean size that the tier holds",
+        "kvlane_tier_capacity_blocks tier": "the capacity in blocks, of the set or mean size",
         "kvlane_tier_bytes tier": "payload of the published blocks",
         "kvlane_tier_used_bytes tier": "room of the blocks, also of those being written",
         "kvlane_tier_gathered_bytes_total tier": "bytes moved within memory to make a hole",
@@ -145,7 +145,7 @@ _MEANINGS = {
         ),
     },
     "Shares": {
-        "kvlane_tenant_share_blocks namespace tier": "a tenant's share, in blocks of mean size",
+        "kvlane_tenant_share_blocks namespace tier": "a tenant's share in blocks",
         "kvlane_tenant_share_bytes namespace tier": "a tenant's share",
         "kvlane_tenant_used_bytes namespace tier": "room of a tenant's published blocks",
         "kvlane_tenant_blocks namespace tier": "published blocks of a tenant",

@@ -58,7 +58,7 @@ class Offload:
             after = f" ({needed} after {pipeline.text})" if pipeline.text else ""
             raise ConfigError(
                 f"blocks of {nbytes} bytes{after} exceed this agent's limit of {most_bytes}; "
-                f"give it more capacity, or store.block_bytes "
+                f"start it with store.block_bytes "
                 f"{needed + -needed % _PAGE_BYTES}"
             )
         return pipeline

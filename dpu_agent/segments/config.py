@@ -38,7 +38,11 @@ def fitting_segment_bytes(
         return found_bytes
     usual = min(capacity_bytes // _USUAL_SEGMENTS, _USUAL_SEGMENT_BYTES)
     roomy = min(capacity_bytes // _FEW_SEGMENTS, _USUAL_BLOCKS * padded(usual_block_bytes))
-    return max(usual, roomy, least) // PAGE_BYTES * PAGE_BYTES
+    fitting = max(usual, roomy) // PAGE_BYTES * PAGE_BYTES
+    if usual_block_bytes < max_block_bytes:
+        # Without room for headers, a few long blocks of a power of two would leave one's length.
+        fitting = padded(_segment_bytes_for(fitting))
+    return max(fitting, least)
 
 
 @dataclass(frozen=True, slots=True)

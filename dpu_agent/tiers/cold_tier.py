@@ -99,6 +99,9 @@ class ColdTier(LowerTier):
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
+        self._writes_ordinary = False
+        """True if the last write had no persistent block. Such writes evict persistent blocks only
+        once the medium refuses them, and not ahead of need."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -174,7 +177,8 @@ class ColdTier(LowerTier):
         # Do this first, so that the evictions below cannot choose these copies.
         aside = self._set_aside(keys)
         if len(keys) and self._is_short(int(lengths.sum())):
-            self._evict(_LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum()))
+            nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
+            self._evict(nbytes, spares=self._writes_ordinary)
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
@@ -204,6 +208,7 @@ class ColdTier(LowerTier):
             was_promised = slot in self._former and self._former[slot].is_promised
             self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
             described.append(replace(record, tenant=self.tenants.id_of(owner), flags=flags))
+        self._writes_ordinary = not self._promised[list(slots)].any()
         turn = self._moves.begin()
         ticket = self._medium.append(described, durable=True)
         self._turns[ticket] = turn
@@ -349,11 +354,13 @@ class ColdTier(LowerTier):
                 return worked
             self._follow(moved)
 
-    def _evict(self, nbytes: int) -> None:
+    def _evict(self, nbytes: int, *, spares: bool = False) -> None:
+        """Evict so many bytes; with ``spares``, no persistent block."""
         while nbytes > 0:
             leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
             slots, generations = leaving.slots, leaving.generations
             stays = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
+            stays |= self._promised[slots] & spares
             self._discard_evicted(slots[~stays])
             unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
             unpin_held(self.store.arrays, slots[stays], generations[stays], False)

@@ -14,6 +14,7 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
+from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from kvlane.errors import ConfigError
 from kvlane.jit.ahead import compile_sets
 from kvlane.report.plain_text import plain_text
@@ -102,9 +103,15 @@ def _in_blocks(capacities: str, block_bytes: str | None) -> str:
             "--capacities has bytes, which need the size of a block; give --block-bytes"
         )
     pairs = zip(words, is_size, strict=True)
-    return ", ".join(
-        str(parse_bytes(word.strip()) // size) if is_it else word for word, is_it in pairs
-    )
+    return ", ".join(_blocks_in(word.strip(), size) if is_it else word for word, is_it in pairs)
+
+
+def _blocks_in(capacity: str, block_bytes: int) -> str:
+    """Return the number of blocks that an agent of this capacity holds by default."""
+    if (nbytes := parse_bytes(capacity)) < block_bytes:
+        raise ConfigError(f"--capacities: {capacity} holds no block of --block-bytes; raise it")
+    shape = StoreShape.of_tier(nbytes, longest_block_bytes(nbytes))
+    return str(max(1, nbytes // shape.room_of(block_bytes)))
 
 
 def _is_ambiguous(group: str) -> bool:

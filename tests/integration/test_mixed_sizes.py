@@ -43,7 +43,7 @@ def test_a_longer_block_is_refused_with_its_size_and_the_limit():
             assert result.statuses.tolist() == [KeyStatus.OK, KeyStatus.BAD_LENGTH]
             assert "a block has 2097153 bytes, the limit is 2097152" in str(result)
         room = dict(overview(fetch_report(agent.control, "")))["room"]
-        assert room == "4.0 MiB of 16.0 MiB used (25%); 2 blocks of up to 2.0 MiB; 0 evicted"
+        assert room == "4.0 MiB of 16.0 MiB used (25%); 2 blocks; limit 2.0 MiB each; 0 evicted"
 
 
 @pytest.mark.parametrize(
@@ -95,6 +95,18 @@ def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_ba
             counters = dpu.stats().device_counters
             assert counters["nvme_dropped"] == 0
             assert counters["nvme_evicted"] > 0
+
+
+@pytest.mark.parametrize("length", [MIB, 4 * MIB, 8 * MIB])
+def test_files_keep_persistent_long_blocks_under_a_flood_of_others(tmp_path, length):
+    options = "--capacity=64MiB", f"--nvme={tmp_path}", "--nvme-capacity=256MiB"
+    keys, block = keys_of(1, 512 * MIB // length), bytes(length)
+    count = len(keys) // 4
+    with AgentProcess(*options) as agent, host_driver.connect_sync(agent.control) as dpu:
+        for number in range(len(keys)):
+            assert dpu.store(keys[number : number + 1], [block], persistent=number < count).ok.all()
+        assert dpu.exist(keys[:count]).all()
+        assert dpu.stats().device_counters["nvme_evicted"] > 0
 
 
 def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):

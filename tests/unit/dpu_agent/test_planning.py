@@ -195,6 +195,6 @@ def test_a_bad_trace_is_named(tmp_path: Path, trace: str, complaint: str) -> Non
 
 def test_capacities_in_bytes_need_the_size_of_a_block(tmp_path: Path) -> None:
     options = ["--policies", "lru", "--json", "--capacities", "1GiB,7, 3MiB"]
-    rates = json.loads(run(tmp_path, *options, "--block-bytes", "2MiB").stdout)
+    rates = json.loads(run(tmp_path, *options, "--block-bytes", "2097000").stdout)
     assert [rate["capacity_blocks"] for rate in rates] == [512, 7, 1]
     assert "give --block-bytes" in run(tmp_path, *options).stderr
