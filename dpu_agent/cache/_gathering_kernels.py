@@ -48,10 +48,12 @@ def rest(extents: int, slots: SlotArray, change: int) -> None:
 
 @kernel
 def is_movable(extents: int, table: SlotTable, row: int) -> bool:
-    """Return whether a row is the slot of a whole block whose pins all rest."""
-    if row >= len(table) or state_of(table, row) == _WRITING:
+    """Return whether a row is the slot of a block whose pins all rest, or a reserved slot that
+    rests because its batch has not ended."""
+    if row >= len(table):
         return False
-    return bool(pins_of(table, row) == extent_at(state_at(extents, 0).rows, row).resting)
+    resting = np.int64(extent_at(state_at(extents, 0).rows, row).resting)
+    return bool(resting > 0 if state_of(table, row) == _WRITING else resting == pins_of(table, row))
 
 
 @kernel

@@ -23,6 +23,7 @@ from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.calls import call
 
+_WRITING = int(slot_table.SlotState.WRITING)
 _PUBLISHED = int(slot_table.SlotState.PUBLISHED)
 _CONDEMNED = int(slot_table.SlotState.CONDEMNED)
 
@@ -209,6 +210,10 @@ def _grow_hole(arrays: StoreArrays, row: int, room: int) -> None:
         if not gathering.is_movable(extents, arrays.table, slot):
             return
         gathering.hold_hole(extents, row)
+        if slot_table.state_of(arrays.table, slot) == _WRITING:  # it has no bytes yet
+            gathering.end_move(extents, slot, gathering.begin_move(extents, slot), 0)
+            row = gathering.free_hole(extents)
+            continue
         slot_table.add_pin(arrays.table, arrays.ledger, slot)
         source = gathering.begin_move(extents, slot)
         length = np.int64(arrays.table[slot]["length"])

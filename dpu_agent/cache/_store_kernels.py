@@ -272,6 +272,8 @@ def reserve(
                 book["already_stored"] += 1
             else:
                 slots[i], statuses[i] = _begin_writing(arrays, keys, i, lengths[i], owner), _OK
+                rest(arrays.extents, slots[i : i + 1], 1)
+    rest(arrays.extents, slots, -1)
     rest(arrays.extents, existing, -1)
     for i in range(len(existing)):
         if existing[i] >= 0:

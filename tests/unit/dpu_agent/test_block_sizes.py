@@ -100,6 +100,17 @@ def test_a_resting_pin_keeps_its_block_but_lets_it_move():
     check_invariants(rig.store)
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_one_batch_can_fill_a_store_that_holds_other_sizes(seed):
+    rng, rig = random.Random(seed), SizedStore(64)
+    for number in range(60):
+        rig.put(number, rng.randint(1, 4 * PAGE))
+        rig.read(rng.randint(0, number))
+    keys = np.vstack([rig.key(100 + number) for number in range(16)])
+    assert not rig.store.reserve(keys, np.full(16, 4 * PAGE))[1].any()
+    check_invariants(rig.store)
+
+
 def test_a_block_whose_move_fails_is_removed():
     callbacks = Callbacks()
     rig = checkered(copier=callbacks.add(lambda *_: -1))
