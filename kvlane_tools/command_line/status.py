@@ -190,8 +190,8 @@ def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:
         used, capacity = blocks * slot_bytes, number(store, "capacity_blocks") * slot_bytes
     share = f" ({used / capacity:.0%})" if capacity else ""
     return (
-        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks; "
-        f"limit {bytes_text(max_block_bytes)} each; {number(store, 'evicted'):,} evicted"
+        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks, "
+        f"limit {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
     )
 
 

@@ -21,7 +21,7 @@ def test_what_went_well_is_counted() -> None:
 def test_a_block_that_no_slot_holds_is_named_with_the_remedy() -> None:
     text = repr(stored(OK, LONG, OK, LONG))
     assert text.startswith("StoreResult: 2 OK, 2 BAD_LENGTH (")
-    assert "larger block_bytes; index 1, 3)" in text
+    assert "store.block_bytes; index 1, 3)" in text
 
 
 def test_not_every_key_of_many_is_listed() -> None:

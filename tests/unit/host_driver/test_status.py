@@ -83,8 +83,7 @@ def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
     assert row(text, "hit rate") == "11.3%, 152 of 1,346 blocks looked up"
     assert (
-        row(text, "room")
-        == "1.0 MiB of 2.0 MiB used (50%); 512 blocks; limit 1.0 MiB each; 7 evicted"
+        row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks, limit 1.0 MiB; 7 evicted"
     )
     assert row(text, "moved") == "0 B stored, 3.0 GiB retrieved"
     assert row(text, "trouble") == "cq_overflow 1"
