@@ -11,6 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 from dpu_agent.cache.shape import StoreShape
+from dpu_agent.tiers._rule_kernels import most_open
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.pacing import TokenBucket
 from dpu_agent.tiers.prefetch import NextTurns, Prefetches
@@ -31,7 +32,7 @@ class AgentGuesses:
         self._rows = np.zeros((len(keys), KEY_BYTES), np.uint8)
         self._rows.view(np.int64)[:, 0] = keys
         self._blocks = {row.tobytes(): block for block, row in enumerate(self._rows)}
-        self._block_bytes = prefetch.block_bytes
+        self._block_bytes, self._capacity = prefetch.block_bytes, tiers.tiers[0].capacity
         self._refused = 0
         self._figures = TierFigures()
         self._budget = TokenBucket(prefetch.bytes_per_s)
@@ -67,7 +68,7 @@ class AgentGuesses:
 
     def _opens_ns(self) -> int:
         closed_ns = self._budget.opens_in_ns()
-        has_room = self.open < self._guesses._most_open
+        has_room = self.open < most_open(self._capacity)
         waits = self._guesses._waiting and has_room and closed_ns > 0
         return self._now + closed_ns if waits else 1 << 62
 
