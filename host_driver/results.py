@@ -70,9 +70,9 @@ class StoreResult:
         first = statuses.tobytes().find(_BAD_LENGTH)
         if first < 0 or not answered[first]:
             return cls(statuses)
-        return cls(
-            statuses, f"; a block has {lengths[first]} bytes, the limit is {answered[first]}"
-        )
+        length, limit = lengths[first], answered[first]
+        grown = " and more after the pipeline" if length <= limit else ""
+        return cls(statuses, f"; a block has {length} bytes{grown}, the limit is {limit}")
 
     @property
     def ok(self) -> NDArray[np.bool_]:

@@ -242,7 +242,9 @@ def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: 
     for i in arrived:
         result = results[i]
         if result["status"] != _OK:
-            result["checksum"] = result["length"] = 0
+            result["checksum"] = 0
+            if result["status"] != KeyStatus.BAD_LENGTH.value:  # whose length is the limit
+                result["length"] = 0
             wrong[wrong_count] = held[i]
             wrong_count += 1
         else:

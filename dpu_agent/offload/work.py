@@ -163,7 +163,7 @@ class StoreWork(Work):
             if (slot := self.slots[position]) >= 0:
                 item = WorkItem(position, source, HostRange(), self.means.slots.length(slot))
                 if source.length > self.means.max_block_bytes:
-                    item.status = KeyStatus.BAD_LENGTH
+                    item.status, item.length = KeyStatus.BAD_LENGTH, self.means.max_block_bytes
                 yield item
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
@@ -175,8 +175,8 @@ class StoreWork(Work):
         try:
             item.length = self.pipeline.encode(self._keys[item.position].tobytes(), source, out)
             item.checksum = crc32_of(out[: item.length].data)
-        except OutputTooSmallError:
-            item.status = KeyStatus.BAD_LENGTH
+        except OutputTooSmallError:  # only the store's limit makes a slot too short
+            item.status, item.length = KeyStatus.BAD_LENGTH, item.room
         except CodecError:
             item.status = KeyStatus.BAD_DATA
 

@@ -25,7 +25,6 @@ from dpu_agent.tiers.lower_tier import (
     LowerTier,
     Mask,
     WrittenBlock,
-    fitting_count,
     key_rows,
     reserve_for,
     soonest,
@@ -99,9 +98,6 @@ class ColdTier(LowerTier):
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
-        self._writes_ordinary = False
-        """True if the last write had no persistent block. Such writes evict persistent blocks only
-        once the medium refuses them, and not ahead of need."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -133,9 +129,13 @@ class ColdTier(LowerTier):
 
     def _load_some(self, kept: Sequence[Kept], now: int) -> list[int]:
         """Index blocks without evicting any; return the locations of those that do not fit."""
-        fits = [each for each in kept if each.length <= self.store.block_bytes]
-        rooms = self.store.shape.rooms_of([each.length for each in fits])
-        fits = fits[: min(fitting_count(rooms, self.store.free_bytes), self.store.free_slots)]
+        fits, free_bytes, longest = [], self.store.free_bytes, self.store.block_bytes
+        rooms = self.store.shape.rooms_of([each.length for each in kept]).tolist()
+        for each, room in zip(kept, rooms, strict=True):
+            if each.length <= longest and room <= free_bytes:
+                fits.append(each)
+                free_bytes -= room
+        fits = fits[: self.store.free_slots]
         keys = key_rows([each.key for each in fits])
         lengths = np.array([each.length for each in fits], np.int64)
         owners = np.array([self.tenants.owner_of(each.tenant) for each in fits], np.int64)
@@ -169,16 +169,24 @@ class ColdTier(LowerTier):
         return False
 
     def reserve(
-        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64] | None = None,
+        *,
+        persistent: bool = False,
     ) -> SlotArray:
-        """Reserve slots, and delete from the medium the blocks that this evicts."""
+        """Reserve slots, and delete from the medium the blocks that this evicts.
+
+        Ordinary blocks evict persistent ones only once the medium refuses them, not ahead of need.
+        """
         if not self._takes_blocks():
             return np.full(len(keys), -1)
         # Do this first, so that the evictions below cannot choose these copies.
         aside = self._set_aside(keys)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            self._evict(nbytes, spares=self._writes_ordinary)
+            self._evict(nbytes, spares=not persistent)
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
@@ -208,7 +216,6 @@ class ColdTier(LowerTier):
             was_promised = slot in self._former and self._former[slot].is_promised
             self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
             described.append(replace(record, tenant=self.tenants.id_of(owner), flags=flags))
-        self._writes_ordinary = not self._promised[list(slots)].any()
         turn = self._moves.begin()
         ticket = self._medium.append(described, durable=True)
         self._turns[ticket] = turn
@@ -322,13 +329,16 @@ class ColdTier(LowerTier):
         self._removals.begin(key_names(keys), told)
 
     def _make_room(self, lengths: NDArray[np.int64] | None = None) -> None:
-        """Evict blocks from a full medium, so that compaction has dead records to reclaim."""
+        """Evict blocks from a full medium, so that compaction has dead records to reclaim.
+
+        A persistent block leaves only if no other can, and alone: the next look may find room.
+        """
         nbytes = (
             self.store.usual_bytes if lengths is None else self.store.shape.rooms_of(lengths).sum()
         )
         leaving = _LEAVING_FOR_ONE * int(nbytes)
-        if self._is_short(leaving):
-            self._evict(leaving)
+        if self._is_short(leaving) and not self._evict(leaving, spares=True):
+            self._evict(1)
         self._full()
 
     def next_try_in_ns(self) -> int | None:
@@ -354,8 +364,9 @@ class ColdTier(LowerTier):
                 return worked
             self._follow(moved)
 
-    def _evict(self, nbytes: int, *, spares: bool = False) -> None:
-        """Evict so many bytes; with ``spares``, no persistent block."""
+    def _evict(self, nbytes: int, *, spares: bool = False) -> int:
+        """Evict so many bytes, and count the blocks; with ``spares``, no persistent one."""
+        count = 0
         while nbytes > 0:
             leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
             slots, generations = leaving.slots, leaving.generations
@@ -364,9 +375,11 @@ class ColdTier(LowerTier):
             self._discard_evicted(slots[~stays])
             unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
             unpin_held(self.store.arrays, slots[stays], generations[stays], False)
+            count += int((~stays).sum())
             if stays.any() or len(slots) < _EVICTED_AT_ONCE:
-                return
+                break
             nbytes -= int(self.store.shape.rooms_of(leaving.lengths).sum())
+        return count
 
     def _discard_evicted(self, slots: SlotArray) -> None:
         self.evicted_promised += int(self._promised[slots].sum())

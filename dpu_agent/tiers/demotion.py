@@ -180,7 +180,7 @@ class Demotions:
     def _copy(self, blocks: Victims, *, evicts: bool, flags: int = 0) -> _Copying | None:
         """Start writing pinned blocks; return None if the lower tier has no room for any."""
         owners, crowded = self._upper.owners(blocks.slots), self._lower.store.crowded_blocks
-        slots = self._lower.reserve(keys_of(blocks), blocks.lengths, owners)
+        slots = self._lower.reserve(keys_of(blocks), blocks.lengths, owners, persistent=bool(flags))
         fits = slots >= 0
         drops = evicts and crowded == self._lower.store.crowded_blocks  # pins below end soon
         self._figures.dropped += self._pair.unpin(blocks, ~fits, evict=drops)

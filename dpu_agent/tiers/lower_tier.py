@@ -52,7 +52,12 @@ class LowerTier(ABC):
         return True
 
     def reserve(
-        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64] | None = None,
+        *,
+        persistent: bool = False,  # noqa: ARG002
     ) -> SlotArray:
         """Reserve a slot for each key; -1 if the key exists or there is no room."""
         owners = np.full(len(keys), ANYBODY) if owners is None else owners

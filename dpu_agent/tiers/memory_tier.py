@@ -103,7 +103,12 @@ class MemoryTier(LowerTier):
         return self._lower is None or self._lower.works(now)
 
     def reserve(
-        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64] | None = None
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64] | None = None,
+        *,
+        persistent: bool = False,  # noqa: ARG002
     ) -> SlotArray:
         """Reserve slots, preferring to evict blocks that the tier below has too."""
         if self._lower is None or owners is None:

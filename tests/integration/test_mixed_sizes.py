@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -10,6 +11,7 @@ import pytest
 
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace
+from host_driver.cluster import ClusterClient
 from kvlane.errors import KvlaneError, OverQuotaError
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.command_line.status import fetch_report, overview
@@ -46,10 +48,23 @@ def test_a_longer_block_is_refused_with_its_size_and_the_limit():
         assert room == "4.0 MiB of 16.0 MiB used (25%); 2 blocks, limit 2.0 MiB; 0 evicted"
 
 
+def test_a_block_that_a_pipeline_makes_too_long_is_refused_with_the_limit():
+    config = DriverConfig(pipeline="sha256")
+    with host_driver.connect_sync("emulated:?capacity=16MiB", config=config) as dpu:
+        for length, words in ((2 * MIB, " and more after the pipeline"), (3 * MIB, "")):
+            result = dpu.store(keys_of(length, 1), [bytes(length)])
+            assert f"a block has {length} bytes{words}, the limit is 2097152" in str(result)
+
+
 @pytest.mark.parametrize(
     "more",
-    [(), ("--hbm=8MiB", "--capacity=12MiB"), ("--set=nvme.compression=zstd", "--policy=reuse")],
-    ids=["two tiers", "three tiers", "compressed"],
+    [
+        (),
+        ("--hbm=8MiB", "--capacity=12MiB"),
+        ("--set=nvme.compression=zstd", "--policy=reuse"),
+        ("--set=offload.pipeline=lz4,crc32c", "--capacity=12MiB"),
+    ],
+    ids=["two tiers", "three tiers", "compressed", "pipeline"],
 )
 def test_hosts_of_mixed_sizes_lose_no_block_in_small_tiers_or_a_restart(tmp_path, more):
     options = (
@@ -109,6 +124,17 @@ def test_files_keep_persistent_long_blocks_under_a_flood_of_others(tmp_path, len
         assert dpu.stats().device_counters["nvme_evicted"] > 0
 
 
+def test_files_keep_persistent_blocks_of_mixed_sizes_under_a_flood_of_others(tmp_path):
+    options = "--capacity=64MiB", f"--nvme={tmp_path}", "--nvme-capacity=256MiB"
+    sizes = [1, 4097, 70_000, MIB, 3 * MIB + 1, 8 * MIB]
+    keys, lengths = keys_of(1, 190), random.Random(1).choices(sizes, k=190)
+    with AgentProcess(*options) as agent, host_driver.connect_sync(agent.control) as dpu:
+        for n, length in enumerate(lengths):
+            assert dpu.store(keys[n : n + 1], [bytes(length)], persistent=n < 60).ok.all()
+        assert dpu.exist(keys[:60]).all()
+        assert dpu.stats().device_counters["nvme_evicted"] > 0
+
+
 def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):
     target = f"emulated:?nvme={tmp_path}&nvme_capacity=256MiB&capacity="
     load = keys_of(1, 1), [bytes(3 * MIB)]
@@ -119,6 +145,16 @@ def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):
     for capacity in ("8MiB&block_bytes=3MiB", "1GiB"):
         with host_driver.connect_sync(target + capacity) as dpu:
             assert_whole(dpu, *load)
+
+
+def test_a_start_with_smaller_files_keeps_the_short_blocks_that_still_fit(tmp_path):
+    target = f"emulated:?capacity=32MiB&nvme={tmp_path}&nvme.segment_bytes=4MiB&nvme_capacity="
+    keys, blocks = keys_of(1, 30), [bytes(3 * MIB)] * 12 + [bytes(KIB)] * 18
+    with host_driver.connect_sync(f"{target}256MiB") as dpu:
+        for n, block in enumerate(blocks):
+            assert dpu.store(keys[n : n + 1], [block], persistent=n < 12).ok.all()
+    with host_driver.connect_sync(f"{target}32MiB") as dpu:
+        assert dpu.exist(keys).tolist().count(True) == 10 + 18
 
 
 @pytest.mark.parametrize(("pipeline", "room_kib"), [("", 192), ("int4", 52), ("zstd", 4)])
@@ -159,3 +195,20 @@ def test_members_of_different_limits_serve_each_others_blocks():
                 dpu.retrieve(too_long[0], [bytearray(3 * MIB)]).statuses[0] == KeyStatus.NOT_FOUND
             )
             assert not dpu.stats().conditions.keys() & {"cluster_settings_differ"}
+
+
+def test_a_drain_hands_over_blocks_of_mixed_sizes_but_no_deleted_one():
+    with closing(LocalCluster(shared())) as cluster:
+        giver, heir = cluster.add("--capacity=128MiB"), cluster.add("--capacity=64MiB")
+        keys, blocks = blocks_of(1, 150, 2 * MIB)
+        with host_of(giver) as dpu:
+            assert dpu.store(keys, blocks).ok.all()
+        cluster.settle()
+        with host_of(heir) as dpu:
+            assert (dpu.delete(keys[100:]) == KeyStatus.OK).all()
+        cluster.settle()
+        assert ClusterClient(giver.control).hand_over() == (100, 0)
+        giver.kill()
+        with host_of(heir) as dpu:
+            assert_whole(dpu, keys[:100], blocks[:100])
+            assert not dpu.exist(keys[100:]).any()
