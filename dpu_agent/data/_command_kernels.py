@@ -167,8 +167,8 @@ def _outcome(needs_tiers: bool) -> int:
 
 
 @kernel
-def _is_heartbeat(command: Any) -> bool:
-    if command.opcode != Opcode.EXIST.value or command.key_count != 1:
+def _is_check(command: Any) -> bool:
+    if command.opcode != Opcode.EXIST.value:
         return False
     key, differences = capsules.keys_of(command)[0], 0
     for word in range(capsules.KEY_WORDS):
@@ -184,7 +184,8 @@ def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
     command.status = capsules.read_command(connection, command)
     if server.marks != 0:
         read_trace(command)
-    command.is_heartbeat = command.status == CommandStatus.OK.value and _is_heartbeat(command)
+    command.is_check = command.status == CommandStatus.OK.value and _is_check(command)
+    command.is_heartbeat = command.is_check != 0 and command.key_count == 1
     if command.is_heartbeat:
         capsules.statuses_of(command)[0] = _NOT_FOUND
         return Input.HEARTBEAT.value
@@ -279,7 +280,8 @@ def _look_up(serving: Serving, connection: Any, command: Any, reported: int, now
         count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)
         return
     depths = tiers.depths_of(serving, keys, Depth.HOT.value)
-    tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
+    if not command.is_check:
+        tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
     statuses = capsules.statuses_of(command)
     for i in range(len(keys)):
         statuses[i] = _OK if depths[i] != NOWHERE else _NOT_FOUND
@@ -288,8 +290,9 @@ def _look_up(serving: Serving, connection: Any, command: Any, reported: int, now
     for i in range(len(keys)):
         elsewhere += statuses[i] == _OK and depths[i] == NOWHERE
         nowhere += statuses[i] != _OK
-    count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)
-    count_for_tenant(connection, TenantWord.EXIST_KEYS.value + NOWHERE, nowhere)
+    if not command.is_check:
+        count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)
+        count_for_tenant(connection, TenantWord.EXIST_KEYS.value + NOWHERE, nowhere)
 
 
 @kernel

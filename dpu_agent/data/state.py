@@ -198,6 +198,7 @@ COMMAND = int_record(
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
     "want",  # address of the WANT that fetches this RETRIEVE's missing blocks, or 0
     "is_heartbeat",
+    "is_check",  # 1 = an EXIST whose keys do not count as lookups
     "matched",  # length of the prefix that a MATCH found
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",

@@ -63,6 +63,11 @@ class LastingMemory:
                         raise
             self._views[view.ctypes.data] = view
 
+    def forget_all(self) -> None:
+        """Drop all views; the last session has ended."""
+        with self._lock:
+            self._views.clear()
+
     def forget(self, memory: Any) -> tuple[Session, Region] | None:
         """Remove memory; ``release`` must follow."""
         with self._lock:

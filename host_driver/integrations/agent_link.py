@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -24,6 +24,7 @@ from host_driver.fallback.memory import LastingMemory
 from host_driver.fallback.supervisor import Supervisor
 from host_driver.integrations.engine_pipeline import require_quantisable, require_same_quantiser
 from host_driver.sync import Begun, SyncDpu
+from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
 from kvlane.errors import (
     ConfigError,
     KvlaneError,
@@ -32,6 +33,7 @@ from kvlane.errors import (
     PermissionDeniedError,
     VersionMismatchError,
 )
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
 
 T = TypeVar("T")
@@ -39,6 +41,7 @@ T = TypeVar("T")
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
 _HEARTBEAT_MS = 500
+_TOO_LONG = "too long"
 _SETUP_ERRORS = (ConfigError, NamespaceMismatchError, VersionMismatchError)
 """Setup errors, which a retry cannot fix."""
 
@@ -118,6 +121,24 @@ class AgentLink:
             return LinkCall(True, lambda: None)
         return LinkCall(begun.ended, partial(self._attempt, begun.result, None))
 
+    def store(self, keys: Sequence[bytes], blocks: Any) -> NDArray[np.bool_]:
+        """Store blocks, and mark those that the agent now has. Warn of blocks that are too long."""
+        if (result := self.call(lambda dpu: dpu.store(keys, blocks), None)) is None:
+            return np.zeros(len(keys), np.bool_)
+        if (result.statuses == KeyStatus.BAD_LENGTH).any() and _TOO_LONG not in self._refusals:
+            self._refusals.add(_TOO_LONG)
+            _logger.warning("kvlane: %s", result)
+        return result.ok
+
+    def check(self, keys: Sequence[bytes]) -> NDArray[np.bool_]:
+        """Mark the stored keys, without changing the agent's hit rate."""
+        found = np.zeros(len(keys), np.bool_)
+        for start in range(0, len(keys), MAX_KEYS_PER_CAPSULE - 1):
+            part = slice(start, start + MAX_KEYS_PER_CAPSULE - 1)
+            answer = self.call(partial(SyncDpu.exist, keys=[HEARTBEAT_KEY, *keys[part]]), None)
+            found[part] = False if answer is None else answer[1:]
+        return found
+
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""
         try:
@@ -129,11 +150,14 @@ class AgentLink:
         """End the connection; no transfer touches any memory when this returns."""
         self._pid = 0
         self._dpu.close()
+        # The owner of a mapping cannot close it while a view exists.
+        self._memories.clear()
+        self._memory.forget_all()
 
     def _connect(self) -> None:
-        self._pid, memory = os.getpid(), LastingMemory(None)
+        self._pid, self._memory = os.getpid(), LastingMemory(None)
         for each in self._memories:
-            memory.register(each)
+            self._memory.register(each)
         # An agent that answers nothing for a call's deadline is lost, also between calls.
         missed = max(3, -(-self._deadline_ms // _HEARTBEAT_MS))
         self._supervisor = Supervisor(
@@ -141,7 +165,7 @@ class AgentLink:
             FallbackConfig(
                 policy="fail", heartbeat_ms=_HEARTBEAT_MS, missed_beats=missed, good_beats=1
             ),
-            memory,
+            self._memory,
             self._deadline_ms,
             accept=self._accept,
             may_pass=lambda error: not isinstance(error, _SETUP_ERRORS),

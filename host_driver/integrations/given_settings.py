@@ -24,6 +24,7 @@ class EngineSettings:
     OPTION: ClassVar[str]
     """The engine's option that holds the settings, for error messages."""
     POSITIVE: ClassVar[tuple[str, ...]] = ("deadline_ms",)
+    SWITCHES: ClassVar[tuple[str, ...]] = ()
     FOR_ENGINE: ClassVar[tuple[str, ...]] = ()
     """Names in that option that the engine reads itself."""
     DRIVER: ClassVar[Mapping[str, Any]] = {}
@@ -59,6 +60,9 @@ class EngineSettings:
         for name in self.POSITIVE:
             if not isinstance(value := getattr(self, name), Real) or not float(value) > 0:
                 raise ConfigError(f"{name} must be positive, not {value!r}")
+        for name in self.SWITCHES:
+            if not isinstance(value := getattr(self, name), bool):
+                raise ConfigError(f"{name} is {value!r}; write true or false, without quotes")
         beside, usual = _given({name: getattr(self, name) for name in _OF_DRIVER}), DriverConfig()
         for name, value in beside.items():
             inside = getattr(self.driver, name)

@@ -31,7 +31,8 @@ HEADER_BYTES = 64
 BOOT_ID_BYTES = 16
 
 HEARTBEAT_KEY = b"kvlane heartbeat".ljust(KEY_BYTES, b"\0")
-"""An EXIST of this key alone is a heartbeat: the lane answers it, and counts nothing."""
+"""An EXIST of this key alone is a heartbeat: the lane answers it, and counts nothing.
+An EXIST that begins with it is a check: its keys do not count as lookups."""
 
 
 class Opcode(IntEnum):

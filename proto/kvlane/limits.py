@@ -46,6 +46,9 @@ MAX_OFFLOAD_THREADS = 6
 MAX_PIPELINE_SHRINK = 16
 """A block that passes a pipeline may be so many times as large as ``store.block_bytes``."""
 
+MAX_ANNOUNCED_BLOCKS = 1 << 20
+"""The most blocks that one engine announces to routers as stored in an agent."""
+
 DEFAULT_CONTROL_PORT = 50057
 ROCE_V2_UDP_PORT = 4791
 
