@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -13,10 +14,18 @@ from numpy.typing import NDArray
 
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, unbroken
-from host_driver.integrations.engine_pipeline import engine_root, with_pipeline
+from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, with_pipeline
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
-from host_driver.integrations.transformers_model import describe_model, new_cache
+from host_driver.integrations.transformers_model import describe_model
+from host_driver.integrations.transformers_snapshots import Snapshots
+from host_driver.integrations.transformers_tensors import (
+    Tensors,
+    cache_of,
+    joined,
+    one_prompt,
+    tensors_of,
+)
 from kvlane.errors import ConfigError
 from kvlane.keys import block_chain
 
@@ -37,6 +46,16 @@ class LoadedPrompt(NamedTuple):
     """A ``DynamicCache``; empty where nothing was stored."""
     tokens: int
     """The number of prompt tokens in ``cache``."""
+
+
+class LoadedBatch(NamedTuple):
+    """Prompts that are padded on the left, and the cache of their first columns."""
+
+    cache: Any
+    input_ids: Any
+    attention_mask: Any
+    tokens: list[int]
+    """The number of each prompt's tokens that came from the agent."""
 
 
 class PromptCache:
@@ -69,12 +88,15 @@ class PromptCache:
         config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
         salt = salt.encode() if isinstance(salt, str) else salt
         namespace, self._form = describe_model(model, weights_version, block_tokens)
-        self._config = getattr(model, "config", model)
+        if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
+            raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")
+        self._model, self._config = model, getattr(model, "config", model)
         self._device = getattr(model, "device", torch.device("cpu"))
         self._block_tokens = block_tokens
         self._root = engine_root(namespace, salt, config.pipeline)
-        form, count = self._form, max(1, _BUFFER_BYTES // namespace.block_bytes)
-        shape = (count, form.layers, 2, form.heads, block_tokens, form.head_dim)
+        form, tensors = self._form, len(self._form.full) or 2 * len(self._form.kinds)
+        count = max(1, _BUFFER_BYTES // (tensors * form.tensor_bytes * block_tokens))
+        shape = (count, tensors, form.heads, block_tokens, form.head_dim)
         self._blocks = torch.empty(shape, dtype=form.dtype)
         self._rows: NDArray[np.uint8] = self._blocks.view(count, -1).view(torch.uint8).numpy()
         self._buffer_lock = threading.Lock()
@@ -83,47 +105,54 @@ class PromptCache:
         )
         """The connection; ``is_up`` and ``figures`` show its state."""
         self.link.register(self._rows)
+        self._snapshots = Snapshots(self.link, block_tokens, self._rows.shape[1])
 
     def save(self, cache: Any, tokens: Any) -> int:
-        """Store the whole blocks of ``cache``, and return the number of tokens now stored.
+        """Store ``cache``, and return the number of tokens that can now be loaded.
 
-        ``tokens`` may be longer than the cache, as after ``generate``. Anything but a plain
+        ``tokens`` may be longer than the cache, as after ``generate``. A model with windows or
+        states is stored at the cache's exact length, any other in whole blocks. Anything but a
         ``DynamicCache`` of one prompt raises ``ConfigError``.
         """
-        states = self._form.states_of(cache)
-        ids = _flat(tokens)
-        count = min(len(ids), cache.get_seq_length()) // self._block_tokens
-        keys = self._keys(ids, count)
-        stored = self._match(keys)
-        with self._buffer_lock, torch.no_grad():
-            while stored < count and self.link.is_up:
-                part = keys[stored : stored + len(self._rows)]
-                self._pack(states, stored, len(part))
-                kept = self._store(part)
-                stored += kept
-                if kept < len(part):
-                    break
-        return stored * self._block_tokens
+        return self._save(self._form.states_of(cache), _flat(tokens), _length_of(cache))
 
     def load(self, tokens: Any) -> LoadedPrompt:
         """Return the longest stored prefix of ``tokens``, leaving the last token to compute."""
-        ids = _flat(tokens)
-        keys = self._keys(ids, max(0, len(ids) - 1) // self._block_tokens)
-        keys = keys[: self._match(keys)]
-        cache = new_cache(self._config)
-        states, loaded = self._new_states(len(keys)), 0
-        with self._buffer_lock, torch.no_grad():
-            while loaded < len(keys):
-                part = keys[loaded : loaded + len(self._rows)]
-                arrived = self._retrieve(part)
-                self._unpack(states, loaded, arrived)
-                loaded += arrived
-                if arrived < len(part):
-                    break
-            found = loaded * self._block_tokens
-            for index, (layer_keys, layer_values) in enumerate(states if found else ()):
-                cache.update(layer_keys[:, :, :found], layer_values[:, :, :found], index)
-        return LoadedPrompt(cache, found)
+        tensors, found = self._load(_flat(tokens))
+        return LoadedPrompt(cache_of(self._config, tensors, found), found)
+
+    def save_batch(self, cache: Any, tokens: Any, attention_mask: Any) -> list[int]:
+        """``save`` each row of a batch. The mask may be shorter than ``tokens``."""
+        rows, mask = _array(tokens), _array(attention_mask) != 0
+        if rows.ndim != 2 or mask.ndim != 2 or len(mask) != len(rows):
+            raise ConfigError("tokens and attention_mask must be [prompts, tokens]; pad the batch")
+        if (mask[:, :-1] > mask[:, 1:]).any():
+            raise ConfigError("attention_mask has a 0 after a 1; pad the prompts on the left")
+        tensors, saved = self._form.states_of(cache, len(rows)), []
+        for row, padding in enumerate((~mask).sum(axis=1).tolist()):
+            length = max(_length_of(cache) - padding, 0)
+            saved.append(self._save(one_prompt(tensors, row, length), rows[row, padding:], length))
+        return saved
+
+    def load_batch(self, prompts: Iterable[Any], pad_token_id: int = 0) -> LoadedBatch:
+        """``load`` prompts of any lengths into one cache, and pad them on the left.
+
+        A batch computes the same number of tokens for all rows. So the model first computes, one
+        prompt at a time, the tokens by which a prompt's rest exceeds the shortest rest.
+        """
+        rows = [torch.as_tensor(_flat(prompt), dtype=torch.long) for prompt in prompts]
+        if not rows or not all(row.ndim == 1 and len(row) for row in rows):
+            raise ConfigError("a batch needs prompts of at least one token; pass a list of them")
+        if not isinstance(self._model, torch.nn.Module):
+            raise ConfigError("load_batch runs the model; give PromptCache more than its config")
+        hits = [self._load(row.numpy()) for row in rows]
+        rest = min(len(row) - found for row, (_, found) in zip(rows, hits, strict=True))
+        caught_up = [self._compute(*hit, row[:-rest]) for row, hit in zip(rows, hits, strict=True)]
+        pad = partial(torch.nn.utils.rnn.pad_sequence, batch_first=True, padding_side="left")
+        ids = pad(rows, padding_value=pad_token_id).to(self._device)
+        mask = pad([torch.ones_like(row) for row in rows]).to(self._device)
+        cache = cache_of(self._config, joined(caught_up), ids.shape[1] - rest)
+        return LoadedBatch(cache, ids, mask, [found for _, found in hits])
 
     def close(self) -> None:
         """End the connection."""
@@ -135,39 +164,87 @@ class PromptCache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @torch.no_grad()
+    def _save(self, tensors: Tensors, ids: Any, length: int) -> int:
+        form, size = self._form, self._block_tokens
+        keys = self._keys(ids, min(len(ids), length) // size)
+        stored = self._store_blocks(tensors, keys) if form.full else len(keys)
+        if not form.is_hybrid:
+            return stored * size
+        if stored < len(keys) or not 0 < length <= len(ids):
+            return 0
+        rest = tensors | {name: tensors[name][:, :, stored * size :] for name in form.full}
+        key = self._snapshots.key([self._root, *keys], ids, length)
+        return length if self._snapshots.store(key, rest) else 0
+
+    @torch.no_grad()
+    def _load(self, ids: Any) -> tuple[Tensors, int]:
+        form, size, most = self._form, self._block_tokens, max(len(ids) - 1, 0)
+        keys = self._keys(ids, most // size)
+        keys = keys[: self._match(keys)] if form.full else keys
+        if not form.is_hybrid:
+            tensors, count = self._retrieve_blocks(keys)
+            return (tensors if count else {}), count * size
+        chain = [self._root, *keys]
+        for length in self._snapshots.lengths(chain, ids, min(most, len(chain) * size - 1)):
+            if (rest := self._snapshots.retrieve(self._snapshots.key(chain, ids, length))) is None:
+                continue
+            whole = keys[: length // size] if form.full else []
+            tensors, count = self._retrieve_blocks(whole)
+            if count == len(whole):
+                rest = {name: tensor.to(self._device) for name, tensor in rest.items()}
+                return rest | {n: torch.cat((tensors[n], rest[n]), 2) for n in form.full}, length
+        return {}, 0
+
+    @torch.no_grad()
+    def _compute(self, tensors: Tensors, length: int, ids: Any) -> Tensors:
+        """Extend a prompt's tensors from ``length`` tokens to all of ``ids``."""
+        if length == len(ids):
+            return tensors
+        cache = cache_of(self._config, tensors, length)
+        # The base model leaves out the logits.
+        self._model.base_model(ids[None, length:].to(self._device), cache=cache, use_cache=True)
+        return tensors_of(cache)
+
     def _keys(self, ids: Any, count: int) -> list[bytes]:
         return block_chain(self._root, ids[: count * self._block_tokens], self._block_tokens)
 
     def _match(self, keys: list[bytes]) -> int:
         return self.link.call(lambda dpu: dpu.match(keys), otherwise=0) if keys else 0
 
-    def _store(self, keys: list[bytes]) -> int:
-        """Store the buffer's first rows, and count the successes before the first failure."""
-        rows, nothing = self._rows[: len(keys)], np.zeros(len(keys), np.bool_)
-        return unbroken(self.link.call(lambda dpu: dpu.store(keys, rows).ok, otherwise=nothing))
+    def _store_blocks(self, tensors: Tensors, keys: list[bytes]) -> int:
+        """Store the blocks that the agent lacks, and count those before the first failure."""
+        stored = self._match(keys)
+        with self._buffer_lock:
+            while stored < len(keys) and self.link.is_up:
+                part = keys[stored : stored + len(self._rows)]
+                for at, name in enumerate(self._form.full):
+                    self._blocks[: len(part), at] = self._by_block(tensors[name], stored, len(part))
+                stored += (kept := unbroken(self.link.store(part, self._rows[: len(part)])))
+                if kept < len(part):
+                    break
+        return stored
+
+    def _retrieve_blocks(self, keys: list[bytes]) -> tuple[Tensors, int]:
+        """Return the blocks before the first miss, and their count."""
+        form, size, loaded = self._form, self._block_tokens, 0
+        shape = (1, form.heads, len(keys) * size, form.head_dim)
+        tensors = {n: torch.empty(shape, dtype=form.dtype, device=self._device) for n in form.full}
+        with self._buffer_lock:
+            while loaded < len(keys):
+                part = keys[loaded : loaded + len(self._rows)]
+                arrived = self._retrieve(part)
+                for at, tensor in enumerate(tensors.values() if arrived else ()):
+                    self._by_block(tensor, loaded, arrived).copy_(self._blocks[:arrived, at])
+                loaded += arrived
+                if arrived < len(part):
+                    break
+        return {name: tensor[:, :, : loaded * size] for name, tensor in tensors.items()}, loaded
 
     def _retrieve(self, keys: list[bytes]) -> int:
         """Retrieve into the buffer's first rows, and count the blocks before the first miss."""
         rows, nothing = self._rows[: len(keys)], np.zeros(len(keys), np.bool_)
         return unbroken(self.link.call(lambda dpu: dpu.retrieve(keys, rows).ok, otherwise=nothing))
-
-    def _new_states(self, blocks: int) -> list[tuple[Any, Any]]:
-        form = self._form
-        shape = (1, form.heads, blocks * self._block_tokens, form.head_dim)
-        empty = partial(torch.empty, shape, dtype=form.dtype, device=self._device)
-        return [(empty(), empty()) for _ in range(form.layers)]
-
-    def _pack(self, states: list[tuple[Any, Any]], first: int, count: int) -> None:
-        """Copy blocks of a cache into the first rows of the buffer."""
-        for layer, pair in enumerate(states):
-            for part, tensor in enumerate(pair):
-                self._blocks[:count, layer, part].copy_(self._by_block(tensor, first, count))
-
-    def _unpack(self, states: list[tuple[Any, Any]], first: int, count: int) -> None:
-        """Copy the first rows of the buffer to where their blocks belong."""
-        for layer, pair in enumerate(states if count else ()):
-            for part, tensor in enumerate(pair):
-                self._by_block(tensor, first, count).copy_(self._blocks[:count, layer, part])
 
     def _by_block(self, tensor: Any, first: int, count: int) -> Any:
         """A view of some blocks of a layer's keys or values, [block, head, token, element]."""
@@ -176,7 +253,15 @@ class PromptCache:
         return span.unflatten(1, (count, size)).transpose(0, 1)
 
 
+def _length_of(cache: Any) -> int:
+    return int(cache.get_seq_length())
+
+
+def _array(values: Any) -> Any:
+    return np.asarray(values.cpu() if isinstance(values, torch.Tensor) else values)
+
+
 def _flat(tokens: Any) -> Any:
     """Token ids of one prompt, which tokenizers give as [1, tokens]."""
-    ids = np.asarray(tokens.cpu() if isinstance(tokens, torch.Tensor) else tokens)
+    ids = _array(tokens)
     return ids[0] if ids.ndim == 2 and len(ids) == 1 else ids

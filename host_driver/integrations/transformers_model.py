@@ -12,6 +12,7 @@ import torch
 
 from host_driver.integrations.naming import named_by_content
 from host_driver.integrations.releases import TRANSFORMERS
+from host_driver.integrations.transformers_tensors import Tensors, new_cache, tensors_of
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
@@ -24,38 +25,69 @@ _LAYOUT = "layer, key or value, head, token, element"
 _IGNORED_FIELDS = ("_name_or_path", "transformers_version", "architectures", "dtype", "use_cache")
 """Configuration fields that do not identify the model."""
 _LENGTH_DEPENDENT_ROPE = ("dynamic", "longrope")
+_KEEPS_ALL = {
+    DynamicLayer.__name__: True,
+    "DynamicSlidingWindowLayer": False,
+    "LinearAttentionLayer": False,
+    "LinearAttentionAndFullAttentionLayer": True,
+}
+"""The classes of layers that can be restored, and whether they keep the keys of all tokens."""
+_RESUMING = ("falcon_h1", "granitemoehybrid", "lfm2", "qwen3_5_text", "qwen3_next")
+"""Recurrent models that are tested. Others, such as Jamba, drop their state before a prefill."""
 _SAMPLES = 64
 _DIGEST_BYTES = 12
 
 
 @dataclass(frozen=True, slots=True)
 class CacheForm:
-    """The tensors of a cache: keys and values of each layer, [1, heads, tokens, head_dim]."""
+    """The layers of a cache. Keys and values are [prompts, heads, tokens, head_dim]."""
 
-    layers: int
+    kinds: tuple[str, ...]
+    """The class of each layer."""
     heads: int
     head_dim: int
     dtype: Any
 
-    def states_of(self, cache: Any) -> list[tuple[Any, Any]]:
-        """Keys and values of each layer; ``ConfigError`` for a cache of another form."""
+    @property
+    def full(self) -> list[str]:
+        """The names of the tensors that hold all tokens, in their order within a block."""
+        layers = (index for index, kind in enumerate(self.kinds) if _KEEPS_ALL[kind])
+        return [f"{index}.{part}" for index in layers for part in ("keys", "values")]
+
+    @property
+    def is_hybrid(self) -> bool:
+        """Whether the cache has windows or states."""
+        return set(self.kinds) != {DynamicLayer.__name__}
+
+    @property
+    def tensor_bytes(self) -> int:
+        """The bytes of one token in one of the ``full`` tensors."""
+        return self.heads * self.head_dim * int(self.dtype.itemsize)
+
+    def states_of(self, cache: Any, prompts: int = 1) -> Tensors:
+        """Return a cache's tensors; raise ``ConfigError`` for a cache of another form."""
         if not isinstance(cache, DynamicCache) or cache.offloading:
             raise ConfigError(
                 f"kvlane keeps a DynamicCache that is not offloaded, not {type(cache).__name__}"
             )
-        _require_plain_layers(cache)
-        states = [(layer.keys, layer.values) for layer in cache.layers if layer.is_initialized]
-        if len(states) not in (0, self.layers):
-            raise ConfigError(f"this cache has {len(states)} layers, the model {self.layers}")
-        for tensor in (tensor for pair in states for tensor in pair):
-            form = (tensor.shape[0], tensor.shape[1], tensor.shape[3], tensor.dtype)
-            if form != (1, self.heads, self.head_dim, self.dtype):
+        kinds, tensors = _kinds_of(cache), tensors_of(cache)
+        if tensors and (kinds != self.kinds or not tensors.keys() >= set(self.full)):
+            raise ConfigError(
+                f"this cache has {len(kinds)} layers ({', '.join(dict.fromkeys(kinds))}) that are "
+                f"not the model's {len(self.kinds)}; fill a DynamicCache(config=model.config)"
+            )
+        if any(getattr(layer, "record_past", False) for layer in cache.layers):
+            raise ConfigError("this cache records its past, as for a draft model; save another")
+        for name, tensor in tensors.items():
+            form = (tensor.shape[1], tensor.shape[-1], tensor.dtype)
+            is_odd = name in self.full and form != (self.heads, self.head_dim, self.dtype)
+            if is_odd or len(tensor) != prompts:
                 raise ConfigError(
-                    f"this cache has tensors of {tuple(tensor.shape)}, {tensor.dtype}; kvlane "
-                    f"keeps one prompt a cache, [1, {self.heads}, tokens, {self.head_dim}] in "
-                    f"{self.dtype}"
+                    f"this cache has tensors of {tuple(tensor.shape)}, {tensor.dtype}, not "
+                    f"[{prompts}, {self.heads}, tokens, {self.head_dim}] in {self.dtype}; save "
+                    f"takes one prompt a cache, and save_batch one for each row of tokens"
                 )
-        return states
+        return tensors
 
 
 def describe_model(
@@ -64,42 +96,41 @@ def describe_model(
     """Return a model's namespace and cache form, or raise ``ConfigError`` if it is unsupported."""
     config = getattr(model, "config", model)
     _require_told_by_tokens(config)
-    _require_plain_layers(new_cache(config))
+    kinds = _kinds_of(new_cache(config))
+    if any("Linear" in kind for kind in kinds) and config.model_type not in _RESUMING:
+        raise ConfigError(
+            f"{config.model_type} has recurrent layers that are not known to resume exactly; "
+            f"kvlane takes those of {', '.join(_RESUMING)}"
+        )
     heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    form = CacheForm(config.num_hidden_layers, heads, head_dim, model.dtype)
+    form = CacheForm(kinds, heads, head_dim, model.dtype)
     if form.dtype not in _DTYPES:
         listed = ", ".join(str(dtype).removeprefix("torch.") for dtype in _DTYPES)
         raise ConfigError(f"kvlane keeps caches of {listed}, not of {form.dtype}")
-    elements = form.layers * 2 * heads * block_tokens * head_dim
     described = Namespace(
         model=f"{config.model_type} {_config_digest(config)}",
         weights_version=weights_version or _weights_digest(model),
         kv_dtype=str(form.dtype).removeprefix("torch."),
         layout=_LAYOUT,
         block_tokens=block_tokens,
-        block_bytes=elements * form.dtype.itemsize,
-        num_layers=form.layers,
+        block_bytes=0 if form.is_hybrid else len(form.full) * form.tensor_bytes * block_tokens,
+        num_layers=len(kinds),
         num_kv_heads=heads,
         head_dim=head_dim,
     )
     return named_by_content("transformers", described), form
 
 
-def new_cache(config: Any) -> Any:
-    """An empty cache for a model of this configuration."""
-    with TRANSFORMERS.fitting():  # older releases take no configuration
-        return DynamicCache(config=config)
-
-
-def _require_plain_layers(cache: Any) -> None:
-    """``ConfigError`` unless every layer keeps the keys and values of all tokens as they are."""
-    for index, layer in enumerate(cache.layers):
-        if type(layer) is not DynamicLayer:
+def _kinds_of(cache: Any) -> tuple[str, ...]:
+    """Name the class of each layer; raise ``ConfigError`` for one that kvlane cannot restore."""
+    kinds = tuple(type(layer).__name__ for layer in cache.layers)
+    for index, kind in enumerate(kinds):
+        if kind not in _KEEPS_ALL:
             raise ConfigError(
-                f"layer {index} of this cache is a {type(layer).__name__}; kvlane keeps those that "
-                f"hold all tokens unquantized (DynamicLayer)"
+                f"layer {index} of this cache is a {kind}; kvlane keeps {', '.join(_KEEPS_ALL)}"
             )
+    return kinds
 
 
 def _require_told_by_tokens(config: Any) -> None:

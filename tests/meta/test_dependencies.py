@@ -26,7 +26,7 @@ DISTRIBUTIONS = {
 """Import name -> distribution, where they differ."""
 
 EXTRAS = ("compression", "cuda", "etcd", "events", "hardware", "otel", "pcap", "pytest")
-ENGINES = {"lmcache", "sglang", "torch", "transformers", "vllm"}
+ENGINES = {"lmcache", "safetensors", "sglang", "torch", "transformers", "vllm"}
 """They import us, so they are there; none is ever installed for our sake."""
 
 

@@ -16,7 +16,7 @@ from transformers import (
     Gemma3Config,
     LlamaConfig,
     LlamaForCausalLM,
-    MistralConfig,
+    MambaConfig,
     PretrainedConfig,
     QuantizedCache,
     StaticCache,
@@ -81,7 +81,7 @@ def test_a_quantized_cache_is_refused_by_name() -> None:
 @pytest.mark.parametrize(
     ("config", "named"),
     [
-        (MistralConfig(**SIZES, sliding_window=16), "DynamicSlidingWindowLayer"),
+        (MambaConfig(dtype=torch.float32), "mamba has recurrent layers"),
         (T5Config(dtype=torch.float32), "t5"),
         # Row 5: tokens do not tell one image from another.
         (Gemma3Config(dtype=torch.float32), "image"),
@@ -91,7 +91,7 @@ def test_a_quantized_cache_is_refused_by_name() -> None:
             "dynamic positions",
         ),
     ],
-    ids=["sliding window", "encoder", "images", "dtype", "positions"],
+    ids=["untested states", "encoder", "images", "dtype", "positions"],
 )
 def test_a_model_whose_blocks_tokens_do_not_tell_is_refused(
     config: PretrainedConfig, named: str
