@@ -5,6 +5,7 @@ An exception would kill the calling SGLang thread, so every failure after the st
 
 from __future__ import annotations
 
+import copy
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
+from host_driver.integrations.inventory import Inventory, Notice
 from host_driver.integrations.naming import named_by_content, of_tenant
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_namespace import (
@@ -30,6 +32,7 @@ from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.sglang_settings import HiCacheSettings
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyStatus
+from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 
@@ -45,6 +48,7 @@ T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 _EPOCH_BYTES = 16
+_MEDIUM = "EXTERNAL"
 
 
 @dataclass(slots=True)
@@ -72,6 +76,16 @@ class KvlaneHiCache(HiCacheStorage):
         self._pools: dict[str, _Pool] = {}
         self._clearings, self._epoch = 0, ""
         self._link: AgentLink | None = None
+        self._inventory: Inventory | None = None
+        if self._settings.kv_events:
+            if not hasattr(HiCacheStorage, "take_kv_events"):
+                raise ConfigError("kv_events needs SGLang 1.0.1 or later; upgrade, or turn it off")
+            self.publishes_kv_events = True
+            # SGLang publishes a page once all shards have it. Equal ranks store only the first's.
+            config, ranks = storage_config, storage_config.tp_size
+            is_one = has_equal_ranks(config)
+            self.kv_event_shard_count = config.attn_cp_size * (1 if is_one else ranks)
+            self.kv_event_shard = config.tp_rank * config.attn_cp_size + config.attn_cp_rank
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Learn the page layout and connect. An unknown layout raises ``ConfigError``."""
@@ -86,6 +100,8 @@ class KvlaneHiCache(HiCacheStorage):
             deadline_ms=settings.deadline_ms,
         )
         self._add(PoolName.KV, pool)
+        if settings.kv_events:
+            self._inventory = Inventory(self._are_stored)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         """Add a further pool, for a model with several kinds of layers."""
@@ -105,11 +121,22 @@ class KvlaneHiCache(HiCacheStorage):
         self._clearings += 1
         is_shared = has_equal_ranks(self._config) and self._config.tp_size > 1
         self._epoch = str(self._clearings) if is_shared else os.urandom(_EPOCH_BYTES).hex()
+        if self._inventory is not None:
+            self._inventory.clear()
 
     def close(self) -> None:
         """End the connection; no transfer touches any pool when this returns."""
-        if self._link is not None:
-            self._link.close()
+        for each in (self._inventory, self._link):
+            if each is not None:
+                each.close()
+
+    def pending_kv_events(self) -> int:
+        """Return 1 if ``take_kv_events`` has events, or soon will, and else 0."""
+        return int(self._inventory is not None and self._inventory.is_busy)
+
+    def take_kv_events(self) -> list[Any]:
+        """Return an event for each page that the agent has gained or lost."""
+        return self._inventory.take_events() if self._inventory else []
 
     def batch_exists(self, keys: Sequence[str], extra_info: Any = None) -> int:
         """Return the length of the stored prefix, in pages."""
@@ -124,13 +151,13 @@ class KvlaneHiCache(HiCacheStorage):
         self, keys: Sequence[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
         """Retrieve pages into the host pool, and return each page's success."""
-        return self._fetch(PoolName.KV, keys, host_indices)
+        return self._announced(self._fetch(PoolName.KV, keys, host_indices), extra_info)
 
     def batch_set_v1(
         self, keys: Sequence[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
         """Store pages from the host pool, and return each page's success."""
-        return self._keep(PoolName.KV, keys, host_indices)
+        return self._announced(self._keep(PoolName.KV, keys, host_indices), extra_info)
 
     def batch_exists_v2(
         self, keys: Sequence[str], pool_transfers: Any = None, extra_info: Any = None
@@ -152,11 +179,13 @@ class KvlaneHiCache(HiCacheStorage):
 
     def batch_get_v2(self, transfers: Sequence[Any], extra_info: Any = None) -> dict[str, Any]:
         """``batch_get_v1`` for each of several pools."""
-        return {t.name: self._fetch(t.name, t.keys or (), t.host_indices) for t in transfers}
+        moved = {t.name: self._fetch(t.name, t.keys or (), t.host_indices) for t in transfers}
+        return self._announced(moved, extra_info)
 
     def batch_set_v2(self, transfers: Sequence[Any], extra_info: Any = None) -> dict[str, Any]:
         """``batch_set_v1`` for each of several pools."""
-        return {t.name: self._keep(t.name, t.keys or (), t.host_indices) for t in transfers}
+        moved = {t.name: self._keep(t.name, t.keys or (), t.host_indices) for t in transfers}
+        return self._announced(moved, extra_info)
 
     # Without "interface_v1", SGLang copies each page and calls the following methods.
 
@@ -213,6 +242,18 @@ class KvlaneHiCache(HiCacheStorage):
         return _Pool(
             pages, describe_pool(self._config, host_pool, pages.part_bytes, self._settings, group)
         )
+
+    def _announced(self, outcome: T, extra_info: Any) -> T:
+        """Offer the pages that SGLang has described for a transfer, and return its outcome."""
+        described = (getattr(extra_info, "extra_info", None) or {}).get("kv_event_metadata")
+        if self._inventory is not None and described:
+            self._inventory.offer({page.encode(): _notice(e) for page, e in described.items()})
+        return outcome
+
+    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
+        assert self._link is not None, "register_mem_pool_host comes first"
+        keys = self._keys(PoolName.KV, [name.decode() for name in names])
+        return _by_page(self._link.check(keys), len(names))
 
     def _add(self, name: str, pool: _Pool) -> None:
         assert self._link is not None, "the pool of keys and values comes first"
@@ -284,6 +325,15 @@ class KvlaneHiCache(HiCacheStorage):
         except Exception:
             _logger.exception("kvlane: a storage call of SGLang failed")
             return otherwise
+
+
+def _notice(stored: Any) -> Notice:
+    """Return a page's events. They name no owner, because routers skip owners unknown to them."""
+    from sglang.srt.disaggregation.kv_events import BlockRemoved  # slow, and seldom needed
+
+    stored = copy.copy(stored)
+    stored.medium = _MEDIUM
+    return Notice(stored, BlockRemoved(list(stored.block_hashes), _MEDIUM))
 
 
 def _is_trailing(transfer: Any) -> bool:

@@ -13,6 +13,9 @@ class HiCacheSettings(EngineSettings):
 
     OPTION = "--hicache-storage-backend-extra-config"
     FOR_ENGINE = ("backend_name", "module_path", "class_name", "interface_v1", "allocator")
+    SWITCHES = ("kv_events",)
 
     kv_dtype: str = ""
     """The element type, for a cache that SGLang keeps as raw bytes."""
+    kv_events: bool = False
+    """Have SGLang tell routers which pages the agent has."""
