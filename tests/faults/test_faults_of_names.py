@@ -49,17 +49,15 @@ with host_driver.connect_sync(sys.argv[1], namespace=Namespace(name="seeds")) as
 NAME_THINGS = """
 from types import SimpleNamespace
 from host_driver.integrations.lmcache.object_keys import KeyMaker
-from host_driver.integrations.vllm.scheduler import SchedulerSide
+from host_driver.integrations.vllm.groups import FULL, CacheGroup, CacheGroups
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 for rank in range(2):
     root = root_key(Namespace(model="small", tensor_rank=rank, tensor_size=2))
     chunk = dict(chunk_hash=bytes(32), model_name="small", object_group_id=0, cache_salt="")
     print(KeyMaker(root).keys_of([SimpleNamespace(kv_rank=rank, **chunk)])[0].tobytes().hex())
-    request = SimpleNamespace(lora_request=None, request_id="a", num_tokens=0, block_hashes=[b"h"])
-    side = SchedulerSide(None, [root], 4, 1.0, loads=False)
-    side.add(request)
-    print(adopted_key(root, side._tracked["a"].names(0, 1)[0]).hex())
+    (name,) = CacheGroups((CacheGroup(FULL, 4),), 4).names([b"h"], b"", 0, range(1))
+    print(adopted_key(root, name).hex())
 """
 GOLDEN = """\
 bff28bd54f28e28384a29053637c65fdc3a11af908d2a9a594944e3999d48984

@@ -5,8 +5,6 @@ Scheduler, loads and saves are those of vLLM's connector, before a real agent.
 
 from __future__ import annotations
 
-import threading
-
 import numpy as np
 import pytest
 
@@ -15,7 +13,7 @@ from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.vllm.plan import BlockRun
 from tests.support.driver_calls import frozen
 from tests.support.small_engine import SmallEngine
-from tests.support.vllm_requests import FakeRequest
+from tests.support.vllm_requests import FakeRequest, FakeStep
 from tests.support.waiting import wait_until
 
 MINE, THEIRS = [1, 2, 3, 4, 5], [11, 12, 13, 14, 15]
@@ -93,38 +91,21 @@ def test_a_page_counts_only_with_its_parts_in_all_pools(agent: EmulatedAgent) ->
         assert usable_prefix("kv", stored[0], {"side": PoolPresence(stored[1])}).pages == 2
 
 
-def test_blocks_of_a_preempted_request_are_not_read(agent: EmulatedAgent) -> None:
+def test_blocks_of_a_preempted_request_stay_held_until_they_are_saved(agent: EmulatedAgent) -> None:
     """vllm#52360, vllm-ascend#14055: blocks were saved when they were another request's."""
-    written = threading.Event()
-    with SmallEngine(agent.control, "preempted") as engine:
-        (rank,) = engine.ranks
-        names = prompt("first").block_hashes[:2]
-        rank.saver.begin(BlockRun("first", names, [1, 2]), lambda: assert_set(written))
-        rank.saver.give_up({"first"})
-        rank.cache.blocks[[1, 2]] = 0
-        written.set()
-        wait_until(lambda: rank.count("saves") == 1)
-        assert engine.promised(prompt("second")) == 0
-
-
-def assert_set(event: threading.Event) -> None:
-    assert event.wait(60)
-
-
-def test_blocks_that_were_given_back_may_change_before_the_agent_reads(
-    agent: EmulatedAgent,
-) -> None:
-    """vllm#52360: the store read the source of a save when the engine had used it again."""
-    with SmallEngine(agent.control, "given back") as engine:
-        (rank,) = engine.ranks
-        names, blocks = prompt("first").block_hashes[:2], rank.cache.blocks[[1, 2]].copy()
-        with frozen(agent.pid):
-            rank.saver.begin(BlockRun("first", names, [1, 2]), lambda: None)
-            wait_until(lambda: bool(rank.saver.take_read({"first"})))
-            rank.cache.blocks[[1, 2]] = 0
-        wait_until(lambda: rank.count("saves") == 1)
-        assert rank.load(BlockRun("second", names, [11, 12])) == set()
-        assert np.array_equal(rank.cache.blocks[[11, 12]], blocks)
+    with SmallEngine(agent.control, "preempted", ranks=2) as engine:
+        assert engine.promised(prompt("first")) == 0
+        (run,) = engine.scheduler.plan_step(FakeStep({"first": 17}, {"first": MINE})).saves
+        engine.scheduler.plan_step(FakeStep(preempted_req_ids={"first"}))
+        for rank in engine.ranks:
+            assert engine.pool.held == MINE[:4]
+            rank.saver.begin(run, lambda: None)
+            wait_until(lambda rank=rank: rank.saver.take_ended() == [run.ticket])
+            engine.scheduler.saves_ended([run.ticket])
+        assert engine.pool.held == []
+        second = prompt("second")
+        assert engine.load(second, THEIRS, engine.promised(second)) == [set(), set()]
+        assert arrived(engine, 4)
 
 
 def test_every_load_and_save_ends_once_when_the_agent_is_lost(agent: EmulatedAgent) -> None:
@@ -134,23 +115,23 @@ def test_every_load_and_save_ends_once_when_the_agent_is_lost(agent: EmulatedAge
         (rank,) = engine.ranks
         wait_until(lambda: rank.link.is_up)
         ended: list[str] = []
-        read: set[str] = set()
+        read: list[int] = []
 
         def all_have_ended() -> bool:
             ended.extend(rank.loader.take_ended())
-            read.update(rank.saver.take_read(()))
+            read.extend(rank.saver.take_ended())
             return len(ended) >= len(requests) and len(read) == len(requests)
 
         with frozen(agent.pid):
             for number, name in enumerate(requests):
-                run = BlockRun(name, [name.encode()], [number])
+                run = BlockRun(name, [name.encode()], [number], ticket=number)
                 rank.saver.begin(run, lambda: None)
                 rank.loader.begin([run], lambda: None)
-            read |= rank.saver.take_read(requests)
             wait_until(all_have_ended)
         assert sorted(ended) == requests
         assert rank.loader.take_missing() == set(range(8))
-        assert rank.loader.take_ended() == rank.saver.take_read(()) == set()
+        assert sorted(read) == list(range(8))
+        assert (rank.loader.take_ended(), rank.saver.take_ended()) == ({}, [])
 
 
 def test_a_prompt_is_looked_up_in_one_question_a_rank(agent: EmulatedAgent) -> None:
@@ -159,7 +140,7 @@ def test_a_prompt_is_looked_up_in_one_question_a_rank(agent: EmulatedAgent) -> N
     with SmallEngine(agent.control, "long", ranks=2) as engine:
         first, second = prompt("first", 4 * blocks + 1), prompt("second", 4 * blocks + 1)
         stored = engine.ask(lambda dpu: dpu.stats().store.stored)
-        engine.compute(first, range(blocks + 1))
+        engine.compute(first, range(1, blocks + 2))
         assert engine.ask(lambda dpu: dpu.stats().store.stored) == stored + 2 * blocks
         before = engine.ask(lambda dpu: sum(dpu.stats().commands.values()))
         assert engine.promised(second) == 4 * blocks

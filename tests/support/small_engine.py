@@ -18,13 +18,12 @@ from host_driver.integrations.naming import named_by_content
 from host_driver.integrations.vllm.copier import Copier
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.plan import BlockRun
-from host_driver.integrations.vllm.scheduler import SchedulerSide
 from host_driver.integrations.vllm.transfers import Loader, Saver
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 from tests.support.driver_calls import BLOCK
 from tests.support.memory_cache import MemoryCache
-from tests.support.vllm_requests import BLOCK_TOKENS, FakeRequest, FakeStep
+from tests.support.vllm_requests import FakePool, FakeRequest, FakeStep, new_side
 from tests.support.waiting import wait_until
 
 DEADLINE_MS = 60_000
@@ -87,7 +86,7 @@ class SmallRank:
     def _new_copier(self) -> Copier:
         staging = np.zeros((_STAGING_BLOCKS, BLOCK), np.uint8)
         self.link.register(staging)
-        return Copier(self.link, self.cache, self.root, staging, self.figures, self._deadline_s)
+        return Copier(self.link, [self.cache], [self.root], staging, self.figures, self._deadline_s)
 
 
 class SmallEngine:
@@ -116,8 +115,9 @@ class SmallEngine:
         ]
         self.ranks = [SmallRank(target, namespace, deadline_ms) for namespace in namespaces]
         self._asking = AgentLink(target, namespaces[0], deadline_ms=deadline_ms)
+        self.pool = FakePool()
         roots = [rank.root for rank in self.ranks]
-        self.scheduler = SchedulerSide(self._asking, roots, BLOCK_TOKENS, deadline_ms / 1e3)
+        self.scheduler = new_side(self._asking, roots, deadline_ms / 1e3, pool=self.pool)
 
     def promised(self, request: FakeRequest, local_tokens: int = 0) -> int:
         """Tokens that the scheduler is told it can load; it asks again until it is known."""
@@ -134,6 +134,7 @@ class SmallEngine:
         for run in plan.saves:
             for rank in self.ranks:
                 rank.save(run)
+                self.scheduler.saves_ended([run.ticket])
         return [block_id for run in plan.saves for block_id in run.block_ids]
 
     def load(self, request: FakeRequest, block_ids: Sequence[int], tokens: int) -> list[set[int]]:
@@ -141,7 +142,7 @@ class SmallEngine:
 
         The scheduler hears of all of them, as vLLM tells it.
         """
-        self.scheduler.allocated(request, block_ids, tokens)
+        self.scheduler.allocated(request, [block_ids], tokens)
         (run,) = self.scheduler.plan_step(FakeStep()).loads
         missing = [rank.load(run) for rank in self.ranks]
         self.scheduler.worker_reported(set().union(*missing), {request.request_id})

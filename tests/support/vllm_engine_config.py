@@ -25,6 +25,8 @@ def engine() -> Any:
             model="somebody/model",
             dtype="bfloat16",
             quantization=None,
+            use_mla=False,
+            get_total_num_kv_heads=lambda: 8,
             hf_config=ModelConfig(rope_theta=10_000, _commit_hash="c0ffee"),
         ),
         parallel_config=SimpleNamespace(
@@ -34,14 +36,17 @@ def engine() -> Any:
             prefill_context_parallel_size=1,
         ),
         cache_config=SimpleNamespace(
-            cache_dtype="auto", block_size=16, prefix_caching_hash_algo="sha256"
+            cache_dtype="auto",
+            block_size=16,
+            prefix_caching_hash_algo="sha256",
+            enable_prefix_caching=True,
         ),
     )
 
 
-def describe(engine: Any, cache: Any, **changes: Any) -> Namespace:
+def describe(engine: Any, cache: Any, settings: Any = None, **changes: Any) -> Namespace:
     """The namespace of one of its ranks."""
     known = {"engine_version": "1", "kernel": "CPU_ATTN vec", "num_layers": 4, "block_bytes": 64}
     ranks = {"pipeline_rank": 0, "tensor_rank": 0}
-    settings = ConnectorSettings(target="there:1")
+    settings = ConnectorSettings(target="there:1", **(settings or {}))
     return describe_rank(engine, cache, settings=settings, **{**known, **ranks, **changes})

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 
+from host_driver.integrations.vllm.groups import FULL, CacheGroup, CacheGroups
+from host_driver.integrations.vllm.held_blocks import HeldBlocks
+from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
 from kvlane.keys import adopted_key
 
 BLOCK_TOKENS = 4
+PLAIN = CacheGroups((CacheGroup(FULL, BLOCK_TOKENS),), BLOCK_TOKENS)
 
 
 @dataclass
@@ -36,11 +42,39 @@ class FakeRequest:
 class FakeBlocks:
     """Blocks of the requests of a step."""
 
-    by_request: dict[str, list[int]]
+    by_request: dict[str, Any]
+    boundary_state_offloads: dict[str, list[tuple[int, int, int]]]
 
-    def get_block_ids(self, request_id: str) -> tuple[list[int]]:
-        """Return the block ids of the only cache group."""
-        return (self.by_request[request_id],)
+    def get_block_ids(self, request_id: str) -> tuple[list[int], ...]:
+        """Return the block ids of each cache group; a list stands for the only one."""
+        tables = self.by_request[request_id]
+        return tables if isinstance(tables, tuple) else (tables,)
+
+
+class FakePool:
+    """vLLM's pool, with only the connector's references."""
+
+    def __init__(self) -> None:
+        self.blocks = [SimpleNamespace(ref_cnt=0) for _ in range(512)]
+
+    @property
+    def held(self) -> list[int]:
+        return [number for number, block in enumerate(self.blocks) if block.ref_cnt]
+
+    def touch(self, blocks: Iterable[Any]) -> None:
+        for block in blocks:
+            block.ref_cnt += 1
+
+    def free_blocks(self, blocks: Iterable[Any]) -> None:
+        for block in blocks:
+            assert block.ref_cnt > 0
+            block.ref_cnt -= 1
+
+
+def new_side(link, roots, deadline_s=60, *, groups=PLAIN, pool=None, **duties) -> SchedulerSide:
+    """A scheduler side with one worker for each root."""
+    held = HeldBlocks(pool or FakePool(), len(roots))
+    return SchedulerSide(StoredParts([(link, roots)]), groups, held, deadline_s, Duties(**duties))
 
 
 @dataclass
@@ -48,13 +82,14 @@ class FakeStep:
     """The scheduler's output for one step."""
 
     num_scheduled_tokens: dict[str, int] = field(default_factory=dict)
-    blocks: dict[str, list[int]] = field(default_factory=dict)
+    blocks: dict[str, Any] = field(default_factory=dict)
     preempted_req_ids: set[str] | None = None
+    states: dict[str, list[tuple[int, int, int]]] = field(default_factory=dict)
 
     @property
     def kv_connector_block_state(self) -> FakeBlocks:
         """Where the blocks lie."""
-        return FakeBlocks(self.blocks)
+        return FakeBlocks(self.blocks, self.states)
 
 
 class FakeLink:
@@ -75,6 +110,10 @@ class FakeLink:
         self.asked.append(len(chains[0]))
         found = [[key in self.stored for key in chain] + [False] for chain in chains]
         return np.array([chain.index(False) for chain in found])
+
+    def check(self, keys: Sequence[bytes]) -> Any:
+        """Which keys are there."""
+        return np.array([self.is_up and key in self.stored for key in keys])
 
     def close(self) -> None:
         """Nothing is open."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +14,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorHandshakeMetadata,
     KVConnectorMetadata,
     KVConnectorRole,
+    KVConnectorTransferResults,
+    KVConnectorWorkerMetadata,
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
@@ -24,14 +26,19 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
-from host_driver.integrations.vllm.describe import describe_rank
+from host_driver.integrations.vllm.announcer import Announcer
+from host_driver.integrations.vllm.describe import describe_rank, heads_of
+from host_driver.integrations.vllm.groups import groups_of
+from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
+from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import StepPlan
-from host_driver.integrations.vllm.scheduler import SchedulerSide, UncertainBlocks
+from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.worker import WorkerSide
 from kvlane.errors import ConfigError
+from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 
 _logger = logging.getLogger(__name__)
@@ -49,6 +56,21 @@ class RankMetadata(KVConnectorHandshakeMetadata):
     """The message that each worker sends to the scheduler at the start."""
 
     namespace: Namespace
+    roots: list[bytes]
+    """The root key of each part in which the rank stores a block."""
+    block_bytes: list[int]
+    """The bytes of a block of each group."""
+
+
+@dataclass
+class EndedSaves(KVConnectorWorkerMetadata):
+    """The message in which workers report their saves to the scheduler."""
+
+    tickets: list[int]
+
+    def aggregate(self, other: EndedSaves) -> EndedSaves:
+        """Add the report of another worker."""
+        return EndedSaves(self.tickets + other.tickets)
 
 
 @VLLM.complete
@@ -66,10 +88,14 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._salt = self._settings.salt.encode()
         self._scheduler: SchedulerSide | None = None
         self._worker: WorkerSide | None = None
-        self._namespace: Namespace | None = None
+        self._announcer: Announcer | None = None
+        self._rank: RankMetadata | None = None
+        self._gauges: dict[str, float] = {}
+        self._groups = groups_of(vllm_config, kv_cache_config)
         _require_stable_hashes(vllm_config.cache_config.prefix_caching_hash_algo)
         _have_lost_blocks_computed(transfer)
-        self._evict_blocks: Callable[[set[int]], None] | None = None
+        if not self._groups.is_plain:
+            self._settings.load_whole_blocks("only a waiting request of this model can fail a load")
         if self._settings.by_layer:
             _require_steps_in_turn(vllm_config)
 
@@ -88,28 +114,38 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     @VLLM.fitting()
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Learn the cache's layout, and connect."""
-        cache = PagedCache(kv_caches, self._kv_cache_config.num_blocks)
-        self._namespace = describe_rank(
+        engine, config, rank = (
             self._vllm_config,
             self._kv_cache_config,
+            get_tp_group().rank_in_group,
+        )
+        heads = heads_of(engine, config, rank) if self._settings.split_heads else range(0)
+        layers = [group.layer_names for group in config.kv_cache_groups]
+        caches = [
+            PagedCache(
+                {name: kv_caches[name] for name in names}, config.num_blocks, len(heads) or 1
+            )
+            for names in layers
+        ]
+        namespace = describe_rank(
+            engine,
+            config,
             settings=self._settings,
             engine_version=vllm.__version__,
-            kernel=_kernel_of(self._vllm_config, next(iter(kv_caches))),
-            num_layers=cache.num_layers,
-            block_bytes=cache.block_bytes,
+            kernel=", ".join(dict.fromkeys(_kernel_of(engine, names[0]) for names in layers)),
+            num_layers=sum(cache.num_layers for cache in caches),
+            block_bytes=caches[0].block_bytes,
             pipeline_rank=get_pp_group().rank_in_group,
-            tensor_rank=get_tp_group().rank_in_group,
+            tensor_rank=rank,
         )
-        root = self._root_of(self._namespace)
-        self._worker = WorkerSide(self._connect(self._namespace), cache, root, self._settings)
+        root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
+        roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
+        self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches])
+        self._worker = WorkerSide(self._connect(namespace), caches, roots, self._settings)
 
     def get_handshake_metadata(self) -> RankMetadata | None:
-        """Return this rank's namespace, for the scheduler."""
-        return RankMetadata(self._namespace) if self._namespace else None
-
-    def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
-        """Stop reading the blocks that this step overwrites."""
-        self._working().give_up(kv_connector_metadata.plan)
+        """Describe this rank's blocks to the scheduler."""
+        return self._rank
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:  # noqa: ARG002
         """Begin this step's loads."""
@@ -117,7 +153,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Wait until the model may use a layer."""
-        self._working().wait_for_layer(layer_name)
+        self._working().loads.wait_for_layer(layer_name)
 
     def save_kv_layer(
         self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: Any, **kwargs: Any
@@ -128,40 +164,51 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Begin this step's saves. vLLM leaves the blocks alone until we have read them."""
         self._working().begin_saves(self._get_connector_metadata().plan)
 
-    def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str], set[str]]:  # noqa: ARG002
-        """Return the finished requests whose blocks are free, and those whose loads have ended."""
-        return self._working().take_ended(self._get_connector_metadata().plan)
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:  # noqa: ARG002
+        """Return the requests whose loads have ended, and those that vLLM must compute whole."""
+        ended = self._working().loads.take_ended()
+        failed = {name for name, is_whole in ended.items() if not is_whole}
+        return KVConnectorTransferResults(
+            finished_recving=set(ended), failed_recving=set() if self._groups.is_plain else failed
+        )
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """Return the blocks that failed to load."""
-        return self._working().take_missing()
+        """Return the blocks that failed to load, if the blocks before them are of use."""
+        missing = self._working().loads.take_missing()
+        return missing if self._groups.is_plain else set()
+
+    def build_connector_worker_meta(self) -> EndedSaves | None:
+        """Report the saves that have ended."""
+        tickets = self._working().saver.take_ended()
+        return EndedSaves(tickets) if tickets else None
 
     # In the scheduler.
-
-    @VLLM.fitting()
-    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
-        """Remember how to evict blocks from vLLM's own prefix cache."""
-        super().bind_kv_cache_manager(kv_cache_manager)
-        self._evict_blocks = kv_cache_manager.evict_blocks
 
     @VLLM.fitting()
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: Mapping[tuple[int, int], RankMetadata]
     ) -> None:
         """Connect the scheduler, now that the namespaces of all workers are known."""
-        namespaces = [metadata[rank].namespace for rank in sorted(metadata)]
-        transfer = self._vllm_config.kv_transfer_config
-        # Under a policy, which needs TLS, a session sees only the keys of its own namespace.
-        apart = namespaces[1:] if self._settings.driver.tls_directory else []
-        self._scheduler = SchedulerSide(
-            self._connect(namespaces[0]),
-            [self._root_of(namespace) for namespace in namespaces],
-            self._vllm_config.cache_config.block_size,
-            self._settings.exchange_ms / 1e3,
+        ranks, settings = [metadata[rank] for rank in sorted(metadata)], self._settings
+        transfer, manager = self._vllm_config.kv_transfer_config, self._kv_cache_manager
+        roots: dict[Namespace, dict[bytes, None]] = {}
+        for rank in ranks:
+            # Under a policy, which needs TLS, a session sees only the keys of its own namespace.
+            seen_by = rank.namespace if settings.driver.tls_directory else ranks[0].namespace
+            roots.setdefault(seen_by, {}).update(dict.fromkeys(rank.roots))
+        parts = StoredParts([(self._connect(name), list(its)) for name, its in roots.items()])
+        if manager.block_pool.enable_kv_cache_events:
+            self._announcer = Announcer(parts, self._groups, manager)
+        duties = Duties(
             loads=transfer.is_kv_consumer,
             saves=transfer.is_kv_producer,
-            uncertain=self._new_uncertain_blocks(),
-            further_links=[self._connect(namespace) for namespace in apart],
+            uncertain=UncertainBlocks(manager.evict_blocks) if settings.by_layer else None,
+            block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
+            announce=self._announcer.offer if self._announcer else None,
+        )
+        held = HeldBlocks(manager.block_pool, len(ranks))
+        self._scheduler = SchedulerSide(
+            parts, self._groups, held, settings.exchange_ms / 1e3, duties
         )
 
     @VLLM.fitting()
@@ -181,31 +228,56 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
         if num_external_tokens:
-            (block_ids,) = blocks.get_block_ids()
-            self._scheduling().allocated(request, block_ids, num_external_tokens)
+            self._scheduling().allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     @VLLM.fitting()
     def build_connector_meta(self, scheduler_output: Any) -> KVConnectorMetadata:
         """Return the workers' plan for this step."""
+        if self._announcer:
+            self._announcer.follow_reset()
         return StepMetadata(self._scheduling().plan_step(scheduler_output))
 
     @VLLM.fitting()
     def update_connector_output(self, connector_output: Any) -> None:
-        """Process the workers' report of finished and failed loads."""
-        self._scheduling().worker_reported(
-            connector_output.invalid_block_ids, connector_output.finished_recving or set()
+        """Process the workers' report of loads and saves."""
+        side, told = self._scheduling(), connector_output
+        side.worker_reported(
+            told.invalid_block_ids, told.finished_recving or (), told.failed_recving or ()
         )
+        if told.kv_connector_worker_meta:
+            side.saves_ended(told.kv_connector_worker_meta.tickets)
+        counts = told.kv_connector_stats.data if told.kv_connector_stats else {}
+        if isinstance(told.kv_connector_stats, KvlaneStats) and counts.get("loads"):
+            ranks = self._vllm_config.parallel_config.world_size
+            side.gain.count_loads(counts["loaded_bytes"] / ranks, counts["load_seconds"] / ranks)
 
     @VLLM.fitting()
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        """Return whether vLLM must keep the request's blocks until they are saved."""
-        return self._scheduling().finished(request, block_ids[0]), None
+        """Save the request's last blocks. vLLM may free it: the saves hold their own blocks."""
+        self._scheduling().finished(request, block_ids)
+        return False, None
+
+    def has_pending_push_work(self) -> bool:
+        """Whether an idle engine must go on stepping, to release blocks or publish events."""
+        is_announcing = self._announcer is not None and self._announcer.inventory.is_busy
+        return is_announcing or bool(self._scheduler and self._scheduler.held)
+
+    def has_pending_block_frees(self) -> bool:
+        """Whether a request that lacks blocks should wait for saves, instead of preempting."""
+        return self._scheduling().held.will_free_some
+
+    @VLLM.fitting()
+    def take_events(self) -> Iterable[Any]:
+        """Return KV events for the blocks that the agent has gained and lost."""
+        return list(self._announcer.take_events()) if self._announcer else ()
 
     def reset_cache(self) -> bool:
         """Hide all stored blocks by changing the keys, in constant time."""
         self._scheduling().forget_all()
+        if self._announcer:
+            self._announcer.inventory.clear()
         return True
 
     # In both.
@@ -214,6 +286,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Return the counts since the last call."""
         half = self._scheduler or self._worker
         figures = half.figures.take() if half else {}
+        if self._scheduler and (gauges := self._scheduler.gain.gauges()) != self._gauges:
+            figures, self._gauges = figures | gauges, gauges
         return KvlaneStats(data=figures) if figures else None
 
     @classmethod
@@ -229,18 +303,17 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         labelnames: list[str],
         per_engine_labelvalues: dict[int, list[object]],
     ) -> KvlaneMetrics:
-        """Create the connector's Prometheus counters."""
+        """Create the connector's Prometheus metrics."""
         return KvlaneMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def shutdown(self) -> None:
         """Finish the pending saves, and close the connection."""
+        if self._announcer:
+            self._announcer.inventory.close()
         for half in (self._scheduler, self._worker):
             if half is not None:
                 half.close()
         self._scheduler = self._worker = None
-
-    def _root_of(self, namespace: Namespace) -> bytes:
-        return engine_root(namespace, self._salt, self._settings.driver.pipeline)
 
     def _connect(self, namespace: Namespace) -> AgentLink:
         settings = self._settings
@@ -251,12 +324,6 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             config=settings.driver,
             deadline_ms=settings.exchange_ms,
         )
-
-    def _new_uncertain_blocks(self) -> UncertainBlocks | None:
-        if not self._settings.by_layer:
-            return None
-        assert self._evict_blocks is not None, "vLLM binds its cache before the handshake"
-        return UncertainBlocks(self._evict_blocks)
 
     def _scheduling(self) -> SchedulerSide:
         assert self._scheduler is not None, "vLLM completes the handshake before any request"

@@ -6,7 +6,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink, unbroken
 from host_driver.integrations.vllm.figures import Figures
+from host_driver.integrations.vllm.plan import BlockRun
 from kvlane.keys import adopted_key
 
 _logger = logging.getLogger(__name__)
@@ -39,37 +40,47 @@ class Copier:
     """The resources of one copy thread."""
 
     link: AgentLink
-    cache: Cache
-    root: bytes
-    """This rank's root key."""
+    caches: Sequence[Cache]
+    """One for each group."""
+    roots: Sequence[bytes]
+    """The root keys of the equal parts in which this rank stores a block."""
     staging: NDArray[np.uint8]
-    """This thread's registered memory, with one row per block."""
+    """This thread's registered memory, which holds at least one block of any group."""
     figures: Figures
     deadline_s: float
     """No part of a transfer starts later than this after the transfer was queued."""
     clock_s: Callable[[], float] = time.monotonic
 
     def keys(self, names: Iterable[bytes]) -> list[bytes]:
-        """The keys of blocks of this rank."""
-        return [adopted_key(self.root, name) for name in names]
+        """The keys of this rank's parts of blocks."""
+        return [adopted_key(root, name) for name in names for root in self.roots]
 
-    def retrieve(self, keys: list[bytes], rows: NDArray[np.uint8]) -> int:
+    def parts(self, run: BlockRun) -> Iterator[tuple[slice, NDArray[np.uint8]]]:
+        """Cut a run into what the staging holds at once; yield the positions and their rows."""
+        block_bytes, memory = self.caches[run.group].block_bytes, self.staging.reshape(-1)
+        at_once = len(memory) // block_bytes
+        for start in range(0, len(run.names), at_once):
+            count = min(at_once, len(run.names) - start)
+            yield slice(start, start + count), memory[: count * block_bytes].reshape(count, -1)
+
+    def retrieve(self, names: list[bytes], rows: NDArray[np.uint8]) -> int:
         """Retrieve blocks into ``rows``, and count those before the first miss."""
-        nothing = np.zeros(len(keys), np.bool_)
-        found = self.link.call(lambda dpu: dpu.retrieve(keys, rows).ok, nothing)
-        return unbroken(found)
+        keys = self.keys(names)
+        result = self.link.call(lambda dpu: dpu.retrieve(keys, rows.reshape(len(keys), -1)), None)
+        return 0 if result is None else unbroken(result.ok) // len(self.roots)
 
-    def store(self, keys: list[bytes], rows: NDArray[np.uint8]) -> int:
+    def store(self, names: list[bytes], rows: NDArray[np.uint8]) -> int:
         """Store ``rows``, and count the blocks that the agent now has."""
-        nothing = np.zeros(len(keys), np.bool_)
-        return int(np.count_nonzero(self.link.call(lambda dpu: dpu.store(keys, rows).ok, nothing)))
+        keys = self.keys(names)
+        kept = self.link.store(keys, rows.reshape(len(keys), -1))
+        return int(kept.reshape(len(names), -1).all(axis=1).sum())
 
-    def count_loads(self, loads: int, loaded: int, missing: int, begun: float) -> None:
+    def count_loads(self, loads: int, loaded: int, missing: int, nbytes: int, begun: float) -> None:
         """Count ``loads`` requests, whose loading started at the time ``begun``."""
         self.figures.add(
             loads=loads,
             loaded_blocks=loaded,
-            loaded_bytes=loaded * self.cache.block_bytes,
+            loaded_bytes=nbytes,
             missing_blocks=missing,
             load_seconds=self.clock_s() - begun,
         )

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.naming import files_digest, named_by_content
+from host_driver.integrations.vllm.groups import STATE, CacheGroups, groups_of, spec_of
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
 _IGNORED_FIELDS = ("_name_or_path", "transformers_version")
 """Configuration fields that do not identify the model."""
-_FULL_ATTENTION = {"FullAttentionManager", "FullAttentionSpec", "MLAAttentionSpec"}
-"""vLLM's names for groups that keep all of a request's blocks. Subclasses may free some."""
 _BY_LONGEST_PROMPT = '"longrope"'
 """A position encoding whose factors vLLM selects by ``--max-model-len``."""
 
@@ -33,9 +35,12 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
     tensor_rank: int,
 ) -> Namespace:
     """Describe a rank from vLLM's configuration, its cache configuration and attention kernel."""
-    _require_known_form(engine, cache)
-    model, parallel = engine.model_config, engine.parallel_config
-    spec = _spec_of(cache.kv_cache_groups[0])
+    groups, model, parallel = groups_of(engine, cache), engine.model_config, engine.parallel_config
+    pairs = zip(groups.each, cache.kv_cache_groups, strict=True)
+    attention = [spec_of(group) for each, group in pairs if each.kind != STATE]
+    if len(attention) < len(groups.each) and (step := quantiser_of(settings.driver.pipeline)):
+        raise ConfigError(f"{step} cannot quantise recurrent states; remove it from pipeline")
+    spec = attention[0] if attention else SimpleNamespace(dtype="", num_kv_heads=0, head_size=0)
     described = Namespace(
         model=Path(model.model).name if Path(model.model).exists() else model.model,
         weights_version=weights_of(model, settings.weights_version),
@@ -53,6 +58,17 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
         pipeline_size=parallel.pipeline_parallel_size,
         engine_key_format=f"vllm {engine_version} {engine.cache_config.prefix_caching_hash_algo}",
     )
+    if not groups.is_plain:
+        described = replace(described, block_bytes=0, group=_group_digest(groups, cache))
+    if settings.split_heads:
+        described = replace(
+            described,
+            layout=f"{described.layout}/by head",
+            block_bytes=described.block_bytes // len(heads_of(engine, cache, tensor_rank)),
+            num_kv_heads=1,
+            tensor_rank=0,
+            tensor_size=1,
+        )
     return named_by_content("vllm", described)
 
 
@@ -76,30 +92,24 @@ def weights_of(model: Any, named: str) -> str:
     return f"{weights}/{form.hexdigest()}"
 
 
-def _spec_of(group: Any) -> Any:
-    """Return the cache specification of a group's first layer."""
-    # From vLLM 0.35 on, the group holds the per-layer specifications itself.
-    holder = group if hasattr(group, "kv_cache_specs") else group.kv_cache_spec
-    by_layer = getattr(holder, "kv_cache_specs", None)
-    return next(iter(by_layer.values())) if by_layer else holder
+def heads_of(engine: Any, cache: Any, tensor_rank: int) -> range:
+    """Return a rank's KV heads, or raise ``ConfigError`` if its blocks cannot be split by them."""
+    model, ranks = engine.model_config, engine.parallel_config.tensor_parallel_size
+    total = 1 if model.use_mla else model.get_total_num_kv_heads()
+    count, first = max(total // ranks, 1), tensor_rank * total // ranks
+    for group in cache.kv_cache_groups:
+        if getattr(spec := spec_of(group), "num_kv_heads", None) != count:
+            raise ConfigError(
+                f"split_heads needs {count} KV heads in each layer of a rank, but "
+                f"{group.layer_names[0]} has a {type(spec).__name__} without them; turn it off"
+            )
+    return range(first, first + count)
 
 
-def _kind_of(group: Any) -> str:
-    """vLLM's own name for how a group's blocks are kept."""
-    # From vLLM 0.35 on, only the manager distinguishes windows from full attention.
-    manager = getattr(group, "manager_cls", None)
-    return manager.__name__ if manager else type(_spec_of(group)).__name__
-
-
-def _require_known_form(engine: Any, cache: Any) -> None:
-    """Refuse any cache but one group of full attention without context parallelism."""
-    kinds = [_kind_of(group) for group in cache.kv_cache_groups]
-    if len(kinds) != 1 or kinds[0] not in _FULL_ATTENTION:
-        raise ConfigError(
-            f"this model's KV cache consists of {', '.join(kinds) or 'nothing'}; kvlane knows "
-            f"models with one kind of full attention. Where windows are the reason, "
-            f"--disable-hybrid-kv-cache-manager makes them one kind"
-        )
-    parallel = engine.parallel_config
-    if parallel.decode_context_parallel_size > 1 or parallel.prefill_context_parallel_size > 1:
-        raise ConfigError("kvlane does not know blocks that are split over context-parallel ranks")
+def _group_digest(groups: CacheGroups, cache: Any) -> str:
+    """Hash which layers each group has, and the form of the states."""
+    told = [
+        (each, group.layer_names, [getattr(spec_of(group), n, 0) for n in ("shapes", "dtypes")])
+        for each, group in zip(groups.each, cache.kv_cache_groups, strict=True)
+    ]
+    return blake2b(json.dumps(told, default=str).encode(), digest_size=8).hexdigest()

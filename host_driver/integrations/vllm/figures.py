@@ -1,4 +1,4 @@
-"""The connector's counters."""
+"""The connector's counters and gauges."""
 
 from __future__ import annotations
 
@@ -15,9 +15,16 @@ FIGURES = {
     "saves": "Runs of blocks that were to be saved.",
     "saved_blocks": "Blocks that the agent has because of this engine, or had already.",
     "saved_bytes": "Bytes of those blocks.",
-    "dropped_blocks": "Blocks that were not saved: taken back, too late, or refused.",
+    "dropped_blocks": "Blocks that were not saved: too late, or refused.",
+    "declined_tokens": "Stored tokens that were computed, because that was faster.",
 }
 """Each counter's name and help text."""
+GAUGES = {
+    "load_bytes_per_second": "Recent rate at which one rank loads.",
+    "prefill_tokens_per_second": "Recent rate at which the engine computes prompts.",
+    "saved_seconds": "Time to compute all loaded tokens at that rate, less the time of the loads.",
+}
+"""Each gauge's name and help text."""
 
 
 class Figures:

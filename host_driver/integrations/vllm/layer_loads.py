@@ -42,7 +42,8 @@ class LayerLoader:
         """``layers`` maps names to positions in a block. ``verifies`` turns checksums on."""
         self._copier, self._layers, self._verifies = copier, layers, verifies
         self._num_layers = max(layers.values()) + 1
-        self._layer_bytes = copier.cache.block_bytes // self._num_layers
+        (self._cache,) = copier.caches
+        self._layer_bytes = self._cache.block_bytes // self._num_layers
         self._news = threading.Condition()
         self._there = self._num_layers
         """Layers that the step may use, counted from the first."""
@@ -66,9 +67,9 @@ class LayerLoader:
         # A layer without a KV cache does not wait.
         self._wait_for(self._layers.get(name, -1))
 
-    def take_ended(self) -> set[str]:
+    def take_ended(self) -> dict[str, bool]:
         """Return no requests, because none waits outside its step."""
-        return set()
+        return {}
 
     def take_missing(self) -> set[int]:
         """Wait for the last layer, and return the blocks that failed to load."""
@@ -94,7 +95,8 @@ class LayerLoader:
         finally:
             missing = np.delete(wanted.block_ids, there).tolist()
             self._tell(self._num_layers, missing)
-            self._copier.count_loads(wanted.loads, len(there), len(missing), begun)
+            nbytes = len(there) * self._cache.block_bytes
+            self._copier.count_loads(wanted.loads, len(there), len(missing), nbytes, begun)
 
     def _fetch(self, wanted: _Wanted) -> NDArray[np.intp]:
         """Load all layers, and return the positions of the complete blocks."""
@@ -126,7 +128,7 @@ class LayerLoader:
             rows = staging[: len(part) * nbytes].reshape(len(part), nbytes)
             ok = self._retrieve(wanted, part, rows, first)
             block_ids = wanted.block_ids[part[ok]].tolist()
-            self._copier.cache.scatter(rows[ok], block_ids, first)
+            self._cache.scatter(rows[ok], block_ids, first)
             came.append(part[ok])
         return np.concatenate(came)
 

@@ -1,6 +1,7 @@
-"""Presents one worker's KV cache as blocks of bytes, for any order of its axes.
+"""Presents one group of a worker's KV cache as blocks of bytes, for any order of its axes.
 
-vLLM has one strided tensor per layer. A kvlane block is the concatenation of all its layers.
+vLLM has one strided tensor per layer. A kvlane block is the concatenation of all its layers, or
+with split heads that of all its heads, each with all layers.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from kvlane.errors import ConfigError
 class PagedCache:
     """Copies blocks out of the cache and into it. Thread-safe."""
 
-    def __init__(self, layers: Mapping[str, torch.Tensor], num_blocks: int) -> None:
-        """Raise ``ConfigError`` if a layer has an unsupported layout."""
+    def __init__(self, layers: Mapping[str, torch.Tensor], num_blocks: int, heads: int = 1) -> None:
+        """``heads`` puts so many KV heads apart. Raise ``ConfigError`` for an unknown layout."""
         # Layers that share their cache with another come with the same tensor.
         by_address = {tensor.data_ptr(): (name, tensor) for name, tensor in layers.items()}
         addresses = sorted(by_address)
@@ -43,9 +44,11 @@ class PagedCache:
         self.device = first.device
         storage = first.untyped_storage()
         octets = torch.empty(0, dtype=torch.uint8, device=first.device).set_(storage)
+        # A layer's bytes are runs of one head each, in which the heads take turns.
+        run = self.layer_bytes if heads == 1 else _run_bytes(*ordered[0], heads)
         blocks = octets.as_strided(
-            (num_blocks, self.num_layers, self.layer_bytes),
-            (stride, steps.pop() if steps else self.layer_bytes, 1),
+            (num_blocks, heads, self.num_layers, self.layer_bytes // (heads * run), run),
+            (stride, run, steps.pop() if steps else self.layer_bytes, heads * run, 1),
             first.data_ptr() - storage.data_ptr(),
         )
         # Copy with numpy on a CPU, because torch's thread pools would take cores from the model.
@@ -78,15 +81,26 @@ class PagedCache:
     ) -> None:
         """Copy rows into blocks from ``first_layer`` on, and wait for the copy."""
         layered = self._layered(rows)
-        layers = slice(first_layer, first_layer + layered.shape[1])
+        layers = slice(first_layer, first_layer + layered.shape[2])
         for row, block_id in zip(layered, block_ids, strict=True):
-            self._blocks[block_id, layers] = row
+            self._blocks[block_id, :, layers] = row
         self.written()()
 
     def _layered(self, rows: NDArray[np.uint8]) -> Any:
-        """View rows with a layer axis, in the same array library as the cache."""
-        layered = rows.reshape(len(rows), rows.shape[1] // self.layer_bytes, self.layer_bytes)
+        """View rows with the cache's axes, in its array library."""
+        _, heads, _, *runs = self._blocks.shape
+        layered = rows.reshape(len(rows), heads, rows.shape[1] // self.layer_bytes, *runs)
         return layered if isinstance(self._blocks, np.ndarray) else torch.from_numpy(layered)
+
+
+def _run_bytes(name: str, tensor: Any, heads: int) -> int:
+    """Return the adjacent bytes of one head, in a tensor [block, head, token, content]."""
+    if tensor.ndim != 4 or tensor.shape[1] != heads:
+        raise ConfigError(
+            f"the KV cache of {name} has the shape {tuple(tensor.shape)}, without an axis for its "
+            f"{heads} heads; turn split_heads off"
+        )
+    return int(tensor.stride()[1] * tensor.element_size())
 
 
 def _block_shape(name: str, tensor: Any, num_blocks: int) -> tuple[int, int]:

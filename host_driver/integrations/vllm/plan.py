@@ -7,13 +7,16 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class BlockRun:
-    """Consecutive blocks of one request."""
+    """Blocks of one request and one group."""
 
     request_id: str
     names: list[bytes]
     """The blocks' rank-independent names, from which each rank derives its keys."""
     block_ids: list[int]
     """The blocks' positions in vLLM's cache."""
+    group: int = 0
+    ticket: int = 0
+    """The number by which each worker reports the end of a save."""
 
 
 @dataclass(slots=True)
@@ -21,8 +24,5 @@ class StepPlan:
     """The work that a step begins."""
 
     loads: list[BlockRun] = field(default_factory=list)
+    """A request's runs are adjacent."""
     saves: list[BlockRun] = field(default_factory=list)
-    preempted: set[str] = field(default_factory=set)
-    """Requests whose blocks belong to other requests from this step on."""
-    finished: set[str] = field(default_factory=set)
-    """Requests whose blocks vLLM frees once the workers report them as read."""

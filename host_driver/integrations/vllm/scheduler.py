@@ -8,29 +8,36 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.naming import files_digest
 from host_driver.integrations.vllm.figures import Figures
+from host_driver.integrations.vllm.gain import Gain
+from host_driver.integrations.vllm.groups import STATE, CacheGroups
+from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
+from host_driver.integrations.vllm.lookup import Names, StoredParts, longest_hit
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
-from kvlane.keys import adopted_key
 
 _ANSWER_WAIT_S = 0.002
 """The wait for a lookup, ten times its usual time. A later answer is used in a later step."""
-
 _EPOCH_BYTES = 16
+_NULL_BLOCK = 0
+"""vLLM's block for positions that hold no data, such as those before a window."""
+
+BlockTables = Sequence[Sequence[int]]
+"""A request's block ids, by group and position."""
 
 _logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _Tracked:
-    """One request, from its arrival to its end."""
+    """One request, from its arrival to its end. All counts are tokens."""
 
     request: Any
     suffix: bytes
@@ -39,69 +46,27 @@ class _Tracked:
     due: float
     """The lookup's deadline."""
     stored: int | None = None
-    """The length of the stored prefix in blocks; None while the lookup runs."""
+    """The length of the hit; None while the lookup runs."""
     planned: int = 0
-    """The number of leading blocks that are stored or planned to be saved."""
+    """The length of the prefix that is stored or planned to be saved."""
     local: int = 0
-    """The number of blocks in vLLM's own cache at the last query."""
+    """The length of the hit in vLLM's own cache at the last query."""
     loading: list[int] = field(default_factory=list)
     """The ids of the blocks being loaded, which follow the local ones."""
-    is_read: bool = False
-    """Whether a save may be reading its blocks."""
-
-    def names(self, start: int, end: int) -> list[bytes]:
-        """Return the rank-independent names of a range of blocks."""
-        return [block_hash + self.suffix for block_hash in self.request.block_hashes[start:end]]
 
 
-class _Loading(NamedTuple):
-    """A request that is computed while its blocks load."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Duties:
+    """The optional work of a scheduler side."""
 
-    first: int
-    """The index of the first loading block."""
-    name: bytes
-    """vLLM's hash of that block."""
-    block_ids: Sequence[int]
-    """All blocks of the request."""
-
-
-class UncertainBlocks:
-    """Blocks that the next or the running step uses before their load has succeeded.
-
-    vLLM adds blocks to its prefix cache when it allocates them, and keeps them after a failed load.
-    Another request that hit them would generate and store wrong results.
-    """
-
-    def __init__(self, evict: Callable[[set[int]], None]) -> None:
-        """``evict`` removes blocks from vLLM's prefix cache; running requests keep them."""
-        self._evict = evict
-        self._coming: list[_Loading] = []
-        self._under_way: list[_Loading] = []
-
-    def add(self, request: Any, first: int, block_ids: Sequence[int]) -> None:
-        """Record that the next step loads a request's blocks from index ``first`` on."""
-        self._coming.append(_Loading(first, request.block_hashes[first], block_ids))
-
-    def are_found_by(self, request: Any, found: int) -> bool:
-        """Whether a request's ``found`` local blocks include an uncertain one."""
-        # Equal hashes mean equal prefixes.
-        return any(
-            loading.first < found and request.block_hashes[loading.first] == loading.name
-            for loading in self._coming
-        )
-
-    def begin_step(self) -> None:
-        """Make the next step the running one; all earlier steps have ended."""
-        self._under_way, self._coming = self._coming, []
-
-    def settle(self, missing: Collection[int]) -> None:
-        """Evict each request's blocks from its first missing one on."""
-        for loading in self._under_way:
-            gaps = (i for i, block_id in enumerate(loading.block_ids) if block_id in missing)
-            first = next(gaps, None)
-            if first is not None:
-                # The blocks stay in the prefix cache even if their request has ended.
-                self._evict(set(loading.block_ids[first:]))
+    loads: bool = True
+    saves: bool = True
+    uncertain: UncertainBlocks | None = None
+    """Given when blocks load layer by layer."""
+    block_bytes: Sequence[int] = ()
+    """One rank's bytes in a block of each group. Given if slow loads are to be declined."""
+    announce: Callable[[Any, bytes, int, range], None] | None = None
+    """Takes a request, its suffix, a group and the positions of blocks that may be stored."""
 
 
 class SchedulerSide:
@@ -109,32 +74,25 @@ class SchedulerSide:
 
     def __init__(
         self,
-        link: AgentLink,
-        roots: Sequence[bytes],
-        block_tokens: int,
+        parts: StoredParts,
+        groups: CacheGroups,
+        held: HeldBlocks,
         deadline_s: float,
-        *,
-        loads: bool = True,
-        saves: bool = True,
-        uncertain: UncertainBlocks | None = None,
-        further_links: Sequence[AgentLink] = (),
+        duties: Duties = Duties(),
     ) -> None:
-        """``roots`` has every rank's root key, and ``deadline_s`` limits a lookup with its
-        queueing. ``uncertain`` is given when blocks load layer by layer. ``further_links``
-        has one link for each rank but the first, if ``link`` cannot see their keys."""
-        self._links, self._block_tokens = [link, *further_links], block_tokens
-        self._roots = [[root] for root in roots] if further_links else [list(roots)]
-        """For each link, the roots that it looks up."""
-        self._deadline_s = deadline_s
-        self._loads, self._saves, self._uncertain = loads, saves, uncertain
+        """``deadline_s`` limits a lookup with its queueing."""
+        self._parts, self._groups, self.held = parts, groups, held
+        self._deadline_s, self._duties, self._uncertain = deadline_s, duties, duties.uncertain
         self._asking = ThreadPoolExecutor(1, thread_name_prefix="kvlane-match")
         self._tracked: dict[str, _Tracked] = {}
         self._plan = StepPlan()
+        self._saving: dict[int, tuple[_Tracked, int, range]] = {}
+        """The request, group and positions of each unfinished save, by ticket."""
         self._patience_s = _ANSWER_WAIT_S
         """The wait left in this step. After one timeout, other lookups are not waited for."""
         self._epoch = b""
         self._adapters: dict[str, bytes] = {}
-        self.figures = Figures()
+        self.figures, self.gain = Figures(), Gain()
 
     def add(self, request: Any) -> None:
         """Track a new request and start its lookup."""
@@ -143,9 +101,12 @@ class SchedulerSide:
         suffix = self._adapter(request.lora_request) + self._epoch
         tracked = _Tracked(request, suffix, Future(), time.monotonic() + self._deadline_s)
         self._tracked[request.request_id] = tracked
-        names = tracked.names(0, self._loadable_blocks(request))
-        if names and self._loads and not _wants_all_computed(request):
-            tracked.answer = self._asking.submit(self._ask, names)
+        # The last token must be computed to know the next.
+        most = min(request.num_tokens - 1, self._hashed_tokens(request))
+        most -= most % self._groups.hit_tokens
+        if most > 0 and self._duties.loads and not _wants_all_computed(request):
+            names = partial(self._groups.names, list(request.block_hashes), suffix)
+            tracked.answer = self._asking.submit(self._ask, names, most)
         else:
             tracked.stored = 0
 
@@ -153,88 +114,90 @@ class SchedulerSide:
         """Count the loadable tokens after the local ones. None makes vLLM ask again later."""
         self.add(request)
         tracked = self._tracked[request.request_id]
-        if tracked.stored is None:
-            is_late = time.monotonic() > tracked.due
-            wait([tracked.answer], 0 if is_late else self._patience_s)
-            if tracked.answer.done():
-                tracked.stored = tracked.planned = tracked.answer.result()
-            elif is_late:
-                tracked.answer.cancel()
-                tracked.stored = 0
-            else:
-                self._patience_s = 0.0
-                return None
-        tracked.local = local_tokens // self._block_tokens
-        if self._uncertain and self._uncertain.are_found_by(request, tracked.local):
+        if tracked.stored is None and not self._await_answer(tracked):
             return None
-        blocks = min(tracked.stored, self._loadable_blocks(request)) - tracked.local
-        return max(blocks, 0) * self._block_tokens
+        tracked.local, end = local_tokens, tracked.stored or 0
+        local_blocks = local_tokens // self._groups.hit_tokens
+        if self._uncertain and self._uncertain.are_found_by(request, local_blocks):
+            return None
+        if end > local_tokens and self._is_too_slow(local_tokens, end):
+            self.figures.add(declined_tokens=end - local_tokens)
+            tracked.stored = end = 0
+        return max(end - local_tokens, 0)
 
-    def allocated(self, request: Any, block_ids: Sequence[int], external_tokens: int) -> None:
+    def allocated(self, request: Any, tables: BlockTables, external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
         if not external_tokens:
             return
         tracked = self._tracked[request.request_id]
-        end = tracked.local + external_tokens // self._block_tokens
-        tracked.loading = list(block_ids[tracked.local : end])
-        names = tracked.names(tracked.local, end)
-        self._plan.loads.append(BlockRun(request.request_id, names, tracked.loading))
+        tracked.loading = []
+        for group, blocks in enumerate(self._needed(tracked.local, external_tokens)):
+            block_ids = list(tables[group][blocks.start : blocks.stop])
+            tracked.loading += block_ids
+            names = self._names(tracked, group, blocks)
+            self._plan.loads.append(BlockRun(request.request_id, names, block_ids, group))
+        self.gain.loaded_tokens += external_tokens
         if self._uncertain:
-            self._uncertain.add(request, tracked.local, block_ids)
+            self._uncertain.add(request, tracked.local // self._groups.hit_tokens, tables[0])
 
     def plan_step(self, output: Any) -> StepPlan:
         """Return the workers' plan for the step that vLLM has just scheduled."""
         for request_id in output.preempted_req_ids or ():
-            self._plan.preempted.add(request_id)
+            self.gain.count_computed(request_id, 0, has_left=True)
             if tracked := self._tracked.get(request_id):
-                tracked.planned, tracked.is_read = tracked.stored or 0, False
                 tracked.loading = []
         block_state = output.kv_connector_block_state
+        step_tokens = sum(output.num_scheduled_tokens.values())
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._tracked[request_id]
-            if self._uncertain:
-                # A failed load makes this step's results wrong, so the next step saves them.
-                computed = _certain_tokens(tracked.request)
-            else:
-                computed = tracked.request.num_computed_tokens + tokens
-            if self._full_blocks(tracked, computed) > tracked.planned:
-                (block_ids,) = block_state.get_block_ids(request_id)
-                self._save(tracked, computed, block_ids)
+            start, certain = tracked.request.num_computed_tokens, _certain_tokens(tracked.request)
+            self.gain.count_computed(request_id, certain)
+            self.gain.count_scheduled(request_id, start, tracked.request.num_tokens, step_tokens)
+            # A failed load by layer makes this step's results wrong, so the next step saves them.
+            computed = certain if self._uncertain else start + tokens
+            self._save_up_to(tracked, computed, partial(block_state.get_block_ids, request_id))
+        for request_id, offers in block_state.boundary_state_offloads.items():
+            if request_id in self._tracked and self._duties.saves:
+                self._save_states(self._tracked[request_id], offers)
         if self._uncertain:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
         self._patience_s = _ANSWER_WAIT_S
         return plan
 
-    def worker_reported(self, missing: set[int], ended: set[str]) -> None:
-        """Record the blocks that failed to load, and the requests whose loads have ended."""
+    def worker_reported(
+        self, missing: Collection[int], ended: Collection[str], failed: Collection[str] = ()
+    ) -> None:
+        """Record the blocks that failed to load, the requests whose loads have ended, and those
+        among them that vLLM computes from their start."""
         if not missing and not ended:
             return
         if self._uncertain:
             self._uncertain.settle(missing)
-        for tracked in self._tracked.values():
+        for request_id, tracked in self._tracked.items():
             if not tracked.loading:
                 continue
             gaps = [i for i, block_id in enumerate(tracked.loading) if block_id in missing]
-            if gaps:
+            if gaps or request_id in failed:
                 # Never promise a lost block again. Ranks may report their gaps separately.
-                first = min(tracked.stored or 0, tracked.local + gaps[0])
-                tracked.stored = tracked.planned = first
-            if tracked.request.request_id in ended:
+                arrived = tracked.local + gaps[0] * self._groups.hit_tokens if gaps else 0
+                promised = tracked.stored or 0
+                tracked.stored = tracked.planned = min(promised, arrived)
+                self.gain.loaded_tokens -= max(promised - max(arrived, tracked.local), 0)
+            if request_id in ended:
                 tracked.loading = []
 
-    def finished(self, request: Any, block_ids: Sequence[int]) -> bool:
-        """Forget a request. Return True if the workers still have to read its blocks."""
+    def saves_ended(self, tickets: Iterable[int]) -> None:
+        """Record the end of saves in one worker; a ticket appears once for each."""
+        for ticket in self.held.release(tickets):
+            self._announce(*self._saving.pop(ticket))
+
+    def finished(self, request: Any, tables: BlockTables) -> None:
+        """Save a request's last blocks, and forget it."""
+        self.gain.count_computed(request.request_id, _certain_tokens(request), has_left=True)
         tracked = self._tracked.pop(request.request_id, None)
-        if tracked is None or (tracked.loading and not self._uncertain):
-            # A load that goes on holds the blocks already, and they must not be freed twice.
-            return False
-        computed = _certain_tokens(request)
-        if self._full_blocks(tracked, computed) > tracked.planned:
-            self._save(tracked, computed, block_ids)
-        if tracked.is_read:
-            self._plan.finished.add(request.request_id)
-        return tracked.is_read
+        if tracked is not None and (self._uncertain or not tracked.loading):
+            self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
 
     def forget_all(self) -> None:
         """Hide all stored blocks, because the weights may have changed.
@@ -248,40 +211,87 @@ class SchedulerSide:
     def close(self) -> None:
         """End the connection."""
         self._asking.shutdown(cancel_futures=True)
-        for link in self._links:
-            link.close()
+        self._parts.close()
 
-    def _ask(self, names: list[bytes]) -> int:
-        def match(link: AgentLink, roots: list[bytes]) -> int:
-            chains = [[adopted_key(root, name) for name in names] for root in roots]
-            return link.call(lambda dpu: int(dpu.match_each(chains).min()), 0)
-
+    def _ask(self, names: Names, most_tokens: int) -> int:
         try:
-            # A block is usable only if every rank has its part.
-            found = min(map(match, self._links, self._roots))
+            found = longest_hit(self._parts, self._groups, names, most_tokens)
         except Exception:
             # An exception in the future would crash vLLM's scheduler.
             _logger.exception("kvlane: blocks were not looked up")
             found = 0
-        self.figures.add(asked_blocks=len(names), found_blocks=found)
+        size = self._groups.hit_tokens
+        self.figures.add(asked_blocks=most_tokens // size, found_blocks=found // size)
         return found
 
-    def _save(self, tracked: _Tracked, computed_tokens: int, block_ids: Sequence[int]) -> None:
-        end = self._full_blocks(tracked, computed_tokens)
-        names = tracked.names(tracked.planned, end)
-        run = BlockRun(tracked.request.request_id, names, list(block_ids[tracked.planned : end]))
-        self._plan.saves.append(run)
-        tracked.planned, tracked.is_read = end, True
+    def _await_answer(self, tracked: _Tracked) -> bool:
+        """Set the length of the hit, or return False if the lookup may still find it."""
+        is_late = time.monotonic() > tracked.due
+        wait([tracked.answer], 0 if is_late else self._patience_s)
+        if tracked.answer.done():
+            tracked.stored = tracked.planned = tracked.answer.result()
+            for at, group in enumerate(self._groups.each):
+                self._announce(tracked, at, group.needed(tracked.stored))
+        elif is_late:
+            tracked.answer.cancel()
+            tracked.stored = 0
+        else:
+            self._patience_s = 0.0
+        return tracked.stored is not None
 
-    def _full_blocks(self, tracked: _Tracked, computed_tokens: int) -> int:
-        """Blocks that are computed and have a hash; the tokens of a last one may be unknown yet."""
-        if not self._saves:
-            return 0
-        return min(computed_tokens // self._block_tokens, len(tracked.request.block_hashes))
+    def _needed(self, local_tokens: int, external_tokens: int) -> list[range]:
+        """Return the positions that each group loads."""
+        end = local_tokens + external_tokens
+        return [
+            range(max(group.needed(end).start, local_tokens // size), end // size)
+            for group in self._groups.each
+            for size in [group.block_tokens]
+        ]
 
-    def _loadable_blocks(self, request: Any) -> int:
-        """Whole blocks before the last token, which must be computed to know the next."""
-        return int((request.num_tokens - 1) // self._block_tokens)
+    def _is_too_slow(self, local_tokens: int, end: int) -> bool:
+        sizes = zip(self._duties.block_bytes, self._needed(local_tokens, end - local_tokens))  # noqa: B905
+        nbytes = sum(size * len(blocks) for size, blocks in sizes)
+        return self.gain.is_computing_faster(end - local_tokens, nbytes)
+
+    def _save_up_to(
+        self, tracked: _Tracked, tokens: int, tables: Callable[[], BlockTables]
+    ) -> None:
+        """Save the new whole blocks of attention. vLLM offers the states by itself."""
+        # The tokens of a last block may be unknown yet.
+        end = min(tokens, self._hashed_tokens(tracked.request))
+        if end <= tracked.planned or not self._duties.saves:
+            return
+        for at, group in enumerate(self._groups.each):
+            blocks = range(tracked.planned // group.block_tokens, end // group.block_tokens)
+            if blocks and group.kind != STATE:
+                self._save(tracked, at, blocks, tables()[at][blocks.start : blocks.stop])
+        tracked.planned = end
+
+    def _save_states(self, tracked: _Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
+        for group, block_id, tokens in offers:
+            # vLLM offers a state that was just loaded too.
+            if tokens % self._groups.hit_tokens == 0 and tokens != tracked.stored:
+                self._save(tracked, group, self._groups.each[group].needed(tokens), [block_id])
+
+    def _save(self, tracked: _Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
+        pairs = zip(self._names(tracked, group, blocks), ids, strict=True)
+        if kept := {name: block_id for name, block_id in pairs if block_id != _NULL_BLOCK}:
+            names, block_ids = list(kept), list(kept.values())
+            ticket = self.held.hold(block_ids)
+            self._saving[ticket] = tracked, group, blocks
+            request_id = tracked.request.request_id
+            self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket))
+
+    def _announce(self, tracked: _Tracked, group: int, blocks: range) -> None:
+        is_current = tracked.suffix.endswith(self._epoch)
+        if self._duties.announce and is_current:
+            self._duties.announce(tracked.request, tracked.suffix, group, blocks)
+
+    def _names(self, tracked: _Tracked, group: int, blocks: range) -> list[bytes]:
+        return self._groups.names(tracked.request.block_hashes, tracked.suffix, group, blocks)
+
+    def _hashed_tokens(self, request: Any) -> int:
+        return len(request.block_hashes) * self._groups.hash_tokens
 
     def _adapter(self, lora: Any) -> bytes:
         """Identify a LoRA adapter by its files, because vLLM hashes only its name."""

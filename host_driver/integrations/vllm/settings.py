@@ -16,6 +16,7 @@ class ConnectorSettings(EngineSettings):
 
     OPTION = "kv_connector_extra_config"
     POSITIVE = ("deadline_ms", "staging_bytes")
+    SWITCHES = ("split_heads", "compute_if_faster")
 
     deadline_ms: int = 3_000
     """The longest that a request waits for its blocks. Later blocks are computed."""
@@ -23,11 +24,22 @@ class ConnectorSettings(EngineSettings):
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
     staging_bytes: int = 64 << 20
     """Registered memory for loads, and the same amount again for saves."""
+    split_heads: bool = False
+    """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
+    compute_if_faster: bool = False
+    """Compute a stored prefix if the measured rates say that loading it takes longer."""
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
-        if self.by_layer and self.driver.pipeline:
-            _logger.warning("kvlane: by_layer is off, because a pipeline decodes whole blocks")
+        if self.driver.pipeline:
+            self.load_whole_blocks("a pipeline decodes whole blocks")
+        if self.split_heads:
+            self.load_whole_blocks("split_heads is on")
+
+    def load_whole_blocks(self, reason: str) -> None:
+        """Turn ``by_layer`` off, and log the reason if it was on."""
+        if self.by_layer:
+            _logger.warning("kvlane: by_layer is off, because %s", reason)
             object.__setattr__(self, "by_layer", False)
 
     @property

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from prometheus_client import Counter
+from prometheus_client import Counter, Gauge
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorPromMetrics,
     KVConnectorStats,
 )
 
-from host_driver.integrations.vllm.figures import FIGURES
+from host_driver.integrations.vllm.figures import FIGURES, GAUGES
 
 
 class KvlaneStats(KVConnectorStats):
-    """Sums over steps and ranks; ``data`` has them by the names of ``FIGURES``."""
+    """Sums over steps and ranks; ``data`` has them by the names of ``FIGURES`` and ``GAUGES``."""
 
     data: dict[str, Any]
 
@@ -25,7 +25,7 @@ class KvlaneStats(KVConnectorStats):
     def aggregate(self, other: KVConnectorStats) -> KVConnectorStats:
         """Add the counts of another step or rank."""
         for name, amount in other.data.items():
-            self.data[name] = self.data.get(name, 0) + amount
+            self.data[name] = amount + (0 if name in GAUGES else self.data.get(name, 0))
         return self
 
     def reduce(self) -> dict[str, int | float]:
@@ -38,7 +38,7 @@ class KvlaneStats(KVConnectorStats):
 
 
 class KvlaneMetrics(KVConnectorPromMetrics):
-    """One counter ``vllm:kvlane_...`` for each figure, with vLLM's own labels."""
+    """One metric ``vllm:kvlane_...`` for each figure, with vLLM's own labels."""
 
     def __init__(
         self,
@@ -54,9 +54,21 @@ class KvlaneMetrics(KVConnectorPromMetrics):
             )
             for name, meaning in FIGURES.items()
         }
+        self._gauges = {
+            name: metric_types[Gauge](
+                name=f"vllm:kvlane_{name}",
+                documentation=meaning,
+                labelnames=labelnames,
+                multiprocess_mode="mostrecent",
+            )
+            for name, meaning in GAUGES.items()
+        }
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         """Add the figures of some steps."""
         labels = self.per_engine_labelvalues[engine_idx]
         for name, amount in transfer_stats_data.items():
-            self._counters[name].labels(*labels).inc(amount)
+            if name in GAUGES:
+                self._gauges[name].labels(*labels).set(amount)
+            else:
+                self._counters[name].labels(*labels).inc(amount)

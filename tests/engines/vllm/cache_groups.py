@@ -12,6 +12,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 POLICIES: dict[str, dict[str, int]] = {
     "FullAttention": {},
     "SlidingWindow": {"sliding_window": 64},
+    "Mamba": {},
     "SinkFullAttention": {"sink_len": 16},
 }
 """Kinds by vLLM's names, and what each needs to be told."""
@@ -25,10 +26,15 @@ def cache_of(*kinds: str, blocks: int, block_tokens: int) -> KVCacheConfig:
 
 def _group(layer: str, kind: str, block_tokens: int) -> Any:
     form = {"block_size": block_tokens, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
-    if hasattr(kv_cache_interface, "KVCacheGroup"):
+    is_new, policy = hasattr(kv_cache_interface, "KVCacheGroup"), POLICIES[kind]
+    if kind == "Mamba":
+        form = {"block_size": block_tokens, "shapes": ((512,),), "dtypes": (torch.float32,)}
+        policy = {"enable_prefix_caching": True} if is_new else {"mamba_cache_mode": "align"}
+    if is_new:
         # Since 0.35 the group's manager tells the kind, and no more the type of a specification.
         manager = getattr(single_type_kv_cache_manager, f"{kind}Manager")
-        managed = manager.layer_config(kv_cache_interface.AttentionSpec(**form), **POLICIES[kind])
+        spec = getattr(kv_cache_interface, "MambaSpec" if kind == "Mamba" else "AttentionSpec")
+        managed = manager.layer_config(spec(**form), **policy)
         return kv_cache_interface.KVCacheGroup.from_layers({layer: managed})
-    spec = getattr(kv_cache_interface, f"{kind}Spec")(**form, **POLICIES[kind])
+    spec = getattr(kv_cache_interface, f"{kind}Spec")(**form, **policy)
     return kv_cache_interface.KVCacheGroupSpec([layer], spec)

@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import time
+from functools import partial
 from typing import Any
 
 from vllm import LLM, SamplingParams, TokensPrompt
@@ -26,6 +27,29 @@ def force_async_scheduling() -> None:
         config.scheduler_config.async_scheduling = True
 
     CpuPlatform.check_and_update_config = classmethod(check)
+
+
+def run_in_one_process() -> None:
+    """Save the starts of two processes. vLLM's search for its kernels fails once numba is loaded,
+    so it is made now."""
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    CpuPlatform.register_triton_kernel_overrides()
+    CpuPlatform.register_triton_kernel_overrides = classmethod(lambda _: None)
+
+
+class Sizes:
+    """Methods that vLLM adds to its workers."""
+
+    def least_bytes(self, tokens: int) -> int:
+        """The bytes of keys, values and states that a model needs after so many tokens."""
+        total = 0
+        for spec in self.get_kv_cache_spec().values():
+            if hasattr(spec, "shapes"):
+                total += spec.state_content_size_bytes
+            else:
+                kept = min(tokens, spec.sliding_window - 1) if spec.sliding_window else tokens
+                total += kept * 2 * spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
+        return total
 
 
 class Driver:
@@ -59,6 +83,14 @@ class Driver:
         }
 
 
+def least_lead(engine: LLM, prompt: list[int], max_tokens: int) -> float:
+    """The least lead of a greedy token over the next best, in log probability."""
+    sampling = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, logprobs=2)
+    (result,) = engine.generate(TokensPrompt(prompt_token_ids=prompt), sampling, use_tqdm=False)
+    steps = [sorted(each.logprob for each in step.values()) for step in result.outputs[0].logprobs]
+    return min(step[-1] - step[-2] for step in steps)
+
+
 def figures(engine: LLM) -> dict[str, float]:
     """The counters of connector and scheduler that tests look at."""
     return {
@@ -68,10 +100,14 @@ def figures(engine: LLM) -> dict[str, float]:
     }
 
 
-def reset(engine: LLM, patience_s: float = 10) -> bool:
+def reset(engine: LLM, patience_s: float = 30, **options: bool) -> bool:
     """Empty vLLM's own cache. It refuses while the connector holds blocks that it still stores."""
     deadline_s = time.monotonic() + patience_s
-    while not (is_empty := engine.reset_prefix_cache()) and time.monotonic() < deadline_s:
+    # An engine within this process steps only when it is told to.
+    core = getattr(engine.llm_engine.engine_core, "engine_core", None)
+    while core and core.scheduler.has_requests() and time.monotonic() < deadline_s:
+        engine.llm_engine.step()
+    while not (is_empty := engine.reset_prefix_cache(**options)) and time.monotonic() < deadline_s:
         time.sleep(0.05)
     return is_empty
 
@@ -84,11 +120,17 @@ def main() -> None:
     options = json.loads(sys.argv[1])
     if options.pop("async_scheduling", False):
         force_async_scheduling()
+    if options.pop("one_process", False):
+        run_in_one_process()
     options.setdefault("dtype", "float32")
+    options["worker_extension_cls"] = "tests.engines.vllm.engine_child.Sizes"
     engine = LLM(enforce_eager=True, disable_log_stats=False, seed=0, **options)
     commands = {
         "generate": Driver(engine).generate,
-        "reset": lambda: reset(engine),
+        "reset": partial(reset, engine),
+        "least_lead": partial(least_lead, engine),
+        "block_tokens": lambda: engine.llm_engine.vllm_config.cache_config.block_size,
+        "least_bytes": lambda tokens: engine.collective_rpc("least_bytes", args=(tokens,))[0],
         "figures": lambda: figures(engine),
         "ready": lambda: engine.llm_engine.vllm_config.scheduler_config.async_scheduling,
     }
@@ -96,6 +138,7 @@ def main() -> None:
         name, arguments = json.loads(line)
         answers.write(json.dumps(commands[name](**arguments)) + "\n")
         answers.flush()
+    engine.llm_engine.engine_core.shutdown()
 
 
 if __name__ == "__main__":

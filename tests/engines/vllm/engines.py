@@ -16,7 +16,8 @@ from tests.support.repository import ROOT, SOURCE_ROOTS
 BLOCK_TOKENS = 32
 """The least that vLLM has on a processor."""
 START_LIMIT_S = 300
-_MOST_STEPS = 1000
+FAULT_FILE = "KVLANE_TEST_FAULTS"
+"""The variable that names the file from which ``faulty`` reads its faults."""
 
 
 def connector_options(target: str, **extra: Any) -> dict[str, Any]:
@@ -32,13 +33,31 @@ def connector_options(target: str, **extra: Any) -> dict[str, Any]:
     }
 
 
+def tier_options(target: str, **extra: Any) -> dict[str, Any]:
+    """Return the options that make an agent a secondary tier, with ``faulty`` for the copies."""
+    tier = {"type": "KvlaneTier", "module_path": "host_driver.integrations.vllm", "target": target}
+    return {
+        "kv_transfer_config": {
+            "kv_connector": "OffloadingConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {
+                "spec_name": "CpuTiering",
+                "spec_module_path": "tests.engines.vllm.faulty",
+                "cpu_bytes_to_use": extra.pop("cpu_bytes_to_use", 128 << 20),
+                "self_describing_kv_events": True,
+                "secondary_tiers": [tier | extra],
+            },
+        }
+    }
+
+
 class Engine:
     """One engine process; leaving the context ends it."""
 
     def __init__(self, model: Path, log: Path, **options: Any) -> None:
         defaults = {"block_size": BLOCK_TOKENS, "max_model_len": 4096, "max_num_seqs": 8}
         arguments = json.dumps({"model": str(model), **defaults, **options})
-        self._log = log.open("w")
+        self.log, self._log = log, log.open("w")
         self.process = subprocess.Popen(
             [sys.executable, "-m", "tests.engines.vllm.engine_child", arguments],
             cwd=ROOT,
@@ -51,6 +70,7 @@ class Engine:
                 "OMP_NUM_THREADS": "1",
                 "VLLM_NO_USAGE_STATS": "1",
                 "HF_HUB_OFFLINE": "1",
+                FAULT_FILE: str(log.with_suffix(".faults")),
             },
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -76,13 +96,13 @@ class Engine:
         self.begin(command, **arguments)
         return self.answer()
 
-    def empty_cache(self) -> None:
-        """Have the engine forget its blocks; it keeps those that are saved until a later step."""
-        for _ in range(_MOST_STEPS):
-            if self.ask("reset"):
-                return
-            self.ask("generate", prompts=[[1]], max_tokens=1)
-        raise AssertionError("blocks are held for ever")
+    def empty_cache(self, **options: bool) -> None:
+        """Wait for the saves, and have the engine forget its own blocks."""
+        assert self.ask("reset", **options), "blocks are held for ever"
+
+    def set_faults(self, names: str) -> None:
+        """Choose the faults of ``faulty``."""
+        self.log.with_suffix(".faults").write_text(names)
 
     def close(self) -> None:
         """End the engine as its user does, and wait for it."""

@@ -1,4 +1,4 @@
-"""vLLM's own scheduler with kvlane's connector, before workers whose blocks say what they hold.
+"""vLLM's own scheduler with connector or tier, before workers whose blocks say what they hold.
 
 A cell of the cache holds a sum of all tokens up to its own, if all cells before it were right when
 it was computed, and else nothing right. So whatever the scheduler does with blocks that did not
@@ -7,14 +7,17 @@ come shows: in what is stored, and in the text.
 
 from __future__ import annotations
 
+import json
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.engine.arg_utils import EngineArgs
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import sha256
@@ -24,17 +27,18 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
-from host_driver.integrations.vllm.connector import KvlaneConnector, RankMetadata
-from host_driver.integrations.vllm.plan import BlockRun, StepPlan
-from kvlane.keys import adopted_key, root_key
+from host_driver.integrations.vllm.connector import EndedSaves, RankMetadata
+from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
+from tests.engines.manual import printed
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.support.vllm_requests import FakeLink
 
 WRONG = -1
 ANSWER_TOKENS = 5
-_NAMESPACE = Namespace()
+_ROOT = bytes(32)
+_REACH = {"SlidingWindow": 63, "Mamba": 1}
 _VOCABULARY = 200
 
 
@@ -62,13 +66,6 @@ def sums_of(tokens: Sequence[int]) -> list[int]:
     return sums
 
 
-def blocks_of(request: Request) -> Iterator[tuple[bytes, list[int]]]:
-    """Name and right cells of each whole block of a request."""
-    sums = sums_of(request.all_token_ids)
-    for index, name in enumerate(request.block_hashes):
-        yield name, sums[index * BLOCK_TOKENS : (index + 1) * BLOCK_TOKENS]
-
-
 def next_token(total: int) -> int:
     """Return the simulated model's next token."""
     return 1 + total % (_VOCABULARY - 1)
@@ -83,11 +80,10 @@ def answer_to(prompt: Sequence[int]) -> list[int]:
 
 
 class SimulatedEngine:
-    """A scheduler and the cells of its blocks."""
+    """A scheduler and the cells of its blocks. A state is the sum of its last token."""
 
-    def __init__(self, model: Path, rng: random.Random, *, by_layer: bool, blocks: int) -> None:
-        self._rng = rng
-        options = connector_options("nowhere:1", by_layer=by_layer)
+    def __init__(self, model: Path, rng: random.Random, kinds, blocks: int, options) -> None:
+        self._rng, self._kinds = rng, kinds
         arguments = EngineArgs(
             model=str(model),
             block_size=BLOCK_TOKENS,
@@ -102,83 +98,57 @@ class SimulatedEngine:
         with patch("vllm.triton_utils.HAS_TRITON", True):
             config = arguments.create_engine_config()
         config.cache_config.num_gpu_blocks = blocks
-        caches = cache_of("FullAttention", blocks=blocks, block_tokens=BLOCK_TOKENS)
+        if "Mamba" in kinds and hasattr(config.cache_config, "mamba_cache_mode"):
+            config.cache_config.mamba_cache_mode = "align"
+        caches = cache_of(*kinds, blocks=blocks, block_tokens=BLOCK_TOKENS)
+        caches.prefix_cache_retention_interval = rng.choice([0, 2 * BLOCK_TOKENS]) * (
+            len(kinds) > 1
+        )
         init_none_hash(sha256)
         self._hasher = get_request_block_hasher(BLOCK_TOKENS, sha256)
         self.scheduler = Scheduler(
             config, caches, StructuredOutputManager(config), block_size=BLOCK_TOKENS
         )
-        self.link = FakeLink()
-        connector = self.scheduler.connector
-        assert isinstance(connector, KvlaneConnector)
-        connector._connect = lambda _: self.link  # type: ignore[assignment, return-value]
-        connector.set_xfer_handshake_metadata_pp_aware({(0, 0): RankMetadata(_NAMESPACE)})
-        self._root = root_key(_NAMESPACE, b"")
         self._cells: dict[int, list[int]] = {}
         self.requests: dict[str, Request] = {}
+        self.loaded_blocks = 0
 
     def add(self, name: str, prompt: list[int]) -> None:
         sampling = SamplingParams(temperature=0, max_tokens=ANSWER_TOKENS, ignore_eos=True)
         self.requests[name] = Request(name, prompt, sampling, None, block_hasher=self._hasher)
         self.scheduler.add_request(self.requests[name])
 
-    def remember(self, text: list[int]) -> None:
-        """Have the agent hold the whole blocks of a text, as another engine has stored them."""
-        request = Request("", text, SamplingParams(), None, block_hasher=self._hasher)
-        stored: Any = self.link.stored
-        for name, cells in blocks_of(request):
-            stored[adopted_key(self._root, name)] = cells
-
-    def abort(self, name: str) -> None:
-        self.scheduler.finish_requests(name, RequestStatus.FINISHED_ABORTED)
-
-    def step(self, loss: float, aborted: str | None = None) -> None:
+    def step(self, loss: float = 0, aborted: str | None = None) -> None:
         """One step; each block that is due is lost with a probability, and a request is aborted
         before the scheduler hears of the outcome."""
         output = self.scheduler.schedule()
-        plan: StepPlan = output.kv_connector_metadata.plan
-        ended, missing = self._load(plan.loads, loss)
+        outcome = self._load(output.kv_connector_metadata, loss)
         self._compute(output.num_scheduled_tokens)
         tokens = [self._sample(name) for name in output.num_scheduled_tokens]
-        self._save(plan.saves)
+        self._save(output.kv_connector_metadata, outcome)
         if aborted:
-            self.abort(aborted)
-        outcome = KVConnectorOutput(
-            finished_sending=plan.finished, finished_recving=ended, invalid_block_ids=missing
-        )
+            self.scheduler.finish_requests(aborted, RequestStatus.FINISHED_ABORTED)
         self.scheduler.update_from_output(
             output, _model_output(list(output.num_scheduled_tokens), tokens, outcome)
         )
 
-    def _load(self, runs: list[BlockRun], loss: float) -> tuple[set[str], set[int]]:
-        """Requests that have waited for their blocks, and blocks that did not come."""
-        missing = set()
-        for run in runs:
-            for name, block_id in zip(run.names, run.block_ids, strict=True):
-                found = self.link.stored.get(adopted_key(self._root, name))
-                if found is None or self._rng.random() < loss:
-                    missing.add(block_id)
-                    self._cells[block_id] = [WRONG] * BLOCK_TOKENS
-                else:
-                    self._cells[block_id] = list(found)
-        waits = {
-            run.request_id
-            for run in runs
-            if self.requests[run.request_id].status == RequestStatus.WAITING_FOR_REMOTE_KVS
-        }
-        return waits, missing
-
-    def _cell(self, name: str, position: int) -> tuple[list[int], int]:
-        (block_ids,) = self.scheduler.kv_cache_manager.get_block_ids(name)
-        block = block_ids[position // BLOCK_TOKENS]
-        return self._cells.setdefault(block, [WRONG] * BLOCK_TOKENS), position % BLOCK_TOKENS
+    def _cell(self, name: str, group: int, position: int) -> tuple[list[int], int]:
+        block = self.scheduler.kv_cache_manager.get_block_ids(name)[group][position // BLOCK_TOKENS]
+        cells = (
+            self._cells.setdefault(block, [WRONG] * BLOCK_TOKENS)
+            if block
+            else [WRONG] * BLOCK_TOKENS
+        )
+        return cells, -1 if self._kinds[group] == "Mamba" else position % BLOCK_TOKENS
 
     def _is_right(self, name: str, end: int) -> bool:
-        """Whether all cells before one are those of the request's text."""
-        for position, total in enumerate(sums_of(self.requests[name].all_token_ids[:end])):
-            cells, at = self._cell(name, position)
-            if cells[at] != total:
-                return False
+        """Whether all cells that a token reads are those of the request's text."""
+        sums = sums_of(self.requests[name].all_token_ids[:end])
+        for group, kind in enumerate(self._kinds):
+            for position in range(max(end - _REACH.get(kind, end), 0), end):
+                cells, at = self._cell(name, group, position)
+                if cells[at] != sums[position]:
+                    return False
         return True
 
     def _compute(self, scheduled: dict[str, int]) -> None:
@@ -192,8 +162,9 @@ class SimulatedEngine:
         for position, name in sorted(work):
             if name not in right:
                 right[name] = self._is_right(name, position)
-            cells, at = self._cell(name, position)
-            cells[at] = sums[name][position] if right[name] else WRONG
+            for group in range(len(self._kinds)):
+                cells, at = self._cell(name, group, position)
+                cells[at] = sums[name][position] if right[name] else WRONG
 
     def _sample(self, name: str) -> list[int]:
         request = self.requests[name]
@@ -203,14 +174,95 @@ class SimulatedEngine:
             return [0]
         return [next_token(sums_of(request.all_token_ids)[-1])]
 
-    def _save(self, runs: list[BlockRun]) -> None:
-        """Keep blocks; ``AssertionError`` for one that is not what its name says."""
-        stored: Any = self.link.stored
-        for run in runs:
-            right = dict(blocks_of(self.requests[run.request_id]))
+
+class ConnectedEngine(SimulatedEngine):
+    """With kvlane's connector, whose saves take some steps."""
+
+    def __init__(self, model, rng, kinds, blocks, *, by_layer) -> None:
+        options = connector_options("nowhere:1", by_layer=by_layer)
+        super().__init__(model, rng, kinds, blocks, options)
+        self.link, self._saves = FakeLink(), []
+        connector = self.scheduler.connector
+        connector._connect = lambda _: self.link
+        rank = RankMetadata(Namespace(), [_ROOT], [1] * len(kinds))
+        connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
+        self._groups = connector._groups
+
+    def remember(self, text: list[int]) -> None:
+        """Have the agent hold the whole blocks of a text, as another engine has stored them."""
+        request = Request("", text, SamplingParams(), None, block_hasher=self._hasher)
+        for group, kind in enumerate(self._kinds):
+            for name, cells in self._blocks_of(request, group).items():
+                if kind == "FullAttention" or self._rng.random() < 0.7:
+                    self.link.stored[adopted_key(_ROOT, name)] = cells
+
+    def _blocks_of(self, request: Request, group: int) -> dict[bytes, list[int]]:
+        """The right cells of each whole block of a request, by name."""
+        sums, hashes = sums_of(request.all_token_ids), request.block_hashes
+        names = self._groups.names(hashes, b"", group, range(len(hashes)))
+        return {name: sums[n * BLOCK_TOKENS :][:BLOCK_TOKENS] for n, name in enumerate(names)}
+
+    def _load(self, metadata, loss: float) -> KVConnectorOutput:
+        missing, failed, waits = set(), set(), set()
+        for run in metadata.plan.loads:
             for name, block_id in zip(run.names, run.block_ids, strict=True):
-                assert self._cells[block_id] == right[name], (run.request_id, block_id)
-                stored.setdefault(adopted_key(self._root, name), list(self._cells[block_id]))
+                assert block_id, "the null block is shared"
+                found = self.link.stored.get(adopted_key(_ROOT, name))
+                if found is None or self._rng.random() < loss:
+                    missing.add(block_id)
+                    failed.add(run.request_id)
+                self._cells[block_id] = (
+                    [WRONG] * BLOCK_TOKENS if block_id in missing else list(found)
+                )
+                self.loaded_blocks += 1
+            if self.requests[run.request_id].status == RequestStatus.WAITING_FOR_REMOTE_KVS:
+                waits.add(run.request_id)
+        if self._groups.is_plain:
+            return KVConnectorOutput(finished_recving=waits, invalid_block_ids=missing)
+        return KVConnectorOutput(finished_recving=waits, failed_recving=failed)
+
+    def _save(self, metadata, outcome: KVConnectorOutput) -> None:
+        """Keep blocks; ``AssertionError`` for one that is not what its name says."""
+        self._saves += metadata.plan.saves
+        if self._rng.random() < 0.7:
+            return
+        runs, self._saves = self._saves, []
+        for run in runs:
+            right = self._blocks_of(self.requests[run.request_id], run.group)
+            used = slice(-1 if self._kinds[run.group] == "Mamba" else 0, None)
+            for name, block_id in zip(run.names, run.block_ids, strict=True):
+                assert self._cells[block_id][used] == right[name][used], (run, block_id)
+                self.link.stored.setdefault(adopted_key(_ROOT, name), list(self._cells[block_id]))
+        outcome.kv_connector_worker_meta = EndedSaves([run.ticket for run in runs])
+
+
+class TieredEngine(SimulatedEngine):
+    """With vLLM's offloading, and a real agent as its secondary tier, set up as in the manual."""
+
+    def __init__(self, model, rng, kinds, target, **settings) -> None:
+        (command,) = printed("docs/engines.md", "KvlaneTier")
+        transfer = json.loads(command[-1])
+        transfer["kv_connector_extra_config"]["cpu_bytes_to_use"] = 1 << 20
+        transfer["kv_connector_extra_config"]["secondary_tiers"][0].update(settings, target=target)
+        super().__init__(model, rng, kinds, 120, {"kv_transfer_config": transfer})
+        (self.tier,) = self.scheduler.connector.connector_scheduler.manager.secondary_tiers
+
+    def _rows(self):
+        return np.asarray(self.tier._primary_kv_view).view(np.int64)[:, :BLOCK_TOKENS]
+
+    def _load(self, metadata, loss: float) -> KVConnectorOutput:
+        for job in metadata.load_jobs.values():
+            for row, block_id in zip(job.src_spec.block_ids, job.dst_spec.block_ids, strict=True):
+                self._cells[block_id] = self._rows()[row].tolist()
+                self.loaded_blocks += 1
+        return KVConnectorOutput(finished_recving={j.req_id for j in metadata.load_jobs.values()})
+
+    def _save(self, metadata, outcome: KVConnectorOutput) -> None:
+        for job in metadata.store_jobs.values():
+            for block_id, row in zip(job.src_spec.block_ids, job.dst_spec.block_ids, strict=True):
+                self._rows()[row] = self._cells[block_id]
+        ended = dict.fromkeys([*metadata.load_jobs, *metadata.store_jobs], 1)
+        outcome.kv_connector_worker_meta = OffloadingWorkerMetadata(ended)
 
 
 def _model_output(

@@ -17,6 +17,7 @@ WITHOUT_KERNELS = (
     "test_lost_blocks_policy.py",
     "test_paged_cache.py",
     "test_steps_with_faults.py",
+    "test_tier_steps.py",
     "test_unstable_hashes.py",
 )
 """Test files that need no model."""

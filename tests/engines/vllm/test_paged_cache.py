@@ -67,3 +67,19 @@ def test_blocks_that_kernels_see_in_pieces_are_whole() -> None:
     cache.scatter(staging, [0])
     for tensor in layers.values():
         assert torch.equal(tensor[:2], tensor[2:4])
+
+
+@pytest.mark.parametrize("pieces", [1, 2])
+@pytest.mark.parametrize("name", ["LBHNC", "LBNHC"])
+def test_a_split_head_has_the_bytes_of_a_rank_with_only_that_head(name: str, pieces: int) -> None:
+    layers = caches(KVCacheLayout[name])
+    cache = PagedCache(layers, BLOCKS // pieces, HEADS)
+    rows = cache.new_staging(1)
+    cache.gather([1], rows)
+    for head, part in enumerate(rows.reshape(HEADS, -1)):
+        alone = torch.stack([tensor[:, head : head + 1] for tensor in layers.values()])
+        rank = PagedCache(dict(zip(layers, alone, strict=True)), BLOCKS // pieces)
+        rank.gather([1], own := rank.new_staging(1))
+        assert own.tobytes() == part.tobytes()
+    cache.scatter(rows, [0])
+    assert all(torch.equal(each[:pieces], each[pieces : 2 * pieces]) for each in layers.values())

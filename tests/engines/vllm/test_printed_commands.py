@@ -20,7 +20,7 @@ def test_the_printed_server_loads_what_it_has_stored(
     page: str, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    emulate, serve = printed(page, "--kv-transfer-config")
+    emulate, serve = printed(page, "KvlaneConnector")
     port = free_port()
     serve = [str(model) if word == "MODEL" else word for word in serve]
     serve += ["--host=127.0.0.1", f"--port={port}", "--enable-prompt-tokens-details"]
@@ -40,7 +40,6 @@ def test_the_printed_server_loads_what_it_has_stored(
         return True
 
     def loaded_tokens() -> int:
-        post("/v1/completions", prompt="a", max_tokens=1)  # a step, which frees the saved blocks
         if not json.loads(post("/reset_prefix_cache") or "{}").get("success", True):
             return 0
         answer = json.loads(post("/v1/completions", prompt="x" * PROMPT_TOKENS, max_tokens=1))

@@ -12,21 +12,31 @@ import pytest
 
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
-from tests.engines.vllm.simulated_steps import AtOnce, SimulatedEngine, answer_to
+from tests.engines.vllm.simulated_steps import AtOnce, ConnectedEngine, answer_to
 
-SEEDS = 100
+SEEDS = 60
 REQUESTS = 12
 MOST_STEPS = 600
 
 
-@pytest.mark.parametrize("by_layer", [True, False])
+@pytest.mark.parametrize(
+    ("kinds", "by_layer"),
+    [
+        ("FullAttention", True),
+        ("FullAttention", False),
+        ("SlidingWindow", False),
+        ("SlidingWindow FullAttention", False),
+        ("Mamba FullAttention SlidingWindow", True),  # which turns itself off
+    ],
+)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_nothing_wrong_is_said_or_stored(
-    model: Path, monkeypatch: pytest.MonkeyPatch, seed: int, by_layer: bool
+    model: Path, monkeypatch: pytest.MonkeyPatch, seed: int, kinds: str, by_layer: bool
 ) -> None:
     monkeypatch.setattr(scheduler, "ThreadPoolExecutor", AtOnce)
     rng = random.Random(seed)
-    engine = SimulatedEngine(model, rng, by_layer=by_layer, blocks=rng.choice([18, 26, 60]))
+    blocks = rng.choice([18, 26, 60]) * len(kinds.split())
+    engine = ConnectedEngine(model, rng, kinds.split(), blocks, by_layer=by_layer)
     texts = [[rng.randrange(1, 100) for _ in range(9 * BLOCK_TOKENS)] for _ in range(2)]
     for text in texts:
         engine.remember(text[: rng.randrange(len(text))])
@@ -50,10 +60,11 @@ def test_nothing_wrong_is_said_or_stored(
         engine.step(loss=rng.choice([0, 0.1, 0.4]), aborted=victim)
         if rng.random() < 0.3:
             engine.scheduler.reset_prefix_cache()
-        if not waiting and not engine.scheduler.has_unfinished_requests():
+        if not waiting and not engine.scheduler.has_requests():
             break
     else:
         raise AssertionError("requests wait for ever")
+    assert engine.scheduler.reset_prefix_cache(), "blocks are still held"
     for name, prompt in prompts.items():
         if name not in aborted:
             assert list(engine.requests[name].output_token_ids) == answer_to(prompt), name

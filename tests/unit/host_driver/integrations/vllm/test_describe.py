@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from host_driver.integrations.vllm.describe import heads_of
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 from tests.support.vllm_engine_config import ModelConfig, describe, engine
@@ -37,21 +38,43 @@ class SlidingWindowManager:
     """Likewise."""
 
 
+class MambaSpec(SimpleNamespace):
+    """Likewise."""
+
+
+class ChunkedLocalAttentionSpec(SimpleNamespace):
+    """Likewise."""
+
+
+FORM = {"dtype": "torch.bfloat16", "num_kv_heads": 4, "head_size": 64, "block_size": 16}
+FULL = FullAttentionSpec(**FORM)
+WINDOW = SlidingWindowSpec(**FORM, sliding_window=64, extra_retained_tokens=0)
+STATE = MambaSpec(block_size=16, shapes=((3, 8),), dtypes=("float32",))
+
+
 def cache(*specs: Any) -> Any:
-    spec = FullAttentionSpec(dtype="torch.bfloat16", num_kv_heads=4, head_size=64)
-    groups = [SimpleNamespace(kv_cache_spec=entry) for entry in specs or (spec,)]
+    groups = [
+        SimpleNamespace(kv_cache_spec=entry, layer_names=[f"layer {number}"])
+        for number, entry in enumerate(specs or (FULL,))
+    ]
     return SimpleNamespace(kv_cache_layout="LBHNC", kv_cache_groups=groups)
 
 
 def managed(*managers: type[Any]) -> Any:
     """The cache as vLLM has it since 0.35: each group has its manager, and a specification for
     each layer."""
-    spec = AttentionSpec(dtype="torch.bfloat16", num_kv_heads=4, head_size=64)
-    groups = [
-        SimpleNamespace(kv_cache_specs={"layer 0": spec, "layer 1": spec}, manager_cls=manager)
-        for manager in managers
+    made = cache()
+    made.kv_cache_groups = [
+        SimpleNamespace(
+            kv_cache_specs={f"layer {number}": AttentionSpec(**FORM)},
+            layer_names=[f"layer {number}"],
+            manager_cls=manager,
+            block_size=16,
+            sliding_window_reach=63,
+        )
+        for number, manager in enumerate(managers)
     ]
-    return SimpleNamespace(kv_cache_layout="LBHNC", kv_cache_groups=groups)
+    return made
 
 
 def test_the_same_engine_has_the_same_namespace() -> None:
@@ -86,29 +109,70 @@ def test_so_is_a_rank_a_kernel_and_a_version(change: dict[str, Any]) -> None:
     assert describe(engine(), cache(), **change).name != describe(engine(), cache()).name
 
 
-def test_caches_of_another_form_are_refused_by_name() -> None:
-    # 14: a hit counted though a part of it, in another pool, was gone.
-    mixed = cache(FullAttentionSpec(), SlidingWindowSpec())
-    with pytest.raises(ConfigError, match="FullAttentionSpec, SlidingWindowSpec"):
-        describe(engine(), mixed)
+def test_the_namespace_of_full_attention_is_that_of_earlier_releases() -> None:
+    assert describe(engine(), cache()).name.endswith(" fca8eddb")
+
+
+def test_hybrids_with_other_groups_share_nothing() -> None:
+    turned = MambaSpec(**vars(STATE) | {"shapes": ((8, 3),)})
+    caches = [
+        (FULL,),
+        (WINDOW,),
+        (STATE,),
+        (FULL, WINDOW),
+        (WINDOW, FULL),
+        (STATE, FULL),
+        (turned, FULL),
+    ]
+    assert len({describe(engine(), cache(*specs)).name for specs in caches}) == len(caches)
 
 
 def test_a_cache_is_described_alike_in_all_releases() -> None:
     assert describe(engine(), managed(FullAttentionManager)) == describe(engine(), cache())
+    hybrid = managed(FullAttentionManager, SlidingWindowManager)
+    assert describe(engine(), hybrid) == describe(engine(), cache(FULL, WINDOW))
 
 
 @pytest.mark.parametrize(
-    ("managers", "named"),
+    ("made", "settings", "named"),
     [
-        ([SlidingWindowManager], "SlidingWindowManager"),
-        ([SinkFullAttentionManager], "SinkFullAttentionManager"),
-        ([FullAttentionManager, SlidingWindowManager], "FullAttentionManager, SlidingWindow"),
-        ([], "nothing"),
+        (
+            cache(FULL, ChunkedLocalAttentionSpec()),
+            {},
+            "FullAttentionSpec, ChunkedLocalAttentionSpec",
+        ),
+        (cache(MambaSpec(prefix_cacheable=False)), {}, "MambaSpec that vLLM does not let"),
+        (managed(SinkFullAttentionManager), {}, "SinkFullAttentionManager"),
+        (managed(), {}, "nothing"),
+        (cache(FULL, STATE), {"pipeline": "int8"}, "int8 cannot quantise recurrent states"),
+        (cache(FULL, STATE), {"split_heads": True}, "layer 1 has a MambaSpec without them"),
+        (cache(FULL), {"split_heads": "false"}, "write true or false"),
     ],
 )
-def test_only_the_manager_of_full_attention_will_do(managers: list[Any], named: str) -> None:
+def test_a_cache_that_cannot_be_restored_is_refused_by_name(made, settings, named) -> None:
+    # 14: a hit counted though a part of it, in another pool, was gone.
     with pytest.raises(ConfigError, match=named):
-        describe(engine(), managed(*managers))
+        describe(engine(), made, settings)
+
+
+def test_states_need_prefix_caching() -> None:
+    plain = engine()
+    plain.cache_config.enable_prefix_caching = False
+    with pytest.raises(ConfigError, match="--enable-prefix-caching"):
+        describe(plain, cache(FULL, STATE))
+
+
+def test_split_heads_have_one_namespace_for_any_number_of_ranks() -> None:
+    namespaces = set()
+    for ranks in (1, 2, 8, 16):
+        made, count = engine(), max(8 // ranks, 1)
+        made.parallel_config.tensor_parallel_size = ranks
+        blocks = cache(FullAttentionSpec(**FORM | {"num_kv_heads": count}))
+        heads = [head for rank in range(ranks) for head in heads_of(made, blocks, rank)]
+        assert heads == sorted([*range(8)] * max(ranks // 8, 1))
+        told = {"tensor_rank": ranks - 1, "block_bytes": 64 * count}
+        namespaces.add(describe(made, blocks, {"split_heads": True}, **told))
+    assert len(namespaces) == 1
 
 
 @pytest.mark.parametrize("model", ["org/[/red]m", 'it\'s "so"', "модель/模型 🦙", "a\x1b[31m\nb"])

@@ -57,7 +57,7 @@ class Room:
         link: Any = self.link
         staging = np.zeros((1, BLOCK_BYTES), np.uint8)
         copier = Copier(
-            link, self.cache, ROOT, staging, self.figures, DEADLINE_S, lambda: self.now_s
+            link, [self.cache], [ROOT], staging, self.figures, DEADLINE_S, lambda: self.now_s
         )
         self.loader = LayerLoader(copier, NAMES, verifies=verifies)
         self.blocks = np.random.default_rng(1).integers(0, 256, (6, BLOCK_BYTES), np.uint8)
@@ -104,7 +104,7 @@ def test_a_layer_may_be_used_while_the_next_is_awaited(room: Room) -> None:
         # Six blocks pass a staging that holds a layer of four.
         may_come.release(2)
     assert room.loader.take_missing() == set()
-    assert room.loader.take_ended() == set()
+    assert room.loader.take_ended() == {}
     assert room.figures.take()["loaded_blocks"] == 6
 
 

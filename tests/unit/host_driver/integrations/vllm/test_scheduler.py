@@ -15,12 +15,15 @@ import numpy as np
 import pytest
 
 from host_driver.integrations.vllm import scheduler
-from host_driver.integrations.vllm.scheduler import SchedulerSide, UncertainBlocks
+from host_driver.integrations.vllm.held_blocks import UncertainBlocks
+from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.scheduler import SchedulerSide
 from tests.support.vllm_requests import (
-    BLOCK_TOKENS,
     FakeLink,
+    FakePool,
     FakeRequest,
     FakeStep,
+    new_side,
     store_names,
 )
 
@@ -34,7 +37,7 @@ def link() -> FakeLink:
 
 @pytest.fixture
 def side(link: FakeLink) -> Iterator[SchedulerSide]:
-    made = SchedulerSide(link, ROOTS, BLOCK_TOKENS, 60)  # type: ignore[arg-type]
+    made = new_side(link, ROOTS, 60)
     yield made
     made.close()
 
@@ -95,7 +98,7 @@ def test_an_answer_that_is_late_is_not_awaited(link: FakeLink) -> None:
         return match(chains)
 
     link.match_each = match_late  # type: ignore[method-assign]
-    side = SchedulerSide(link, ROOTS, BLOCK_TOKENS, 0.02)  # type: ignore[arg-type]
+    side = new_side(link, ROOTS, 0.02)
     requests = [FakeRequest(name, 17) for name in "abc"]
     for request in requests:
         side.add(request)
@@ -125,12 +128,12 @@ def test_a_block_counts_only_with_the_parts_of_all_ranks(
 
 def test_ranks_with_isolated_keys_are_asked_over_their_own_links() -> None:
     links: list[Any] = [FakeLink(), FakeLink()]
-    side = SchedulerSide(links[0], ROOTS, BLOCK_TOKENS, 60, further_links=links[1:])
-    request = FakeRequest("a", 17)
-    store_names(links[0], ROOTS[:1], request.block_hashes)
-    store_names(links[1], ROOTS[1:], request.block_hashes[:2])
-    assert loadable(side, request) == 8
-    side.close()
+    parts = StoredParts([(links[0], ROOTS[:1]), (links[1], ROOTS[1:])])
+    names = FakeRequest("a", 17).block_hashes
+    store_names(links[0], ROOTS[:1], names)
+    store_names(links[1], ROOTS[1:], names[:2])
+    assert parts.match([names, names[1:]]) == [2, 1]
+    assert parts.exist(names).tolist() == [True, True, False, False]
 
 
 def test_blocks_that_did_not_come_are_not_promised_again(
@@ -139,7 +142,7 @@ def test_blocks_that_did_not_come_are_not_promised_again(
     # 31: the same dead key was fetched again and again.
     request = FakeRequest("a", 17)
     store_names(link, ROOTS, request.block_hashes)
-    side.allocated(request, [7, 8, 9, 10, 11], loadable(side, request))
+    side.allocated(request, [[7, 8, 9, 10, 11]], loadable(side, request))
     (load,) = side.plan_step(FakeStep()).loads
     assert load.block_ids == [7, 8, 9, 10]
     side.worker_reported({8, 9, 10}, set())
@@ -160,29 +163,18 @@ def test_only_new_full_blocks_are_saved(side: SchedulerSide, link: FakeLink) -> 
     assert run_prefill(side, request, [5, 6, 7]) == [7]
 
 
-def test_a_preempted_request_saves_anew(side: SchedulerSide) -> None:
-    # 16: blocks that had been given to others were saved under the old name.
-    request = FakeRequest("a", 9)
-    loadable(side, request)
-    assert run_prefill(side, request, [1, 2, 3]) == [1, 2]
-    request.num_computed_tokens = 0
-    plan = side.plan_step(FakeStep(preempted_req_ids={"a"}))
-    assert plan.preempted == {"a"}
-    assert run_prefill(side, request, [4, 5, 6]) == [4, 5]
-
-
-def test_blocks_stay_until_read_and_are_given_back_once(side: SchedulerSide) -> None:
+def test_blocks_stay_held_until_all_workers_have_saved_them(link: FakeLink) -> None:
     # 18: blocks were held for ever, or given back twice, which ended the engine.
-    saved, short, aborted = FakeRequest("a", 9), FakeRequest("b", 3), FakeRequest("c", 9)
-    for request in (saved, short, aborted):
-        loadable(side, request)
-    run_prefill(side, saved, [1, 2, 3])
-    assert side.finished(saved, [1, 2, 3])
-    assert not side.finished(short, [4])
-    assert not side.finished(aborted, [])
-    assert side.plan_step(FakeStep()).finished == {"a"}
-    assert side.plan_step(FakeStep()).finished == set()
-    assert not side.finished(saved, [1, 2, 3])
+    side, request = new_side(link, ROOTS, pool=(pool := FakePool())), FakeRequest("a", 9)
+    loadable(side, request)
+    (save,) = side.plan_step(FakeStep({"a": 9}, {"a": [1, 2, 3]})).saves
+    request.num_computed_tokens = 9
+    for _ in ROOTS:
+        side.finished(request, [[1, 2, 3]])
+        assert (pool.held, side.held.will_free_some) == ([1, 2], True)
+        side.saves_ended([save.ticket])
+    assert (pool.held, bool(side.held), side.plan_step(FakeStep()).saves) == ([], False, [])
+    side.close()
 
 
 def test_a_request_that_ends_while_it_loads_is_left_to_the_load(
@@ -191,8 +183,10 @@ def test_a_request_that_ends_while_it_loads_is_left_to_the_load(
     # 18: its blocks would be given back twice.
     request = FakeRequest("a", 9)
     store_names(link, ROOTS, request.block_hashes)
-    side.allocated(request, [1, 2, 3], loadable(side, request))
-    assert not side.finished(request, [1, 2, 3])
+    side.allocated(request, [[1, 2, 3]], loadable(side, request))
+    request.num_computed_tokens = 8
+    side.finished(request, [[1, 2, 3]])
+    assert not side.held
 
 
 def test_the_last_blocks_are_saved_when_a_request_ends(side: SchedulerSide) -> None:
@@ -200,7 +194,7 @@ def test_the_last_blocks_are_saved_when_a_request_ends(side: SchedulerSide) -> N
     loadable(side, request)
     assert run_prefill(side, request, [1, 2]) == [1]
     request.num_tokens, request.num_computed_tokens = 9, 8
-    assert side.finished(request, [1, 2, 3])
+    side.finished(request, [[1, 2, 3]])
     (save,) = side.plan_step(FakeStep()).saves
     assert save.block_ids == [2]
 
@@ -212,7 +206,7 @@ def test_nothing_is_found_after_a_reset(side: SchedulerSide, link: FakeLink) -> 
     assert loadable(side, before) == 8
     side.forget_all()
     assert loadable(side, after) == 0
-    side.allocated(before, [1, 2, 3], 8)
+    side.allocated(before, [[1, 2, 3]], 8)
     (load,) = side.plan_step(FakeStep()).loads
     assert not {name for name in load.names if name in before.block_hashes}
 
@@ -248,7 +242,7 @@ def test_a_slow_agent_is_waited_for_once_in_a_step(
         waits.append(timeout_s)
 
     monkeypatch.setattr(scheduler, "wait", wait)
-    monkeypatch.setattr(link, "match_each", lambda _: answer.wait(60) and np.zeros(1, int))
+    monkeypatch.setattr(link, "match_each", lambda _: answer.wait(60) and np.zeros(2, int))
     requests = [FakeRequest(str(number), 9) for number in range(20)]
     for _ in range(2):
         assert [side.loadable_tokens(request, 0) for request in requests] == [None] * 20
@@ -261,7 +255,7 @@ def test_the_rank_that_got_least_decides_what_is_there(side: SchedulerSide, link
     # 31: a rank that told later of a gap further on had the first one promised again.
     request = FakeRequest("a", 17)
     store_names(link, ROOTS, request.block_hashes)
-    side.allocated(request, [7, 8, 9, 10, 11], loadable(side, request))
+    side.allocated(request, [[7, 8, 9, 10, 11]], loadable(side, request))
     side.plan_step(FakeStep())
     side.worker_reported({7, 8, 9, 10}, set())
     side.worker_reported({9, 10}, {"a"})
@@ -302,11 +296,11 @@ def test_what_was_computed_with_blocks_on_their_way_is_saved_when_they_have_come
     # 7: blocks that were computed behind a missing one were stored under the right name.
     evicted: set[int] = set()
     uncertain = UncertainBlocks(evicted.update)
-    side = SchedulerSide(link, ROOTS, BLOCK_TOKENS, 60, uncertain=uncertain)  # type: ignore[arg-type]
+    side = new_side(link, ROOTS, 60, uncertain=uncertain)
     request = FakeRequest("a", 17)
     store_names(link, ROOTS, request.block_hashes[:3])
     blocks = [7, 8, 9, 10, 11]
-    side.allocated(request, blocks, loadable(side, request))
+    side.allocated(request, [blocks], loadable(side, request))
     request.num_computed_tokens = 12
     twin = FakeRequest("b", 17)
     assert side.loadable_tokens(twin, local_tokens=16) is None
@@ -317,7 +311,7 @@ def test_what_was_computed_with_blocks_on_their_way_is_saved_when_they_have_come
     request.num_computed_tokens = 4
     assert run_prefill(side, request, blocks) == []
     # With this step it is known that the one before was right.
-    assert side.finished(request, blocks)
+    side.finished(request, [blocks])
     (save,) = side.plan_step(FakeStep()).saves
     assert save.block_ids == [8, 9, 10]
     side.close()

@@ -1,4 +1,4 @@
-"""Loads that always end, and saves that can be taken back."""
+"""Loads and saves that always end."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class StoringLink(FakeLink):
     def store(self, keys: list[bytes], rows: NDArray[np.uint8]) -> Any:
         for key, row in zip(keys, rows, strict=True):
             self.stored.setdefault(key, row.tobytes())
-        return SimpleNamespace(ok=np.ones(len(keys), np.bool_))
+        return np.ones(len(keys), np.bool_)
 
     def retrieve(self, keys: list[bytes], rows: NDArray[np.uint8]) -> Any:
         for key, row in zip(keys, rows, strict=True):
-            row[:] = np.frombuffer(self.stored.get(key, b"?" * BLOCK_BYTES), np.uint8)
+            row[:] = np.frombuffer(self.stored.get(key, b"?" * len(row)), np.uint8)
         return SimpleNamespace(ok=np.array([key in self.stored for key in keys]))
 
 
@@ -44,14 +44,16 @@ class Room:
     """Cache, agent, and both ways between them; the staging holds two blocks."""
 
     def __init__(self) -> None:
-        self.now_s = 0.0
+        self.now_s, self.roots = 0.0, [ROOT]
         self.cache, self.link, self.figures = MemoryCache(BLOCK_BYTES), StoringLink(), Figures()
         self.loader, self.saver = Loader(self._copier()), Saver(self._copier())
 
     def _copier(self) -> Copier:
         staging = np.zeros((2, BLOCK_BYTES), np.uint8)
         link: Any = self.link
-        return Copier(link, self.cache, ROOT, staging, self.figures, DEADLINE_S, lambda: self.now_s)
+        return Copier(
+            link, [self.cache], self.roots, staging, self.figures, DEADLINE_S, lambda: self.now_s
+        )
 
     def save(self, *block_ids: int, written: Callable[[], None] = lambda: None) -> BlockRun:
         run = BlockRun("a", [f"block {i}".encode() for i in block_ids], list(block_ids))
@@ -64,7 +66,7 @@ class Room:
         ended: set[str] = set()
         wait_until(lambda: ended.update(self.loader.take_ended()) or ended)
         assert ended == {"b"}
-        assert self.loader.take_ended() == set()
+        assert self.loader.take_ended() == {}
         return self.loader.take_missing()
 
 
@@ -76,16 +78,8 @@ def room() -> Iterator[Room]:
     made.saver.close()
 
 
-def wait_until_read(saver: Saver) -> None:
-    read = saver.take_read({"a"})
-    wait_until(lambda: read.update(saver.take_read(())) or read)
-    assert read == {"a"}
-    assert saver.take_read(()) == set()
-
-
 def test_blocks_come_back_whole(room: Room) -> None:
     run = room.save(1, 2, 3, 4, 5)
-    wait_until_read(room.saver)
     room.saver.close()
     assert room.load(run, 11, 12, 13, 14, 15) == set()
     np.testing.assert_array_equal(room.cache.blocks[11:16], room.cache.blocks[1:6])
@@ -138,7 +132,7 @@ def test_loads_that_are_late_end_with_what_has_come(room: Room) -> None:
         room.loader.begin([BlockRun(name, run.names, [11, 12, 13, 14, 15])], are_queued.wait)
     are_queued.set()
     room.loader.close()
-    assert room.loader.take_ended() == {"b", "c"}
+    assert room.loader.take_ended() == {"b": False, "c": False}
     assert room.loader.take_missing() == {11, 12, 13, 14, 15}
     assert asked == [2]
 
@@ -147,42 +141,34 @@ def refuse(*_: object) -> None:
     raise ConfigError("no such thing")
 
 
-def test_what_is_taken_back_is_not_read(room: Room) -> None:
-    # 16: blocks of a preempted request were read when they were another's.
-    written = threading.Event()
-    room.save(1, 2, written=written.wait)  # type: ignore[arg-type]
-    room.saver.give_up({"a"})
-    room.cache.blocks[1:3] = 0
-    written.set()
+def test_a_block_in_two_parts_needs_both(room: Room) -> None:
+    room.roots.append(b"s" * 32)
+    run = room.save(1, 2, 3)
     room.saver.close()
-    assert room.link.stored == {}
-    assert room.figures.take()["dropped_blocks"] == 2
+    assert [len(part) for part in room.link.stored.values()] == [BLOCK_BYTES // 2] * 6
+    room.link.stored.popitem()
+    assert room.load(run, 11, 12, 13) == {13}
+    np.testing.assert_array_equal(room.cache.blocks[11:13], room.cache.blocks[1:3])
 
 
-def test_taking_back_waits_for_who_reads(room: Room) -> None:
-    # 16, the other half: the copy that is under way must end before the block is overwritten.
-    reading, may_go_on, taken_back = threading.Event(), threading.Event(), threading.Event()
-
-    def read_slowly() -> None:
-        reading.set()
-        may_go_on.wait()
-
-    room.cache.before_gather = read_slowly
-    run = room.save(1)
-    reading.wait()
-    thread = threading.Thread(target=lambda: (room.saver.give_up({"a"}), taken_back.set()))
-    thread.start()
-    assert not taken_back.wait(0.05)
-    may_go_on.set()
-    thread.join()
-    room.cache.blocks[1] = 0
+def test_a_request_ends_once_after_all_its_runs(room: Room) -> None:
+    first, second = room.save(1, 2), room.save(3)
     room.saver.close()
-    assert room.load(run, 11) == set()
-    assert room.cache.blocks[11].any()
+    lost = BlockRun("b", [b"lost"], [14])
+    room.loader.begin([first, second, lost, BlockRun("b", second.names, [15])], nothing)
+    room.loader.close()
+    assert room.loader.take_ended() == {"a": True, "b": False}
+    assert room.loader.take_missing() == {14, 15}
 
 
-def test_blocks_are_given_back_when_nobody_stores_them(room: Room) -> None:
+@pytest.mark.parametrize("trouble", ["no agent", "mistake", "late"])
+def test_a_failed_save_is_reported_once(room: Room, trouble: str) -> None:
     # 18: with the store away the engine's memory filled with blocks that waited for it.
-    room.link.is_up = False
-    room.save(1, 2)
-    assert room.saver.take_read({"a"}) == {"a"}
+    def wait_too_long() -> None:
+        room.now_s += 2 * DEADLINE_S
+
+    room.link.is_up = trouble != "no agent"
+    room.save(1, 2, written={"mistake": refuse, "late": wait_too_long}.get(trouble, nothing))
+    room.saver.close()
+    assert (room.saver.take_ended(), room.saver.take_ended()) == ([0], [])
+    assert room.figures.take()["dropped_blocks"] == 2

@@ -1,0 +1,122 @@
+"""Hits, loads and saves of a cache with full attention, a window and a state."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+
+from host_driver.integrations.vllm.gain import Gain
+from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
+from host_driver.integrations.vllm.lookup import StoredParts, longest_hit
+from tests.support.vllm_requests import FakeLink, FakeRequest, FakeStep, new_side, store_names
+from tests.unit.host_driver.integrations.vllm.test_scheduler import ROOTS, loadable
+
+GROUPS = CacheGroups((CacheGroup(STATE, 8, 1), CacheGroup(FULL, 8), CacheGroup(WINDOW, 4, 9)), 4)
+TABLES = ([0, 0, 13, 14], [21, 22, 23, 24], [0, 0, 0, 34, 35, 36, 37])
+
+
+def stored_link(request):
+    link = FakeLink()
+    for group in range(3):
+        store_names(link, ROOTS, GROUPS.names(request.block_hashes, b"", group, range(99)))
+    return link
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_the_hit_is_the_longest_whose_tokens_are_all_stored(seed):
+    rng, link = random.Random(seed), FakeLink()
+    kinds = {FULL: 0, STATE: 1, WINDOW: rng.randrange(1, 20)}
+    each = [CacheGroup(k, rng.choice([4, 8, 12]), kinds[k]) for k in rng.choices([*kinds], k=3)]
+    groups = CacheGroups(tuple(each), 4)
+    names = partial(groups.names, FakeRequest("a", 96).block_hashes, b"")
+    ends = [{n * group.block_tokens for n in range(1, 25) if rng.random() < 0.93} for group in each]
+    for at, group in enumerate(each):
+        for end in ends[at]:
+            store_names(link, ROOTS, names(at, range(96)[end // group.block_tokens - 1 :][:1]))
+
+    def is_hit(tokens):
+        return all(
+            tokens % group.block_tokens == 0
+            and all(
+                token - token % group.block_tokens + group.block_tokens in stored
+                for token in range(tokens)[-group.reach_tokens :]
+            )
+            for group, stored in zip(each, ends, strict=True)
+        )
+
+    found = longest_hit(StoredParts([(link, ROOTS)]), groups, names, 96)
+    assert found == max(filter(is_hit, range(97)))
+
+
+@pytest.mark.parametrize(
+    ("local", "loaded"), [(0, [[13], [21, 22, 23], [34, 35, 36]]), (16, [[13], [23], [35, 36]])]
+)
+def test_a_load_has_all_attention_the_tail_of_the_window_and_one_state(local, loaded):
+    request = FakeRequest("a", 25)
+    side = new_side(stored_link(request), ROOTS, groups=GROUPS)
+    side.allocated(request, TABLES, loadable(side, request, local))
+    assert [run.block_ids for run in side.plan_step(FakeStep()).loads] == loaded
+    assert side.plan_step(FakeStep(states={"a": [(0, 13, 24)]})).saves == []
+    side.close()
+
+
+def test_a_failed_load_is_computed_and_saved_from_the_start():
+    request, announced = FakeRequest("a", 25), []
+    side = new_side(
+        stored_link(request),
+        ROOTS,
+        groups=GROUPS,
+        announce=lambda *told: announced.append(told[2:]),
+    )
+    side.allocated(request, TABLES, loadable(side, request))
+    side.worker_reported((), {"a"}, failed={"a"})
+    assert (loadable(side, request), side.gain.loaded_tokens) == (0, 0)
+    offers = {"a": [(0, 15, 20), (0, 16, 24)]}
+    saves = side.plan_step(FakeStep({"a": 24}, {"a": TABLES}, states=offers)).saves
+    assert {run.group: run.block_ids for run in saves} == {
+        0: [16],
+        1: [21, 22, 23],
+        2: [34, 35, 36],
+    }
+    announced.clear()
+    side.saves_ended([saves[0].ticket] * 2)
+    side.forget_all()
+    side.saves_ended([saves[1].ticket] * 2)
+    assert announced == [(1, range(3))]
+    side.close()
+
+
+def measured(clock):
+    """A prefill of 1,000 tokens a second, and loads of 100 bytes a second."""
+    gain = Gain(lambda: clock[0])
+    gain.count_scheduled("short", 0, 100, 100)
+    for start in (0, 400):
+        gain.count_computed("long", start)
+        gain.count_scheduled("long", start, 800, 500)
+        clock[0] += 0.5
+    assert gain.gauges() == {}
+    gain.count_computed("long", 800)
+    assert not gain.is_computing_faster(1, 10**9)
+    gain.count_loads(200, 2.0)
+    return gain
+
+
+def test_the_gain_is_the_time_to_compute_less_the_time_to_load():
+    gain = measured(clock := [0.0])
+    gain.loaded_tokens = 5000
+    assert list(gain.gauges().values()) == [100, 1000, 3]
+    assert [gain.is_computing_faster(1000, nbytes) for nbytes in (99, 101)] == [False, True]
+    clock[0] += 61
+    assert not gain.is_computing_faster(1000, 101), "the agent may have recovered"
+
+
+@pytest.mark.parametrize(("block_bytes", "tokens"), [((), 24), ((1, 0, 0), 24), ((1, 1, 0), 0)])
+def test_a_slow_load_is_declined_only_on_request(block_bytes, tokens):
+    request = FakeRequest("a", 25)
+    side = new_side(stored_link(request), ROOTS, groups=GROUPS, block_bytes=block_bytes)
+    side.gain = measured([0.0])
+    assert loadable(side, request) == loadable(side, request) == tokens
+    assert side.figures.take().get("declined_tokens", 0) == 24 - tokens
+    side.close()
