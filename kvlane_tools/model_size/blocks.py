@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.frames import Recipe
@@ -73,7 +73,7 @@ def size_of(model: ModelLayers, setup: EngineSetup) -> CacheSize:
     layer_bytes = vectors * model.head_dim * ELEMENT_BYTES[dtype]
     token_bytes = layer_bytes * (model.full + model.windowed)
     states, obstacle = _state_parts(model, setup, dtype), _obstacle(model, setup.engine, dtype)
-    stored = None if obstacle else _stored(model, setup, dtype, token_bytes, states)
+    stored = None if obstacle else _stored(model, setup, dtype, layer_bytes, states)
     return CacheSize(
         dtype, token_bytes, layer_bytes * model.windowed, sum(states), stored, obstacle
     )
@@ -118,23 +118,16 @@ def _state_parts(model: ModelLayers, setup: EngineSetup, dtype: str) -> list[int
 def _obstacle(model: ModelLayers, engine: str, dtype: str) -> str:
     """Return why an integration's blocks have no size, or ""."""
     refused = {
-        "vllm": {
-            "recurrent layers": model.recurrent,
-            "a model whose layers all have a window": not model.full,
-        },
-        "transformers": {
-            "recurrent layers": model.recurrent,
-            "windowed layers": model.windowed,
-            "latent layers": model.is_latent,
-            "layers that share a cache": model.shared,
-            "a model that takes more than text": not model.is_text_only,
-            "positions that depend on the prompt's length": not model.has_fixed_positions,
-            "a cache of fp8": dtype == "fp8",
-        },
+        "latent layers": model.is_latent,
+        "layers that share a cache": model.shared,
+        "a model that takes more than text": not model.is_text_only,
+        "positions that depend on the prompt's length": not model.has_fixed_positions,
+        "a cache of fp8": dtype == "fp8",
     }
-    for what, applies in refused.get(engine, {}).items():
-        if applies:
-            return f"kvlane's {engine} integration does not serve {what}."
+    if engine == "transformers" and (what := next(filter(refused.get, refused), "")):
+        return f"kvlane's transformers integration does not serve {what}."
+    if engine == "transformers" and not model.full:
+        return "kvlane's transformers integration stores only the last window of this model."
     if (engine == "lmcache" and model.recurrent) or (engine == "sglang" and model.shared):
         what = "recurrent" if model.recurrent else "shared"
         return f"kvlane does not know which blocks {engine} makes of {what} layers."
@@ -142,21 +135,33 @@ def _obstacle(model: ModelLayers, engine: str, dtype: str) -> str:
 
 
 def _stored(
-    model: ModelLayers, setup: EngineSetup, dtype: str, token_bytes: int, states: list[int]
+    model: ModelLayers, setup: EngineSetup, dtype: str, layer_bytes: int, states: list[int]
 ) -> StoredBlocks:
     engine, steps = setup.engine, parse_pipeline(setup.pipeline)
-    if QUANTISE in steps and (states or dtype not in DTYPES):
+    token_bytes, snapshot = layer_bytes * (model.full + model.windowed), sum(states)
+    if engine == "transformers":  # which stores a window only at the end of a prompt
+        token_bytes = layer_bytes * model.full
+        snapshot += layer_bytes * model.windowed * (model.window_tokens - 1)
+    if engine == "vllm" and states:  # which enlarges a block until a layer's part holds a state
+        times = -(-snapshot // (model.recurrent * layer_bytes * setup.block_tokens))
+        setup = replace(setup, block_tokens=times * setup.block_tokens)
+    if QUANTISE in steps and (snapshot or dtype not in DTYPES):
+        what = "recurrent states" if states else "windows" if snapshot else dtype
         raise ConfigError(
             f"{steps[QUANTISE]} quantises only keys and values of {' or '.join(DTYPES)}, not "
-            f"{'recurrent states' if states else dtype}; remove it from --pipeline"
+            f"{what}; remove it from --pipeline"
         )
     parts = 2 if engine == "sglang" and not model.is_latent else 1
+    if engine == "vllm" and (least := min(model.full, model.windowed)):
+        parts = -(-model.full // least) - (-model.windowed // least)  # vLLM's groups of layers
     # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
     blocks = parts * (1 if model.is_latent and engine != "vllm" else setup.ranks)
     block_bytes = token_bytes * setup.block_tokens // parts
     has_heads = engine != "lmcache" and not (engine == "sglang" and model.is_latent)
     group = model.head_dim if has_heads else _DEFAULT_GROUP
-    longest = _frame_bytes(max([block_bytes, *states]), steps, group)
+    longest = _frame_bytes(
+        max([block_bytes, *(states if engine == "sglang" else ())]), steps, group
+    )
     slot_bytes, limit = (
         _frame_bytes(block_bytes, steps, group),
         longest_block_bytes(setup.capacity_bytes),
@@ -174,11 +179,11 @@ def _stored(
     notes = []
     if engine == "vllm" and setup.block_tokens % 128:
         notes.append("On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.")
-    if states:
-        notes.append(
-            f"Each saved state takes {format_bytes(sum(states) * setup.ranks)} "
-            f"from the tokens above. kvlane is not tested with a running model of this kind."
-        )
+    if snapshot:
+        taken = format_bytes(snapshot * setup.ranks)
+        notes.append(f"Each saved state takes {taken} from the tokens above.")
+    if states and engine == "sglang":
+        notes.append("kvlane is not tested with a running model of this kind in SGLang.")
     if ENCRYPT in steps:
         notes.append("The agent also needs keys: see `kvlane keys init --help`.")
     settings = _settings(model, setup, dtype, stated)
@@ -216,7 +221,7 @@ def _settings(
             "from_pretrained": loading,
             "PromptCache": f"block_tokens={tokens}{named}",
         }
-    is_mixed = model.windowed and model.full
+    is_mixed = model.windowed and model.full and engine == "lmcache"
     flags = "--kv-cache-dtype fp8_e4m3" if dtype == "fp8" else f"--dtype {dtype}"
     if engine == "sglang":
         flags += f" --tp-size {setup.ranks} --page-size {tokens} --hicache-mem-layout page_first"

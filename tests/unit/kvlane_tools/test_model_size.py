@@ -80,6 +80,10 @@ def test_bytes_of_a_state(config: Any, options: str, state_mib: float) -> None:
         (models.DEEPSEEK_V3, "--ranks 8 --engine sglang", 64 * 70_272, 1, 61056),
         (models.DEEPSEEK_V3, "--ranks 8 --engine lmcache", 256 * 70_272, 1, 60928),
         (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 174_720),
+        (models.QWEN3_NEXT, "", 544 * 24 * KIB, 1, 321 * 544),
+        (models.GRANITE_TINY, "", 400 * 8 * KIB, 1, 1310 * 400),
+        (models.GPT_OSS, "", 576 * KIB, 2, 58240),
+        (models.GPT_OSS, "--engine transformers", 576 * KIB, 1, 116_496),
     ],
 )
 def test_blocks_of_an_engine(
@@ -95,22 +99,20 @@ def test_the_limit_for_blocks_is_set_only_where_an_eighth_is_too_little() -> Non
     assert stored["settings"]["kvlane emulate"] == "--capacity 128MiB --block-bytes 32MiB"
 
 
-def test_the_table_has_the_figures_and_the_flag_for_windows() -> None:
+def test_the_table_has_the_figures_and_no_flag_for_windows() -> None:
     text = run_size("-", "--ranks", "2", stdin=json.dumps(models.GPT_OSS)).stdout
     assert "18 full, 18 with a window of 128" in text
     assert "36,864 bytes (36.0 KiB)" in text
     assert "--capacity 4GiB\n" in text
-    assert "--tensor-parallel-size 2 --block-size 16 --disable-hybrid-kv-cache-manager" in text
+    assert "--tensor-parallel-size 2 --block-size 16\n" in text
 
 
 @pytest.mark.parametrize(
     ("config", "engine", "reason"),
     [
-        (models.QWEN3_NEXT, "vllm", "does not serve recurrent"),
-        (models.MISTRAL_7B, "vllm", "all have a window"),
+        (models.MISTRAL_7B, "transformers", "only the last window"),
         (models.JAMBA, "lmcache", "does not know which blocks"),
         (models.GEMMA3N, "sglang", "does not know which blocks"),
-        (models.GPT_OSS, "transformers", "does not serve windowed"),
         (models.DEEPSEEK_V3, "transformers", "does not serve latent"),
         ({"text_config": LLAMA_8B}, "transformers", "more than text"),
         (LLAMA_8B | {"rope_scaling": {"type": "longrope"}}, "transformers", "prompt's length"),
