@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -32,21 +33,26 @@ def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, mod
     def generate(tokens):
         return engine.ask("generate", prompts=[tokens], max_tokens=2)["cached"][0]
 
-    def matched():
+    def is_subscribed():
+        """ZMQ drops events until then."""
+        generate(probe := rng.choices(range(256), k=BLOCK_TOKENS + 1))
+        return any(matched(probe) != (0, 0) for _ in range(10))
+
+    def matched(tokens=prompt):
         """The prompt's tokens in the engine's own caches, and in any. Only a step publishes."""
         generate([1])
-        found = query(prompt).get("instances", {}).get("1", {})
+        found = query(tokens).get("instances", {}).get("1", {})
         return found.get("cpu", 0), found.get("disk", 0)
 
-    with AgentProcess("--capacity=32MiB") as agent, indexer(events, BLOCK_TOKENS) as query:
+    with AgentProcess("--capacity=32MiB") as agent, ExitStack() as stack:
         if way == "tier":
             options |= tier_options(agent.control, cpu_bytes_to_use=1 << 20)
         else:
             options |= connector_options(agent.control)
         with Engine(folder, tmp_path / "engine.log", **options) as engine:
-            # ZMQ drops events until the indexer has subscribed.
-            probes = (rng.choices(range(256), k=BLOCK_TOKENS + 1) for _ in range(1000))
-            wait_until(lambda: generate(probe := next(probes)) or query(probe).get("scores"))
+            engine.ask("ready")
+            query = stack.enter_context(indexer(events, BLOCK_TOKENS))
+            wait_until(is_subscribed)
             generate(prompt)
             for _ in range(6):
                 generate(rng.choices(range(256), k=7 * BLOCK_TOKENS + 1))
