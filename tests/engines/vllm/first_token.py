@@ -10,7 +10,9 @@ import random
 import statistics
 import sys
 import tempfile
-import time
+from collections import defaultdict
+from contextlib import ExitStack
+from operator import truediv
 from pathlib import Path
 
 from tests.engines.vllm.conversations import user_turn
@@ -18,9 +20,8 @@ from tests.engines.vllm.engines import Engine, connector_options
 from tests.support.agent_process import AgentProcess
 
 PROMPT_TOKENS = 1_500
-ROUNDS = 15
-_SAVED_WITHIN_S = 0.5
-"""Blocks are stored while the engine goes on."""
+ROUNDS = 31
+_COMPUTED_PROMPTS = 4
 
 
 def first_s(engine: Engine, prompt: list[int]) -> float:
@@ -31,33 +32,40 @@ def first_s(engine: Engine, prompt: list[int]) -> float:
 
 def measure(model: Path, rounds: int, logs: Path) -> dict[str, float]:
     """Medians in milliseconds. The engines take turns, so that all have the same machine."""
-    rng = random.Random(3)
-    names = ("computed", "own_cache", "kvlane", "by_layer")
-    times: dict[str, list[float]] = {name: [] for name in names}
-    with (
-        AgentProcess("--capacity=1GiB", "--block-bytes=4MiB") as agent,
-        Engine(model, logs / "plain.log") as plain,
-        Engine(model, logs / "kvlane.log", **connector_options(agent.control)) as kvlane,
-        Engine(
-            model, logs / "layers.log", **connector_options(agent.control, by_layer=True)
-        ) as by_layer,
-    ):
-        for _ in range(rounds + 1):
+    rng, times = random.Random(3), defaultdict(list)
+    with ExitStack() as stack:
+        udp, pcie = (
+            stack.enter_context(AgentProcess("--capacity=1GiB", f"--link={link}")).control
+            for link in ("udp", "pcie")
+        )
+        ways = {
+            "own_cache": {},
+            "udp": connector_options(udp),
+            "udp_by_layer": connector_options(udp, by_layer=True),
+            "pcie": connector_options(pcie, driver={"device_options": {"link": "pcie"}}),
+        }
+        engines = {
+            name: stack.enter_context(Engine(model, logs / f"{name}.log", **options))
+            for name, options in ways.items()
+        }
+        for _ in range(_COMPUTED_PROMPTS):
             prompt = user_turn(rng, PROMPT_TOKENS)
-            times["computed"].append(first_s(plain, prompt))
-            times["own_cache"].append(first_s(plain, prompt))
-            first_s(kvlane, prompt)
-            time.sleep(_SAVED_WITHIN_S)
-            kvlane.empty_cache()
-            times["kvlane"].append(first_s(kvlane, prompt))
-            times["by_layer"].append(first_s(by_layer, prompt))
-        load_s = kvlane.ask("figures")
+            times["computed"].append(first_s(engines["own_cache"], prompt))
+        for name in ("udp", "pcie"):
+            first_s(engines[name], prompt)
+        for _ in range(rounds + 1):
+            for name, engine in engines.items():
+                if name != "own_cache":
+                    engine.empty_cache()
+                times[name].append(first_s(engine, prompt))
+        figures = {name: engines[name].ask("figures") for name in [*ways][1:]}
     # The first round warms up.
     report = {f"{name}_ms": 1e3 * statistics.median(all_[1:]) for name, all_ in times.items()}
-    report["kvlane_to_computed"] = report["kvlane_ms"] / report["computed_ms"]
-    report["by_layer_to_kvlane"] = report["by_layer_ms"] / report["kvlane_ms"]
-    report["kvlane_to_own_cache"] = report["kvlane_ms"] / report["own_cache_ms"]
-    report["loaded_blocks_a_round"] = load_s["kvlane_loaded_blocks"] / (rounds + 1)
+    for name, counted in figures.items():
+        ratios = map(truediv, times[name][1:], times["own_cache"][1:])
+        report[f"{name}_to_own_cache"] = statistics.median(ratios)
+        nbytes = report[f"{name}_loaded_bytes"] = counted["kvlane_loaded_bytes"] / (rounds + 1)
+        report[f"{name}_load_ms"] = 1e3 * nbytes / counted["kvlane_load_bytes_per_second"]
     return {name: round(value, 3) for name, value in report.items()}
 
 
