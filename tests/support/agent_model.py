@@ -175,7 +175,12 @@ class Story:
         self.store(persistent=self._rng.random() < 0.7, again=True)
 
     def retrieve(self) -> None:
+        """Check blocks, as an engine does for routers, and then read them."""
         member, host, numbers = self._choose()
+        mark, *found = member.dpu(host).exist([HEARTBEAT_KEY, *_keys(host, numbers)])
+        held = [member.run in self._entries[host, number].held for number in numbers]
+        assert not mark
+        assert all(itertools.compress(found, held)), "a check misses a block of its member"
         for number, block in zip(numbers, self._read(member, host, numbers), strict=True):
             if block is None and member in self._entries[host, number].kept:
                 self._require(host, number, [member])

@@ -114,11 +114,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     @VLLM.fitting()
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Learn the cache's layout, and connect."""
-        engine, config, rank = (
-            self._vllm_config,
-            self._kv_cache_config,
-            get_tp_group().rank_in_group,
-        )
+        engine, config = self._vllm_config, self._kv_cache_config
+        rank = get_tp_group().rank_in_group
         heads = heads_of(engine, config, rank) if self._settings.split_heads else range(0)
         layers = [group.layer_names for group in config.kv_cache_groups]
         caches = [
@@ -161,7 +158,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Do nothing: ``wait_for_save`` saves each block with all its layers."""
 
     def wait_for_save(self) -> None:
-        """Begin this step's saves. vLLM leaves the blocks alone until we have read them."""
+        """Begin this step's saves. The scheduler holds their blocks until they have ended."""
         self._working().begin_saves(self._get_connector_metadata().plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:  # noqa: ARG002

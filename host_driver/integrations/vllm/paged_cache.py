@@ -27,7 +27,7 @@ class PagedCache:
         addresses = sorted(by_address)
         ordered = [by_address[address] for address in addresses]
         if not ordered:
-            raise ConfigError("the engine has no KV cache")
+            raise ConfigError("this rank lacks layers of one kind; use fewer pipeline stages")
         first = ordered[0][1]
         shapes = {_block_shape(name, tensor, num_blocks) for name, tensor in ordered}
         steps = {b - a for a, b in pairwise(addresses)}

@@ -53,6 +53,9 @@ class _Tracked:
     """The length of the hit in vLLM's own cache at the last query."""
     loading: list[int] = field(default_factory=list)
     """The ids of the blocks being loaded, which follow the local ones."""
+    has_run: bool = False
+    """Whether it has been in a step since it last waited. Until then, vLLM counts tokens as
+    computed that this connector or another is still loading."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,11 +148,12 @@ class SchedulerSide:
         for request_id in output.preempted_req_ids or ():
             self.gain.count_computed(request_id, 0, has_left=True)
             if tracked := self._tracked.get(request_id):
-                tracked.loading = []
+                tracked.loading, tracked.has_run = [], False
         block_state = output.kv_connector_block_state
         step_tokens = sum(output.num_scheduled_tokens.values())
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._tracked[request_id]
+            tracked.has_run = True
             start, certain = tracked.request.num_computed_tokens, _certain_tokens(tracked.request)
             self.gain.count_computed(request_id, certain)
             self.gain.count_scheduled(request_id, start, tracked.request.num_tokens, step_tokens)
@@ -196,7 +200,7 @@ class SchedulerSide:
         """Save a request's last blocks, and forget it."""
         self.gain.count_computed(request.request_id, _certain_tokens(request), has_left=True)
         tracked = self._tracked.pop(request.request_id, None)
-        if tracked is not None and (self._uncertain or not tracked.loading):
+        if tracked is not None and tracked.has_run:
             self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
 
     def forget_all(self) -> None:

@@ -189,6 +189,16 @@ def test_a_request_that_ends_while_it_loads_is_left_to_the_load(
     assert not side.held
 
 
+def test_a_request_that_ends_while_another_connector_loads_saves_nothing(
+    side: SchedulerSide,
+) -> None:
+    request = FakeRequest("a", 9)
+    assert loadable(side, request) == 0
+    request.num_computed_tokens = 8
+    side.finished(request, [[1, 2, 3]])
+    assert not side.held
+
+
 def test_the_last_blocks_are_saved_when_a_request_ends(side: SchedulerSide) -> None:
     request = FakeRequest("a", 7)
     loadable(side, request)
