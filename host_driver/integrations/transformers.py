@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Mapping
 from functools import partial
+from numbers import Integral
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -56,6 +57,7 @@ class LoadedBatch(NamedTuple):
     attention_mask: Any
     tokens: list[int]
     """The number of each prompt's tokens that came from the agent."""
+    pad_token_id: int
 
 
 class PromptCache:
@@ -86,6 +88,8 @@ class PromptCache:
             raise ConfigError("config and driver are the same setting; pass only one")
         settings.update(target=target, deadline_ms=deadline_ms)
         config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
+        if not isinstance(block_tokens, Integral) or block_tokens < 1:
+            raise ConfigError(f"block_tokens is {block_tokens!r}; pass a positive whole number")
         salt = salt.encode() if isinstance(salt, str) else salt
         namespace, self._form = describe_model(model, weights_version, block_tokens)
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
@@ -121,30 +125,40 @@ class PromptCache:
         tensors, found = self._load(_flat(tokens))
         return LoadedPrompt(cache_of(self._config, tensors, found), found)
 
-    def save_batch(self, cache: Any, tokens: Any, attention_mask: Any) -> list[int]:
-        """``save`` each row of a batch. The mask may be shorter than ``tokens``."""
-        rows, mask = _array(tokens), _array(attention_mask) != 0
-        if rows.ndim != 2 or mask.ndim != 2 or len(mask) != len(rows):
-            raise ConfigError("tokens and attention_mask must be [prompts, tokens]; pad the batch")
-        if (mask[:, :-1] > mask[:, 1:]).any():
-            raise ConfigError("attention_mask has a 0 after a 1; pad the prompts on the left")
-        tensors, saved = self._form.states_of(cache, len(rows)), []
-        for row, padding in enumerate((~mask).sum(axis=1).tolist()):
-            length = max(_length_of(cache) - padding, 0)
-            saved.append(self._save(one_prompt(tensors, row, length), rows[row, padding:], length))
+    def save_batch(self, batch: LoadedBatch, tokens: Any) -> list[int]:
+        """``save`` each row of a batch; ``tokens`` is the batch with the generated tokens."""
+        rows, asked = _array(tokens), _array(batch.input_ids)
+        if rows.ndim != 2 or not np.array_equal(rows[:, : asked.shape[1]], asked):
+            raise ConfigError("tokens must have the rows of input_ids; beams cannot be saved")
+        tensors, saved = self._form.states_of(batch.cache, len(rows)), []
+        for row, padding in enumerate((_array(batch.attention_mask) == 0).sum(axis=1).tolist()):
+            generated = np.flatnonzero(rows[row, asked.shape[1] :] != batch.pad_token_id)
+            ids = rows[row, padding : asked.shape[1] + generated.max(initial=-1) + 1]
+            length = max(_length_of(batch.cache) - padding, 0)
+            own = one_prompt(tensors, row, length)
+            if self._form.is_hybrid and length > len(ids):  # its state has read padding since
+                own, length = self._compute(*self._load(ids), torch.as_tensor(ids)), len(ids)
+            saved.append(self._save(own, ids, length))
         return saved
 
-    def load_batch(self, prompts: Iterable[Any], pad_token_id: int = 0) -> LoadedBatch:
+    def load_batch(self, prompts: Any, pad_token_id: int | None = None) -> LoadedBatch:
         """``load`` prompts of any lengths into one cache, and pad them on the left.
+
+        ``prompts`` is a list of unpadded prompts, or a tokenizer's whole output. ``pad_token_id``
+        is that of ``generate``, by default the model's.
 
         A batch computes the same number of tokens for all rows. So the model first computes, one
         prompt at a time, the tokens by which a prompt's rest exceeds the shortest rest.
         """
-        rows = [torch.as_tensor(_flat(prompt), dtype=torch.long) for prompt in prompts]
-        if not rows or not all(row.ndim == 1 and len(row) for row in rows):
+        rows = [torch.as_tensor(prompt.astype(np.int64)) for prompt in _unpadded(prompts)]
+        if not rows or not all(map(len, rows)):
             raise ConfigError("a batch needs prompts of at least one token; pass a list of them")
         if not isinstance(self._model, torch.nn.Module):
             raise ConfigError("load_batch runs the model; give PromptCache more than its config")
+        if pad_token_id is None:
+            usual = self._model.generation_config
+            named = (each for each in (usual.pad_token_id, usual.eos_token_id) if each is not None)
+            pad_token_id = int(np.ravel(next(named, 0))[0])
         hits = [self._load(row.numpy()) for row in rows]
         rest = min(len(row) - found for row, (_, found) in zip(rows, hits, strict=True))
         caught_up = [self._compute(*hit, row[:-rest]) for row, hit in zip(rows, hits, strict=True)]
@@ -152,7 +166,7 @@ class PromptCache:
         ids = pad(rows, padding_value=pad_token_id).to(self._device)
         mask = pad([torch.ones_like(row) for row in rows]).to(self._device)
         cache = cache_of(self._config, joined(caught_up), ids.shape[1] - rest)
-        return LoadedBatch(cache, ids, mask, [found for _, found in hits])
+        return LoadedBatch(cache, ids, mask, [found for _, found in hits], pad_token_id)
 
     def close(self) -> None:
         """End the connection."""
@@ -264,4 +278,23 @@ def _array(values: Any) -> Any:
 def _flat(tokens: Any) -> Any:
     """Token ids of one prompt, which tokenizers give as [1, tokens]."""
     ids = _array(tokens)
-    return ids[0] if ids.ndim == 2 and len(ids) == 1 else ids
+    ids = ids[0] if ids.ndim == 2 and len(ids) == 1 else ids
+    if ids.ndim != 1 or (ids.size and ids.dtype.kind not in "iu"):
+        raise ConfigError(
+            f"a prompt is {ids.dtype} of the shape {ids.shape}; pass one row of token ids, or "
+            f"several to load_batch"
+        )
+    return ids
+
+
+def _unpadded(prompts: Any) -> list[Any]:
+    """The prompts of a list, or of a tokenizer's output."""
+    if isinstance(prompts, Mapping) and "attention_mask" in prompts:
+        pairs = zip(prompts["input_ids"], prompts["attention_mask"], strict=True)
+        return [_flat(ids)[_flat(mask) != 0] for ids, mask in pairs]
+    if not isinstance(prompts, list | tuple):
+        raise ConfigError(
+            f"a {type(prompts).__name__} does not show which tokens are padding; pass a list of "
+            f"unpadded prompts, or the tokenizer's whole output with its attention_mask"
+        )
+    return [_flat(prompt) for prompt in prompts]

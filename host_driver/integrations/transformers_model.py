@@ -85,7 +85,7 @@ class CacheForm:
                 raise ConfigError(
                     f"this cache has tensors of {tuple(tensor.shape)}, {tensor.dtype}, not "
                     f"[{prompts}, {self.heads}, tokens, {self.head_dim}] in {self.dtype}; save "
-                    f"takes one prompt a cache, and save_batch one for each row of tokens"
+                    f"takes one prompt a cache, save_batch those of load_batch, and neither beams"
                 )
         return tensors
 

@@ -39,7 +39,7 @@ def text(seed, length):
 
 def generate(model, ids, **more):
     limits = {"min_new_tokens": NEW_TOKENS, "max_new_tokens": NEW_TOKENS}
-    return model.generate(torch.as_tensor(ids), do_sample=False, **limits, **more)
+    return model.generate(torch.as_tensor(ids), do_sample=False, **limits | more)
 
 
 def answer(model, prompt, **more):
@@ -95,7 +95,7 @@ def test_a_batch_of_unequal_prompts_gets_the_tokens_of_each_alone(agent, name):
             tokens = generate(model, batch.input_ids, attention_mask=mask, cache=batch.cache)
             answers = tokens[:, -NEW_TOKENS:].tolist()
             assert answers == [answer(model, prompt) for prompt in prompts]
-            hits = kept.save_batch(batch.cache, tokens, mask)
+            hits = kept.save_batch(batch, tokens)
             prompts = [
                 [*p, *a, *text(6, 9 * n)]
                 for n, (p, a) in enumerate(zip(prompts, answers, strict=True))
@@ -119,13 +119,43 @@ def test_a_lost_block_falls_back_to_an_earlier_snapshot_until_it_is_saved_again(
         assert kept.save(caches[1], prompt) == kept.load(prompt).tokens == 100
 
 
+@pytest.mark.parametrize("name", ["llama", "lfm2"])
+@pytest.mark.parametrize("returned", [1, 3])
+def test_a_cache_of_beams_is_refused(agent, name, returned):
+    model = model_of(name)
+    with PromptCache(agent.control, model, salt="beams") as kept:
+        batch = kept.load_batch([text(1, 30)])
+        options = {"num_beams": 3, "num_return_sequences": returned}
+        tokens = generate(model, batch.input_ids, cache=batch.cache, **options)
+        with pytest.raises(ConfigError, match="beams"):
+            kept.save_batch(batch, tokens)
+
+
+@pytest.mark.parametrize("name", ["lfm2", "gemma3_text"])
+def test_a_padded_row_that_ends_early_resumes_at_its_end(agent, name):
+    model, prompts = model_of(name), [text(10, 50), text(11, 20)]
+    end = answer(model, prompts[1])[1]
+    right_padded = {
+        "input_ids": torch.tensor([prompts[0], prompts[1] + [256] * 30]),
+        "attention_mask": torch.tensor([[1] * 50, [1] * 20 + [0] * 30]),
+    }
+    with PromptCache(agent.control, model, salt="early") as kept:
+        batch = kept.load_batch(right_padded)
+        options = {"attention_mask": batch.attention_mask, "eos_token_id": end, "min_new_tokens": 0}
+        tokens = generate(model, batch.input_ids, cache=batch.cache, **options)
+        assert kept.save_batch(batch, tokens) == [55, 22]
+        turn = [*tokens[1, 30:52].tolist(), 7]
+        restored, loaded = kept.load(turn)
+        assert (loaded, answer(model, turn, cache=restored)) == (22, answer(model, turn))
+
+
 def test_a_hybrid_without_an_agent_is_computed():
     model, prompts = model_of("lfm2"), [text(8, 40), text(9, 20)]
     with closing(start_agent(EmulatedOptions(capacity=16 << 20))) as lost:
         kept = PromptCache(lost.control, model)
     with kept:
         assert kept.save(computed(model, prompts[0]), prompts[0]) == 0
-        cache, ids, mask, loaded = kept.load_batch(prompts)
+        cache, ids, mask, loaded, _ = kept.load_batch(prompts)
         assert loaded == [0, 0]
         tokens = generate(model, ids, attention_mask=mask, cache=cache)
         assert tokens[:, -NEW_TOKENS:].tolist() == [answer(model, prompt) for prompt in prompts]
@@ -138,11 +168,15 @@ def test_bad_batches_and_inexact_models_are_refused_by_name(agent):
     with pytest.raises(ConfigError, match="int8 cannot quantise windows and states"):
         PromptCache(agent.control, model, pipeline="int8")
     with PromptCache(agent.control, model) as kept:
-        for prompts in ([], [[1], []], [1, 2]):
-            with pytest.raises(ConfigError, match="at least one token"):
+        for prompts, named in [
+            ([], "at least one token"),
+            ([[1], []], "at least one token"),
+            ([1, 2], "one row of token ids"),
+            ([[1.5]], "float64"),
+            (torch.ones(2, 5, dtype=torch.long), "which tokens are padding"),
+        ]:
+            with pytest.raises(ConfigError, match=named):
                 kept.load_batch(prompts)
-        with pytest.raises(ConfigError, match="pad the prompts on the left"):
-            kept.save_batch(computed(model, [1, 2]), [[1, 2]], [[1, 0]])
-        with pytest.raises(ConfigError, match="one for each row"):
-            kept.save_batch(computed(model, [1, 2]), [[1, 2]] * 2, [[1, 1]] * 2)
+        with pytest.raises(ConfigError, match="block_tokens is 0"):
+            PromptCache(agent.control, model, block_tokens=0)
         assert kept.save(computed(model, text(1, 40)), text(1, 39)) == 0
