@@ -177,7 +177,7 @@ def _stored(
         least = format_bytes(max(slot_bytes * blocks, longest))
         raise ConfigError(f"{setup.block_tokens} tokens take {least}; raise --capacity")
     notes = []
-    if engine == "vllm" and setup.block_tokens % 128:
+    if engine == "vllm" and setup.block_tokens == BLOCK_TOKENS[engine]:
         notes.append("On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.")
     if snapshot:
         taken = format_bytes(snapshot * setup.ranks)

@@ -28,6 +28,7 @@ from random import Random
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
+from kvlane.capsule import HEARTBEAT_KEY
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from tests.support.clusters import shared
 from tests.support.pipelines import AES, KeyPlace

@@ -29,6 +29,7 @@ class FakeRequest:
     num_in_flight_tokens: int = 0
     lora_request: Any = None
     skip_reading_prefix_cache: bool = False
+    shared_prefix_boundary: int = 0
     text: str = "text"
 
     @property

@@ -28,11 +28,13 @@ class Announcer:
         """``manager`` is vLLM's ``KVCacheManager``."""
         self._groups, self._manager, self._pool = groups, manager, manager.block_pool
         self.inventory = Inventory(parts.exist)
+        self._followed: Any = None
 
     def offer(self, request: Any, suffix: bytes, group: int, blocks: range) -> None:
         """Announce those of a request's blocks that are new and stored."""
         if self._groups.each[group].kind != FULL:
             return
+        self.follow_reset()
         names = self._groups.names(request.block_hashes, suffix, group, blocks)
         self.inventory.offer(
             {
@@ -43,8 +45,11 @@ class Announcer:
         )
 
     def follow_reset(self) -> None:
-        """Start anew if vLLM is about to tell routers to forget all blocks."""
-        if any(isinstance(event, AllBlocksCleared) for event in self._pool.kv_event_queue):
+        """Start anew, once, if vLLM is about to tell routers to forget all blocks."""
+        queued = reversed(self._pool.kv_event_queue)
+        last = next((event for event in queued if isinstance(event, AllBlocksCleared)), None)
+        if last is not None and last is not self._followed:
+            self._followed = last
             self.inventory.clear(withdraws=False)
 
     def take_events(self) -> Iterator[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,14 @@ from kvlane.keys import adopted_key
 
 Names = Callable[[int, range], list[bytes]]
 """Returns the names of a request's blocks, by group and positions."""
+
+
+class Hit(NamedTuple):
+    """The stored prefix of a prompt."""
+
+    tokens: int
+    shared_tokens: int
+    """The tokens whose full attention is stored, which an earlier prompt has had too."""
 
 
 class StoredParts:
@@ -43,8 +52,8 @@ class StoredParts:
             link.close()
 
 
-def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_tokens: int) -> int:
-    """Return the tokens of the longest hit. With windows or states, shorter ones may not exist."""
+def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_tokens: int) -> Hit:
+    """Return the longest hit. With windows or states, shorter ones may not exist."""
     full = [at for at, group in enumerate(groups.each) if group.kind == FULL]
     if full:
         found = parts.match([names(at, groups.each[at].needed(most_tokens)) for at in full])
@@ -52,8 +61,9 @@ def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_toke
         most_tokens = min(count * size for count, size in zip(found, sizes, strict=True))
     ends = range(most_tokens - most_tokens % groups.hit_tokens, 0, -groups.hit_tokens)
     tails = {at: group for at, group in enumerate(groups.each) if group.kind != FULL}
+    shared = ends.start if full else 0
     if not ends or not tails:
-        return ends.start
+        return Hit(ends.start, shared)
     # The last end is the usual one, and needs few keys.
     for tried in filter(None, (ends[:1], ends[1:])):
         asked = {
@@ -64,8 +74,8 @@ def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_toke
         stored = {name for name, is_in in zip(listed, parts.exist(listed), strict=True) if is_in}
         for end in tried:
             if all(stored.issuperset(names(at, group.needed(end))) for at, group in tails.items()):
-                return end
-    return 0
+                return Hit(end, shared)
+    return Hit(0, shared)
 
 
 def _keys(roots: Iterable[bytes], names: Sequence[bytes]) -> list[bytes]:

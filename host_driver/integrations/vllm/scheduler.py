@@ -1,6 +1,6 @@
 """The connector's scheduler side: looks prompts up, and plans the loads and saves of each step.
 
-A background thread runs one lookup per request. vLLM's request objects are never modified.
+A background thread runs one lookup per request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import STATE, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
-from host_driver.integrations.vllm.lookup import Names, StoredParts, longest_hit
+from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longest_hit
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
 
 _ANSWER_WAIT_S = 0.002
@@ -42,11 +42,13 @@ class _Tracked:
     request: Any
     suffix: bytes
     """Appended to each block hash: the LoRA adapter's digest and the reset epoch."""
-    answer: Future[int]
+    answer: Future[Hit]
     due: float
     """The lookup's deadline."""
     stored: int | None = None
     """The length of the hit; None while the lookup runs."""
+    shared: int = 0
+    """The length of the stored full attention, if it goes beyond the hit."""
     planned: int = 0
     """The length of the prefix that is stored or planned to be saved."""
     local: int = 0
@@ -123,6 +125,9 @@ class SchedulerSide:
         local_blocks = local_tokens // self._groups.hit_tokens
         if self._uncertain and self._uncertain.are_found_by(request, local_blocks):
             return None
+        if tracked.shared > local_tokens:
+            # Prompts part here. vLLM then keeps this state too, as it does for its own cache.
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, tracked.shared)
         if end > local_tokens and self._is_too_slow(local_tokens, end):
             self.figures.add(declined_tokens=end - local_tokens)
             tracked.stored = end = 0
@@ -217,15 +222,15 @@ class SchedulerSide:
         self._asking.shutdown(cancel_futures=True)
         self._parts.close()
 
-    def _ask(self, names: Names, most_tokens: int) -> int:
+    def _ask(self, names: Names, most_tokens: int) -> Hit:
         try:
             found = longest_hit(self._parts, self._groups, names, most_tokens)
         except Exception:
             # An exception in the future would crash vLLM's scheduler.
             _logger.exception("kvlane: blocks were not looked up")
-            found = 0
+            found = Hit(0, 0)
         size = self._groups.hit_tokens
-        self.figures.add(asked_blocks=most_tokens // size, found_blocks=found // size)
+        self.figures.add(asked_blocks=most_tokens // size, found_blocks=found.tokens // size)
         return found
 
     def _await_answer(self, tracked: _Tracked) -> bool:
@@ -233,7 +238,9 @@ class SchedulerSide:
         is_late = time.monotonic() > tracked.due
         wait([tracked.answer], 0 if is_late else self._patience_s)
         if tracked.answer.done():
-            tracked.stored = tracked.planned = tracked.answer.result()
+            hit = tracked.answer.result()
+            tracked.stored = tracked.planned = hit.tokens
+            tracked.shared = hit.shared_tokens if hit.shared_tokens > hit.tokens else 0
             for at, group in enumerate(self._groups.each):
                 self._announce(tracked, at, group.needed(tracked.stored))
         elif is_late:

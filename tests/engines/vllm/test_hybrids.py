@@ -31,11 +31,10 @@ NEW_TOKENS = 12
 _FAULTY = "tests.engines.vllm.faulty"
 
 
-def clearest_prompt(plain, length):
+def clearest_prompt(plain, length, start=()):
     """The plain engine's own tokens change with its batch where two are nearly tied."""
-    prompts = [
-        random.Random(100 * length + seed).choices(range(256), k=length) for seed in range(12)
-    ]
+    draws = (random.Random(100 * length + seed) for seed in range(12))
+    prompts = [[*start, *rng.choices(range(256), k=length)] for rng in draws]
     return max(prompts, key=lambda p: plain.ask("least_lead", prompt=p, max_tokens=NEW_TOKENS))
 
 
@@ -52,6 +51,10 @@ class Trial:
             self.prompts = [clearest_prompt(plain, length) for length in lengths]
             self.hits = [2 * size, 6 * size, 5 * size]
             self.answers = [self.ask(plain, [each])["tokens"][0] for each in self.prompts]
+            shared = self.prompts[1][: 3 * size]
+            self.forks = [[*shared, *[1] * (size + 1)], clearest_prompt(plain, 1, shared)]
+            plain.empty_cache()
+            self.fork_answer = self.ask(plain, self.forks[1:])["tokens"]
             self.least_bytes = plain.ask("least_bytes", tokens=self.hits[1])
 
     def engine(self, log, **options):
@@ -117,6 +120,13 @@ def test_tokens_equal_those_of_the_plain_engine(trials, name, way, record_proper
             preemptions = second.ask("figures")["num_preemptions"]
             assert run("squeeze") == trial.hits
             assert second.ask("figures")["num_preemptions"] > preemptions
+
+            if way == "connector":  # the first fork stores the state at which prompts part
+                for fork in trial.forks:
+                    second.empty_cache()
+                    outcome = trial.ask(second, [fork])
+                assert outcome["cached"] == [3 * trial.size]
+                assert outcome["tokens"] == trial.fork_answer
 
             assert run("evict", slice(2, 3))[0] < trial.hits[2]
             assert run(chosen=slice(2, 3)) == trial.hits[2:]  # the lost block is stored again

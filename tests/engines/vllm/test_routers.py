@@ -33,6 +33,12 @@ def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, mod
     def generate(tokens):
         return engine.ask("generate", prompts=[tokens], max_tokens=2)["cached"][0]
 
+    def displace():
+        """Push the prompt out of the engine's own caches."""
+        for _ in range(6):
+            generate(rng.choices(range(256), k=7 * BLOCK_TOKENS + 1))
+        wait_until(lambda: matched() == (0, 5 * BLOCK_TOKENS))
+
     def is_subscribed():
         """ZMQ drops events until then."""
         generate(probe := rng.choices(range(256), k=BLOCK_TOKENS + 1))
@@ -54,9 +60,7 @@ def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, mod
             query = stack.enter_context(indexer(events, BLOCK_TOKENS))
             wait_until(is_subscribed)
             generate(prompt)
-            for _ in range(6):
-                generate(rng.choices(range(256), k=7 * BLOCK_TOKENS + 1))
-            wait_until(lambda: matched() == (0, 5 * BLOCK_TOKENS))
+            displace()
 
             with host_driver.connect_sync(agent.control) as dpu:
                 for seed in range(64):
@@ -64,3 +68,10 @@ def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, mod
             wait_until(lambda: matched() == (0, 0))
             assert generate(prompt) == 0
             wait_until(lambda: matched() == (5 * BLOCK_TOKENS, 5 * BLOCK_TOKENS))
+
+            for _ in range(5 * (way == "connector")):  # a reset makes routers forget all blocks
+                engine.empty_cache()
+                wait_until(lambda: matched() == (0, 0))
+                engine.empty_cache()
+                assert generate(prompt) == 5 * BLOCK_TOKENS
+                displace()

@@ -47,7 +47,7 @@ def test_the_hit_is_the_longest_whose_tokens_are_all_stored(seed):
         )
 
     found = longest_hit(StoredParts([(link, ROOTS)]), groups, names, 96)
-    assert found == max(filter(is_hit, range(97)))
+    assert found.tokens == max(filter(is_hit, range(97)))
 
 
 @pytest.mark.parametrize(
@@ -59,6 +59,14 @@ def test_a_load_has_all_attention_the_tail_of_the_window_and_one_state(local, lo
     side.allocated(request, TABLES, loadable(side, request, local))
     assert [run.block_ids for run in side.plan_step(FakeStep()).loads] == loaded
     assert side.plan_step(FakeStep(states={"a": [(0, 13, 24)]})).saves == []
+    side.close()
+
+
+def test_vllm_is_asked_to_keep_the_state_where_stored_attention_ends():
+    request, link = FakeRequest("a", 25), FakeLink()
+    store_names(link, ROOTS, GROUPS.names(request.block_hashes, b"", 1, range(2)))
+    side = new_side(link, ROOTS, groups=GROUPS)
+    assert (loadable(side, request), request.shared_prefix_boundary) == (0, 16)
     side.close()
 
 
