@@ -94,7 +94,8 @@ class Switch:
                     self.pool.quantised_type = session.quantised_type
                 self.health.outages += 1
                 self.wake.set()
-                _logger.warning("kvlane: going on without the agent: %s", reason)
+                # As text: a kept record would keep the call's buffers through the traceback.
+                _logger.warning("kvlane: going on without the agent: %s", str(reason))
 
     def begin_host_call(self) -> HostPool:
         """Count a call of the outage, or raise if the connection takes none."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 from functools import partial
-from numbers import Integral
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -13,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from host_driver.config import DriverConfig
+from host_driver.config import DriverConfig, require_whole
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, unbroken
 from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, with_pipeline
 from host_driver.integrations.given_settings import EngineSettings
@@ -88,8 +87,9 @@ class PromptCache:
             raise ConfigError("config and driver are the same setting; pass only one")
         settings.update(target=target, deadline_ms=deadline_ms)
         config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
-        if not isinstance(block_tokens, Integral) or block_tokens < 1:
-            raise ConfigError(f"block_tokens is {block_tokens!r}; pass a positive whole number")
+        require_whole("block_tokens", block_tokens)
+        if block_tokens < 1:
+            raise ConfigError(f"block_tokens is {block_tokens}; pass a positive number")
         salt = salt.encode() if isinstance(salt, str) else salt
         namespace, self._form = describe_model(model, weights_version, block_tokens)
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
@@ -178,7 +178,6 @@ class PromptCache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @torch.no_grad()
     def _save(self, tensors: Tensors, ids: Any, length: int) -> int:
         form, size = self._form, self._block_tokens
         keys = self._keys(ids, min(len(ids), length) // size)
@@ -191,7 +190,6 @@ class PromptCache:
         key = self._snapshots.key([self._root, *keys], ids, length)
         return length if self._snapshots.store(key, rest) else 0
 
-    @torch.no_grad()
     def _load(self, ids: Any) -> tuple[Tensors, int]:
         form, size, most = self._form, self._block_tokens, max(len(ids) - 1, 0)
         keys = self._keys(ids, most // size)
@@ -210,14 +208,13 @@ class PromptCache:
                 return rest | {n: torch.cat((tensors[n], rest[n]), 2) for n in form.full}, length
         return {}, 0
 
-    @torch.no_grad()
     def _compute(self, tensors: Tensors, length: int, ids: Any) -> Tensors:
         """Extend a prompt's tensors from ``length`` tokens to all of ``ids``."""
         if length == len(ids):
             return tensors
         cache = cache_of(self._config, tensors, length)
-        # The base model leaves out the logits.
-        self._model.base_model(ids[None, length:].to(self._device), cache=cache, use_cache=True)
+        with torch.no_grad():  # the base model leaves out the logits
+            self._model.base_model(ids[None, length:].to(self._device), cache=cache, use_cache=True)
         return tensors_of(cache)
 
     def _keys(self, ids: Any, count: int) -> list[bytes]:

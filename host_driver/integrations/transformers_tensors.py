@@ -26,14 +26,14 @@ def new_cache(config: Any) -> Any:
 @TRANSFORMERS.fitting()
 def tensors_of(cache: Any) -> Tensors:
     """Return views of all that a cache holds."""
-    tensors = {}
+    tensors: Tensors = {}
     for index, layer in enumerate(cache.layers):
         if getattr(layer, "is_initialized", False) and layer.keys.numel():
             tensors |= {f"{index}.keys": layer.keys, f"{index}.values": layer.values}
         for kind in ("conv", "recurrent"):
             states = getattr(layer, f"{kind}_states", {})
             tensors |= {f"{index}.{kind}.{n}": s for n, s in states.items() if s is not None}
-    return tensors
+    return {name: tensor.detach() for name, tensor in tensors.items()}
 
 
 @TRANSFORMERS.fitting()

@@ -152,8 +152,8 @@ def _stored(
             f"{what}; remove it from --pipeline"
         )
     parts = 2 if engine == "sglang" and not model.is_latent else 1
-    if engine == "vllm" and (least := min(model.full, model.windowed)):
-        parts = -(-model.full // least) - (-model.windowed // least)  # vLLM's groups of layers
+    if engine == "vllm" and (size := min(model.full, model.windowed)):
+        parts = -(-model.full // size) - (-model.windowed // size)  # vLLM's groups of layers
     # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
     blocks = parts * (1 if model.is_latent and engine != "vllm" else setup.ranks)
     block_bytes = token_bytes * setup.block_tokens // parts

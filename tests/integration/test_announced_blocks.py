@@ -73,6 +73,8 @@ def test_rows_move_in_place_and_a_lost_one_is_not_promised_again(link):
             jobs.forget_all()
             assert sorted(events(jobs.inventory, 2)) == [(True, b"one"), (True, b"three")]
             assert found(jobs, "b") == [False] * 3
+            agent.process.kill()
+            assert moved(jobs, [5, 4, 3], is_load=True) == []
         del rows  # the mapping closes only if no view is left
 
 

@@ -5,6 +5,7 @@ Each block is a row of vLLM's CPU cache, which the agent reads and writes in pla
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
 import time
@@ -74,7 +75,7 @@ class TierJobs:
         self._ended: deque[TierJob] = deque()
         self._idle = threading.Condition()
         self._running = 0
-        self.inventory = Inventory(lambda n: link.check(self._keys(n))) if announces else None
+        self.inventory = Inventory(self._are_stored) if announces else None
         """Its events are pairs: whether a block was removed, and its name."""
 
     def lookup(self, request_id: str, name: bytes) -> bool | None:
@@ -134,15 +135,23 @@ class TierJobs:
 
     def close(self) -> None:
         """End the jobs and the connection, and release the rows, so that vLLM can unmap them."""
+        if not len(self._rows):
+            return
         self._asking.shutdown(cancel_futures=True)
         for each in (*self._threads, self.inventory):
             if each is not None:
                 each.close()
         self._link.close()
         self._rows = np.empty((0, 1), np.uint8)
+        # The errors of a lost session refer to rows, through the link and through cycles.
+        del self._link
+        gc.collect()
 
     def _keys(self, names: Iterable[bytes]) -> list[bytes]:
         return [adopted_key(self._root, name + self._epoch) for name in names]
+
+    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
+        return self._link.check(self._keys(names))
 
     def _answer(self, question: _Question) -> None:
         found: set[bytes] = set()
