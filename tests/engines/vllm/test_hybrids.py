@@ -111,7 +111,8 @@ def test_tokens_equal_those_of_the_plain_engine(trials, name, way, record_proper
             ratio = retrieved_bytes(agent) / trial.least_bytes
             record_property("loaded_to_least", ratio)
             print(f"{name} by {way}: loaded / least = {ratio:.3f}")
-            assert 1 <= ratio <= 1.05 or way == "tier"  # whose rows vLLM pads
+            # In a tier's rows, vLLM pads LFM2's small states to a block of attention.
+            assert 1 <= ratio <= (1.46 if (name, way) == ("lfm2", "tier") else 1.05)
             assert run("zero", slice(1, 2)) is None
 
             assert run() == trial.hits
