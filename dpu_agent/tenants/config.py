@@ -9,7 +9,7 @@ from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.fairness.config import TenantQuota
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.errors import ConfigError
-from kvlane.settings.config import declaration, setting
+from kvlane.settings.config import BYTES, declaration, setting
 
 
 def _of_quota(name: str) -> Any:
@@ -45,6 +45,9 @@ class TenantConfig:
     gb_per_s: float = _of_quota("gb_per_s")
     in_flight: int = _of_quota("in_flight")
     offload_cores: float = _of_quota("offload_cores")
+    held_bytes: int = setting(
+        0, "Most room that the tenant's held conversations may take.", unit=BYTES, minimum=0
+    )
 
     @property
     def quota(self) -> TenantQuota | None:
@@ -59,7 +62,9 @@ class TenantConfig:
     def validate(self) -> None:
         """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
         has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
-        if not self.share > 0 and (has_policy or not (self.pipeline or self.quota)):
+        if not self.share > 0 and (
+            has_policy or not (self.pipeline or self.quota or self.held_bytes)
+        ):
             raise ConfigError(
                 f"share ({self.share}) must be more than 0 and at most 1; only an entry with a "
                 "pipeline or a quota, and without a policy, may leave it out"

@@ -35,6 +35,10 @@ class Sources:
         """Return the owner number for a namespace's blocks, which combines share and source."""
         return self._owner(namespace, tenant_id(tenant_of(namespace.name, self._shares)))
 
+    def owner_of_name(self, namespace: str) -> int:
+        """Return the owner number for blocks of which only the namespace's name is known."""
+        return self._owner(None, tenant_id(tenant_of(namespace, self._shares)))
+
     def owner_of_id(self, tenant: int) -> int:
         """Return the owner number for blocks of which only the ``tenant_id`` is known."""
         return self._owner(None, tenant)

@@ -297,6 +297,11 @@ class ColdTier(LowerTier):
         found: Mask = (slots >= 0) & (self._promised[slots] | self._unsure[slots])
         return found
 
+    def kept_bytes(self) -> int:
+        """Return the bytes of the persistent blocks. Thread-safe."""
+        lengths = self.store.used_table["length"]
+        return int(lengths[self._promised[: len(lengths)]].sum())
+
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
         doubtful: Mask = (slots >= 0) & self.unreadable[slots]

@@ -14,7 +14,7 @@ import os
 import select
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -141,6 +141,8 @@ class CompressedMedium:
     ) -> None:
         """Use ``threads`` threads per direction, each with a codec. The caller closes the log."""
         self.figures = CompressionFigures()
+        self.cold_keys: Counter[bytes] = Counter()
+        """Keys whose blocks are compressed even with compression off. Any thread may change it."""
         self._medium = log
         self._compresses = compresses
         self._block_bytes = block_bytes
@@ -175,7 +177,7 @@ class CompressedMedium:
         ticket = next(self._tickets)
         statuses, locations = [ItemStatus.IO_ERROR] * len(records), [NOWHERE] * len(records)
         append = Append(ticket, lengths, durable, len(records), statuses, locations)
-        compresses = self._compresses and bool(records)
+        compresses = any(self._compresses or each.key in self.cold_keys for each in records)
         for first, part in parts_of(records) if compresses else [(0, list(records))]:
             self._waiting.append(CompressionJob(append, first, part, is_ready=not compresses))
         self._start_jobs()

@@ -40,7 +40,7 @@ def root_key(namespace: Namespace, salt: bytes = b"") -> bytes:
     return hasher.digest()
 
 
-def _token_array(tokens: Sequence[int] | NDArray[np.integer[Any]]) -> NDArray[np.uint32]:
+def token_array(tokens: Sequence[int] | NDArray[np.integer[Any]]) -> NDArray[np.uint32]:
     """Convert token ids to uint32. Refuse any that would wrap, or two prompts could share a key."""
     array = np.asarray(tokens)
     if array.dtype == np.dtype("<u4") and array.ndim == 1:
@@ -74,7 +74,7 @@ def block_key(
     _require_key("the parent", parent)
     if isinstance(extra, str):
         raise ConfigError("extra is a str; pass bytes, such as text.encode()")
-    ids = _token_array(tokens)
+    ids = token_array(tokens)
     hasher = blake2b(parent, digest_size=KEY_BYTES, person=_BLOCK)
     hasher.update(len(ids).to_bytes(4, "little"))
     hasher.update(ids.tobytes())
@@ -91,7 +91,7 @@ def block_chain(
         raise ConfigError(f"block_tokens is {block_tokens!r}; pass a whole number")
     if block_tokens <= 0:
         raise ConfigError(f"block_tokens must be positive, not {block_tokens}")
-    ids = _token_array(tokens)
+    ids = token_array(tokens)
     keys: list[bytes] = []
     parent = root
     for start in range(0, len(ids) - block_tokens + 1, block_tokens):

@@ -1,0 +1,1 @@
+"""Conversations: named lists of blocks, with versions, forks, holds and expiry."""

@@ -1,0 +1,83 @@
+"""The other members, as the keeper of conversations needs them. An agent alone has none."""
+
+# The methods have the arguments that a cluster needs.
+# ruff: noqa: ARG002
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from kvlane.capsule import KeyArray
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer, ConversationCall
+from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
+from kvlane.errors import ConversationUnavailableError
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """The members' answers for a conversation that is not here."""
+
+    is_elsewhere: bool = False
+    unheard: Sequence[str] = ()
+    """The members that may have it, and are away or have not answered."""
+
+
+def out_of_reach(name: str, unheard: Sequence[str]) -> ConversationUnavailableError:
+    """Return the error for a conversation that only silent members can have."""
+    return ConversationUnavailableError(
+        f"conversation {name!r} may be with {', '.join(unheard[:3])}, which does not answer; "
+        f"start that member, or see `kvlane cluster forget`"
+    )
+
+
+class Members:
+    """A conversation is with one member at a time, which makes all its changes in turn."""
+
+    def __init__(self) -> None:
+        self.address = ""
+        self.turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        """The lock of each conversation that a call is using or waiting for."""
+
+    def turn(self, conversation: bytes) -> asyncio.Lock:
+        """Return a conversation's lock."""
+        return self.turns.setdefault(conversation, asyncio.Lock())
+
+    @asynccontextmanager
+    async def alone_with(self, conversation: bytes, *, takes: bool) -> AsyncIterator[Whereabouts]:
+        """Lock a conversation, so that no member creates it. With ``takes``, bring it here."""
+        async with self.turn(conversation):
+            yield Whereabouts()
+
+    async def forward(self, call: ConversationCall) -> tuple[ConversationAnswer | None, list[str]]:
+        """Return the answer of the member that has a conversation, or else the unheard members."""
+        return None, []
+
+    async def find(self, call: ConversationCall) -> tuple[list[Conversation], list[str]]:
+        """Return the pages of all other members, and the unheard ones."""
+        return [], []
+
+    async def fetch(self, keys: KeyArray, namespace: str) -> None:
+        """Copy blocks from their holders."""
+
+    @asynccontextmanager
+    async def committing(
+        self, record: ConversationRecord, stamp: bytes
+    ) -> AsyncIterator[list[bytes]]:
+        """Make the version that is saved inside the newest in the cluster, or raise.
+
+        The conversation is locked. Its saved record must have the ``heads`` that this yields.
+        """
+        yield []
+
+    async def copy(self, record: ConversationRecord) -> None:
+        """Bring the copies of a locked conversation up to date, as far as members take them."""
+
+    async def remove_copies(self, record: ConversationRecord) -> None:
+        """Make sure that no copy of a locked conversation returns, or raise."""
+
+    async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
+        """Tell others of collected blocks, and etcd of removed conversations."""
