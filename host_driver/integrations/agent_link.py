@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.session import Session
+from host_driver.conversations.calls import ConversationCalls
 from host_driver.fallback.clients import SyncFallbackDpu
 from host_driver.fallback.config import FallbackConfig
 from host_driver.fallback.memory import LastingMemory
@@ -138,6 +139,22 @@ class AgentLink:
             answer = self.call(partial(SyncDpu.exist, keys=[HEARTBEAT_KEY, *keys[part]]), None)
             found[part] = False if answer is None else answer[1:]
         return found
+
+    def converse(self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T) -> T:
+        """Like ``call``, for a conversation. Each kind of failure is logged once."""
+
+        def attempt(dpu: SyncDpu) -> T:
+            calls = ConversationCalls(self._supervisor.switch, dpu.root_key, name)
+            try:
+                return operation(calls)
+            except KvlaneError as error:
+                self.figures.failed += 1
+                if (kind := type(error).__name__) not in self._refusals:
+                    self._refusals.add(kind)
+                    _logger.warning("kvlane: conversation %r: %s", name, error)
+                return otherwise
+
+        return self.call(attempt, otherwise)
 
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""

@@ -13,6 +13,8 @@ import torch
 from numpy.typing import NDArray
 
 from host_driver.config import DriverConfig, require_whole
+from host_driver.conversations.calls import ConversationCalls
+from host_driver.conversations.rows import tokens_of
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, unbroken
 from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, with_pipeline
 from host_driver.integrations.given_settings import EngineSettings
@@ -26,8 +28,9 @@ from host_driver.integrations.transformers_tensors import (
     one_prompt,
     tensors_of,
 )
-from kvlane.errors import ConfigError
-from kvlane.keys import block_chain
+from kvlane.control.conversations import ListedBlock, blocks_of, require_name, ttl_ms_of
+from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
+from kvlane.keys import block_chain, block_key, token_array
 
 DEFAULT_BLOCK_TOKENS = 16
 _BUFFER_BYTES = 32 << 20
@@ -46,6 +49,15 @@ class LoadedPrompt(NamedTuple):
     """A ``DynamicCache``; empty where nothing was stored."""
     tokens: int
     """The number of prompt tokens in ``cache``."""
+
+
+class ResumedPrompt(NamedTuple):
+    """A conversation's tokens, and a ``LoadedPrompt`` of them."""
+
+    cache: Any
+    tokens: int
+    input_ids: Any
+    """All tokens, of the shape [1, tokens]; none for a new name."""
 
 
 class LoadedBatch(NamedTuple):
@@ -111,14 +123,56 @@ class PromptCache:
         self.link.register(self._rows)
         self._snapshots = Snapshots(self.link, block_tokens, self._rows.shape[1])
 
-    def save(self, cache: Any, tokens: Any) -> int:
+    def save(
+        self,
+        cache: Any,
+        tokens: Any,
+        *,
+        conversation: str | None = None,
+        ttl_s: float | None = None,
+    ) -> int:
         """Store ``cache``, and return the number of tokens that can now be loaded.
 
         ``tokens`` may be longer than the cache, as after ``generate``. A model with windows or
         states is stored at the cache's exact length, any other in whole blocks. Anything but a
         ``DynamicCache`` of one prompt raises ``ConfigError``.
+
+        With ``conversation``, tokens and blocks become its next version, which ``ttl_s`` holds. The
+        result is then 0 if the commit fails.
         """
-        return self._save(self._form.states_of(cache), _flat(tokens), _length_of(cache))
+        if conversation is not None or ttl_s is not None:
+            require_name(conversation, "conversation")
+            ttl_ms_of(ttl_s or 0)
+        ids = _flat(tokens)
+        saved, snapshot = self._save(self._form.states_of(cache), ids, _length_of(cache))
+        if conversation is None:
+            return saved
+        commit = partial(ConversationCalls.overwrite, blocks=self._listed(ids, saved, snapshot))
+        version = self.link.converse(conversation, commit, 0)
+        if ttl_s is not None:
+            self.link.converse(conversation, partial(ConversationCalls.hold, ttl_s=ttl_s), None)
+        return saved if version else 0
+
+    def resume(self, conversation: str) -> ResumedPrompt:
+        """Return a conversation's tokens and their stored prefix; add a token before computing.
+
+        Unlike a miss, an unknown history cannot be computed again: a failing agent raises.
+        """
+        require_name(conversation, "conversation")
+        if (read := self.link.converse(conversation, ConversationCalls.read, None)) is None:
+            raise AgentUnreachableError(
+                f"{conversation!r} cannot be read now; see the log, and retry"
+            )
+        if read.unheard:
+            raise ConversationUnavailableError(
+                f"{read.unheard[0]} may have {conversation!r}; start it"
+            )
+        ids = tokens_of(blocks_of(read.blocks)).astype(np.int64)
+        if len(ids) != sum(each.tokens for each in read.conversation.versions[-1:]):
+            ids = ids[:0]  # their data key is destroyed
+        tensors, found = self._load(np.append(ids, 0))
+        input_ids = torch.as_tensor(ids, device=self._device)[None]
+        return ResumedPrompt(cache_of(self._config, tensors, found), found, input_ids)
 
     def load(self, tokens: Any) -> LoadedPrompt:
         """Return the longest stored prefix of ``tokens``, leaving the last token to compute."""
@@ -138,7 +192,7 @@ class PromptCache:
             own = one_prompt(tensors, row, length)
             if self._form.is_hybrid and length > len(ids):  # its state has read padding since
                 own, length = self._compute(*self._load(ids), torch.as_tensor(ids)), len(ids)
-            saved.append(self._save(own, ids, length))
+            saved.append(self._save(own, ids, length)[0])
         return saved
 
     def load_batch(self, prompts: Any, pad_token_id: int | None = None) -> LoadedBatch:
@@ -178,17 +232,28 @@ class PromptCache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _save(self, tensors: Tensors, ids: Any, length: int) -> int:
+    def _save(self, tensors: Tensors, ids: Any, length: int) -> tuple[int, dict[bytes, int]]:
+        """Return the number of tokens that can be loaded, and the blocks of their snapshot."""
         form, size = self._form, self._block_tokens
         keys = self._keys(ids, min(len(ids), length) // size)
         stored = self._store_blocks(tensors, keys) if form.full else len(keys)
         if not form.is_hybrid:
-            return stored * size
+            return stored * size, {}
         if stored < len(keys) or not 0 < length <= len(ids):
-            return 0
+            return 0, {}
         rest = tensors | {name: tensors[name][:, :, stored * size :] for name in form.full}
         key = self._snapshots.key([self._root, *keys], ids, length)
-        return length if self._snapshots.store(key, rest) else 0
+        snapshot = self._snapshots.store(key, rest)
+        return length if snapshot else 0, snapshot
+
+    def _listed(self, ids: Any, saved: int, snapshot: dict[bytes, int]) -> list[ListedBlock]:
+        """List all tokens, with the blocks of those that are ``saved``."""
+        ids, size, parent, blocks = token_array(ids), self._block_tokens, self._root, []
+        for start in range(0, len(ids), size):
+            parent = block_key(parent, own := ids[start : start + size])
+            length = self._rows.shape[1] if self._form.full and start + size <= saved else 0
+            blocks.append(ListedBlock(parent, start, len(own), length, own.tobytes()))
+        return blocks + [ListedBlock(key, len(ids) - 1, 1, n) for key, n in snapshot.items()]
 
     def _load(self, ids: Any) -> tuple[Tensors, int]:
         form, size, most = self._form, self._block_tokens, max(len(ids) - 1, 0)

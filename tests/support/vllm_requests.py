@@ -31,6 +31,10 @@ class FakeRequest:
     skip_reading_prefix_cache: bool = False
     shared_prefix_boundary: int = 0
     text: str = "text"
+    num_prompt_tokens: int = 1
+    session_id: Any = None
+    kv_transfer_params: Any = None
+    kv_hints: Any = None
 
     @property
     def block_hashes(self) -> list[bytes]:

@@ -34,6 +34,7 @@ from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import StepPlan
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
+from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.worker import WorkerSide
@@ -188,12 +189,14 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Connect the scheduler, now that the namespaces of all workers are known."""
         ranks, settings = [metadata[rank] for rank in sorted(metadata)], self._settings
         transfer, manager = self._vllm_config.kv_transfer_config, self._kv_cache_manager
-        roots: dict[Namespace, dict[bytes, None]] = {}
+        roots: dict[Namespace, dict[bytes, list[int]]] = {}
         for rank in ranks:
             # Under a policy, which needs TLS, a session sees only the keys of its own namespace.
             seen_by = rank.namespace if settings.driver.tls_directory else ranks[0].namespace
-            roots.setdefault(seen_by, {}).update(dict.fromkeys(rank.roots))
-        parts = StoredParts([(self._connect(name), list(its)) for name, its in roots.items()])
+            part_bytes = [nbytes // len(rank.roots) for nbytes in rank.block_bytes]
+            roots.setdefault(seen_by, {}).update(dict.fromkeys(rank.roots, part_bytes))
+        links = [(self._connect(name), its) for name, its in roots.items()]
+        parts = StoredParts([(link, list(its)) for link, its in links])
         if manager.block_pool.enable_kv_cache_events:
             self._announcer = Announcer(parts, self._groups, manager)
         duties = Duties(
@@ -202,6 +205,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             uncertain=UncertainBlocks(manager.evict_blocks) if settings.by_layer else None,
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
             announce=self._announcer.offer if self._announcer else None,
+            sessions=SessionConversations(links, self._groups) if transfer.is_kv_producer else None,
         )
         held = HeldBlocks(manager.block_pool, len(ranks))
         self._scheduler = SchedulerSide(

@@ -22,6 +22,7 @@ from host_driver.integrations.vllm.groups import STATE, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longest_hit
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.sessions import SessionConversations
 
 _ANSWER_WAIT_S = 0.002
 """The wait for a lookup, ten times its usual time. A later answer is used in a later step."""
@@ -55,6 +56,11 @@ class _Tracked:
     """The length of the hit in vLLM's own cache at the last query."""
     loading: list[int] = field(default_factory=list)
     """The ids of the blocks being loaded, which follow the local ones."""
+    states: set[int] = field(default_factory=set)
+    """The lengths at which it has saved its states."""
+    saves: int = 0
+    """The number of its unfinished saves."""
+    has_ended: bool = False
     has_run: bool = False
     """Whether it has been in a step since it last waited. Until then, vLLM counts tokens as
     computed that this connector or another is still loading."""
@@ -72,6 +78,7 @@ class Duties:
     """One rank's bytes in a block of each group. Given if slow loads are to be declined."""
     announce: Callable[[Any, bytes, int, range], None] | None = None
     """Takes a request, its suffix, a group and the positions of blocks that may be stored."""
+    sessions: SessionConversations | None = None
 
 
 class SchedulerSide:
@@ -199,7 +206,10 @@ class SchedulerSide:
     def saves_ended(self, tickets: Iterable[int]) -> None:
         """Record the end of saves in one worker; a ticket appears once for each."""
         for ticket in self.held.release(tickets):
-            self._announce(*self._saving.pop(ticket))
+            tracked, group, blocks = self._saving.pop(ticket)
+            self._announce(tracked, group, blocks)
+            tracked.saves -= 1
+            self._end_turn(tracked)
 
     def finished(self, request: Any, tables: BlockTables) -> None:
         """Save a request's last blocks, and forget it."""
@@ -207,6 +217,16 @@ class SchedulerSide:
         tracked = self._tracked.pop(request.request_id, None)
         if tracked is not None and tracked.has_run:
             self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
+            tracked.has_ended = True
+            self._end_turn(tracked)
+
+    def _end_turn(self, tracked: _Tracked) -> None:
+        """Commit an ended request once its blocks are stored. A template may cut its answer."""
+        request, sessions = tracked.request, self._duties.sessions
+        if sessions and tracked.has_ended and not tracked.saves:
+            ends = *tracked.states, tracked.stored or 0, request.num_prompt_tokens - 1
+            names = partial(self._groups.names, request.block_hashes, tracked.suffix)
+            sessions.end_turn(request, names, tracked.planned, ends)
 
     def forget_all(self) -> None:
         """Hide all stored blocks, because the weights may have changed.
@@ -220,6 +240,8 @@ class SchedulerSide:
     def close(self) -> None:
         """End the connection."""
         self._asking.shutdown(cancel_futures=True)
+        if self._duties.sessions:
+            self._duties.sessions.close()
         self._parts.close()
 
     def _ask(self, names: Names, most_tokens: int) -> Hit:
@@ -283,6 +305,7 @@ class SchedulerSide:
             # vLLM offers a state that was just loaded too.
             if tokens % self._groups.hit_tokens == 0 and tokens != tracked.stored:
                 self._save(tracked, group, self._groups.each[group].needed(tokens), [block_id])
+                tracked.states.add(tokens)
 
     def _save(self, tracked: _Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
         pairs = zip(self._names(tracked, group, blocks), ids, strict=True)
@@ -290,6 +313,7 @@ class SchedulerSide:
             names, block_ids = list(kept), list(kept.values())
             ticket = self.held.hold(block_ids)
             self._saving[ticket] = tracked, group, blocks
+            tracked.saves += 1
             request_id = tracked.request.request_id
             self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket))
 

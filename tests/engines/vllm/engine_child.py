@@ -59,13 +59,18 @@ class Driver:
         self._engine = engine.llm_engine
         self._names = itertools.count()
 
-    def generate(self, prompts: list[list[int]], max_tokens: int) -> dict[str, Any]:
+    def generate(
+        self, prompts: list[list[int]], max_tokens: int, session_id: Any = None, **params: Any
+    ) -> dict[str, Any]:
         """Greedy text for prompts that come all at once, and how long they had to wait."""
         sampling = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
+        sampling.extra_args = {"kv_transfer_params": params} if params else None
         names = [str(next(self._names)) for _ in prompts]
         begun = time.monotonic()
         for name, prompt in zip(names, prompts, strict=True):
-            self._engine.add_request(name, TokensPrompt(prompt_token_ids=prompt), sampling)
+            self._engine.add_request(
+                name, TokensPrompt(prompt_token_ids=prompt), sampling, session_id=session_id
+            )
         latest: dict[str, Any] = {}
         heard = dict.fromkeys(names, begun)
         waits: dict[str, list[float]] = {name: [] for name in names}

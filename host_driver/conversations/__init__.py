@@ -1,0 +1,1 @@
+"""Conversations: the calls of a host, and of an operator."""

@@ -1,0 +1,88 @@
+"""The control calls on one conversation of a connection."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from host_driver.connection.switch import SessionTie, Switch
+from kvlane.control.conversations import (
+    ListedBlock,
+    blocks_message,
+    require_name,
+    scope_of,
+    ttl_ms_of,
+)
+from kvlane.control.v1 import conversations_pb2 as messages
+from kvlane.errors import AgentUnreachableError, SessionError
+from kvlane.limits import MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS
+
+
+class ConversationCalls:
+    """The calls block. In an outage they raise, because the host's pool keeps no conversation."""
+
+    def __init__(self, switch: Switch, root_key: bytes, name: str) -> None:
+        require_name(name)
+        self.switch, self.root_key, self.name = switch, root_key, name
+        self.tie = SessionTie(switch)
+        self._scope = scope_of(root_key)
+
+    def _call(self, method: str, **fields: Any) -> Any:
+        request = getattr(messages, f"{method}Request")(**fields)
+        request.conversation.name, request.conversation.scope = self.name, self._scope
+        with self.tie.held():
+            session = self.tie.needed_session()
+            try:
+                return session.converse(method, request)
+            except SessionError as error:
+                if self.switch.why_closed or session is self.switch.session:
+                    raise
+                raise AgentUnreachableError(
+                    f"the session with {session.address} has ended during the call, which may have "
+                    "taken effect; read the conversation before you go on"
+                ) from error
+
+    def read(self, version: int = 0, last_tokens: int = 0) -> messages.ReadConversationResponse:
+        """List a version's blocks, or those of its last tokens."""
+        answer: messages.ReadConversationResponse = self._call(
+            "ReadConversation", version=version, last_tokens=last_tokens
+        )
+        return answer
+
+    def write(
+        self, blocks: Sequence[ListedBlock], **fields: Any
+    ) -> messages.WriteConversationResponse:
+        """Add blocks to a draft; ``fields`` are those of the request."""
+        answer: messages.WriteConversationResponse = self._call(
+            "WriteConversation", blocks=blocks_message(blocks), **fields
+        )
+        return answer
+
+    def change(self, **change: Any) -> Sequence[messages.Conversation]:
+        """Hold, prefetch, fork, revert or drop."""
+        changed: Sequence[messages.Conversation] = self._call(
+            "ChangeConversation", **change
+        ).conversations
+        return changed
+
+    def hold(self, ttl_s: float, lease: str = "") -> None:
+        """Set the end of a lease."""
+        self.change(hold=messages.ConversationHold(ttl_ms=ttl_ms_of(ttl_s), lease=lease))
+
+    def overwrite(self, blocks: Sequence[ListedBlock]) -> int:
+        """Commit blocks that an engine has stored as a whole version, and return its number."""
+        draft = secrets.randbits(64)
+        with self.tie.held():
+            for piece in pieces_of(blocks):
+                is_last = piece.stop == len(blocks)
+                fields = {"draft": draft, "offset": piece.start, "commits": is_last}
+                answer = self.write(blocks[piece], overwrites=True, **fields)
+        return answer.conversation.versions[-1].number
+
+
+def pieces_of(blocks: Sequence[ListedBlock]) -> Iterator[slice]:
+    """Cut a list of blocks into those of single calls; an empty list is one piece."""
+    most_tokens = max((block.size for block in blocks if block.tokens), default=1)
+    size = max(1, min(MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS // most_tokens))
+    return (slice(at, min(at + size, len(blocks))) for at in range(0, len(blocks) or 1, size))

@@ -1,0 +1,118 @@
+"""Moves a conversation's rows. Its parts are shorter than the namespace's blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import wait
+from functools import partial
+from itertools import compress
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from host_driver.connection.switch import SessionTie
+from host_driver.conversations.calls import ConversationCalls
+from host_driver.conversations.rows import Increment
+from host_driver.operations.buffers import BlockList
+from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
+from kvlane.control.conversations import ListedBlock
+from kvlane.control.v1.conversations_pb2 import BlockJoin, WriteConversationResponse
+from kvlane.errors import CapacityError, ConfigError, ConversationUnavailableError, SessionError
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+
+T = TypeVar("T")
+_TRIES = 3
+_UNUSABLE = (KeyStatus.BAD_LENGTH, KeyStatus.BAD_DATA)
+"""For a RETRIEVE, another writer has given the key a block of another length."""
+
+
+def write_piece(
+    calls: ConversationCalls, plan: Increment, piece: slice, fields: Mapping[str, Any]
+) -> WriteConversationResponse:
+    """Store and list some of a plan's blocks. Only the list protects them, so they are checked
+    after it, and stored again if they have gone."""
+    tie, blocks, numbers = calls.tie, plan.blocks[piece], range(piece.start, piece.stop)
+    joins = bool(plan.sources) and not piece.start
+    join = BlockJoin(sources=plan.sources, deletes_last=bool(plan.keys)) if joins else None
+    write = partial(calls.write, blocks, join=join, **fields)
+    store = partial(_store_all, tie, plan, insists=False)
+    if fields["commits"]:
+        store(numbers)
+        missing = list((answer := write(needs_all=True)).missing)
+    else:
+        store(numbers[:joins])
+        answer = _meanwhile(tie, write, partial(store, numbers[joins:]))
+        missing = _still_missing(tie, blocks, answer.missing)
+    if missing:
+        store([numbers[at] for at in missing], insists=True)
+        if fields["commits"] or joins:
+            answer = write()
+    return answer
+
+
+def _meanwhile(tie: SessionTie, call: Callable[[], T], transfer: Callable[[], None]) -> T:
+    """Make a control call during a transfer, and wait for both."""
+    try:
+        calling = tie.needed_session().executor.submit(call)
+    except RuntimeError:
+        raise SessionError("this connection is closed; connect again") from None
+    try:
+        transfer()
+    finally:
+        wait([calling])
+    return calling.result()
+
+
+def _still_missing(
+    tie: SessionTie, blocks: Sequence[ListedBlock], asked: Sequence[int]
+) -> list[int]:
+    """Return the positions whose blocks are not stored, without changing the agent's hit rate."""
+    session, missing = tie.needed_session(), list[int]()
+    for first in range(0, len(asked), MAX_KEYS_PER_CAPSULE - 1):
+        some = asked[first : first + MAX_KEYS_PER_CAPSULE - 1]
+        session.run(check := session.exist([HEARTBEAT_KEY, *(blocks[at].key for at in some)]))
+        missing += compress(some, ~check.outcome()[1:])
+    return missing
+
+
+def _store_all(tie: SessionTie, plan: Increment, wanted: Sequence[int], *, insists: bool) -> None:
+    """Store some of a plan's rows. If it ``insists``, go on while any are taken, and then raise."""
+    session, left = tie.needed_session(), np.array(wanted if plan.keys else (), np.int64)
+    while len(left):
+        listed = BlockList(plan.rows.addrs[left], plan.rows.lengths[left], plan.rows.owners)
+        session.run(
+            operation := session.store_listed([plan.keys[at] for at in left.tolist()], listed)
+        )
+        result = operation.outcome()
+        left = left[~result.ok]
+        if len(left) and np.isin(result.statuses, _UNUSABLE).any():
+            raise ConfigError(f"the agent cannot take the rows: {result}")
+        if not insists:
+            return
+        if not result.ok.any():
+            raise CapacityError(f"the agent has not taken the rows: {result}")
+
+
+def retrieve_prefix(
+    tie: SessionTie, blocks: Sequence[ListedBlock], into: NDArray[np.uint8], count: int = 0
+) -> int:
+    """Lay blocks end to end, from number ``count`` on; count those before the first lost one."""
+    session = tie.needed_session()
+    lengths = np.array([block.length for block in blocks], np.int64)
+    addresses = into.ctypes.data + np.cumsum(lengths) - lengths
+    wanted, count = np.arange(count, len(blocks)), len(blocks)
+    for _ in range(_TRIES):
+        if not len(wanted):
+            return count
+        listed = BlockList(addresses[wanted], lengths[wanted], into)
+        keys = [blocks[at].key for at in wanted.tolist()]
+        session.run(operation := session.retrieve_listed(keys, listed))
+        result = operation.outcome()
+        is_lost = np.isin(result.statuses, (KeyStatus.NOT_FOUND, *_UNUSABLE))
+        is_lost |= result.ok & (result.lengths != lengths[wanted])
+        count = int(wanted[is_lost].min(initial=count))
+        wanted = wanted[~result.ok & (wanted < count)]
+    if len(wanted):
+        raise ConversationUnavailableError(f"stored rows have not come: {result}")
+    return count

@@ -1,0 +1,154 @@
+"""Makes each ended request a version of its session's conversation, and follows its hints.
+
+The workers store the blocks as for any request. The conversation only lists them, without tokens.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import compress
+from threading import BoundedSemaphore
+from typing import Any, NamedTuple
+
+from host_driver.conversations.calls import ConversationCalls
+from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.vllm.groups import FULL, CacheGroups
+from host_driver.integrations.vllm.lookup import Names
+from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
+from kvlane.errors import ConfigError
+from kvlane.keys import adopted_key
+from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_ENGINE_HOLD_S, MAX_WAITING_COMMITS
+
+_DEFAULT_TTL_S = 300
+_logger = logging.getLogger(__name__)
+
+
+class Lease(NamedTuple):
+    """One hint. An empty name is the plain hold, and a time of 0 releases."""
+
+    name: str
+    ttl_s: float
+
+
+def leases_of(request: Any) -> list[Lease]:
+    """Read ``kv_transfer_params`` and ``kv_hints``; raise ``ConfigError`` for an invalid hint."""
+    params, payloads = getattr(request, "kv_transfer_params", None), []
+    if isinstance(params, Mapping) and "kvlane" in params:
+        if not isinstance(own := params["kvlane"], Mapping) or own.keys() - {"ttl_s", "lease_id"}:
+            raise ConfigError("kv_transfer_params.kvlane is invalid; pass ttl_s and lease_id")
+        payloads.append({"lease_id": "", **own})
+    for action in getattr(getattr(request, "kv_hints", None), "actions", ()):
+        is_known = action.action_version.partition(".")[0] == "1"
+        if is_known and action.action_type in ("cpu.retain", "cpu.release"):
+            require_name(action.payload.get("lease_id"), "lease_id")
+            payloads.append(
+                action.payload | {"ttl_s": 0} if "release" in action.action_type else action.payload
+            )
+    leases = []
+    for payload in payloads:
+        name, ttl_s = payload["lease_id"], payload.get("ttl_s")
+        require_name("-" if name == "" else name, "lease_id")
+        ttl_s = _DEFAULT_TTL_S if ttl_s is None else ttl_s
+        is_number = isinstance(ttl_s, int | float) and not isinstance(ttl_s, bool)
+        leases.append(
+            Lease(name, ttl_ms_of(min(ttl_s, MAX_ENGINE_HOLD_S) if is_number else ttl_s) / 1000)
+        )
+    return leases
+
+
+class SessionConversations:
+    """A thread makes the calls, so the scheduler never waits. A failed call loses its version."""
+
+    def __init__(
+        self, links: Sequence[tuple[AgentLink, Mapping[bytes, Sequence[int]]]], groups: CacheGroups
+    ) -> None:
+        """Each link comes with its root keys, and each of these with its bytes in every group."""
+        self._links, self._groups = links, groups
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="kvlane-sessions")
+        self._room, self._has_warned = BoundedSemaphore(MAX_WAITING_COMMITS), False
+
+    def end_turn(self, request: Any, names: Names, tokens: int, ends: Iterable[int]) -> None:
+        """Commit the stored ``tokens`` of a request; a next turn may go on at one of ``ends``."""
+        session = getattr(request, "session_id", None)
+        try:
+            if session:
+                require_name(session, "session_id")
+        except ConfigError as error:
+            self._warn(error)
+            return
+        try:
+            leases = leases_of(request)
+        except ConfigError as error:
+            self._warn(error)
+            leases = []
+        if not (session or leases):
+            return
+        if self._room.acquire(blocking=False):
+            turn = self._thread.submit(
+                self._commit, session, leases, names, tokens, {*ends, tokens}
+            )
+            turn.add_done_callback(lambda _: self._room.release())
+        else:
+            self._warn("too many commits wait for the agent")
+
+    def close(self) -> None:
+        """Finish the waiting commits."""
+        self._thread.shutdown()
+
+    def _warn(self, cause: object) -> None:
+        if not self._has_warned:  # clients choose the hints, and must not fill the log
+            self._has_warned = True
+            _logger.warning("kvlane: a request's session or hint is ignored: %s", cause)
+
+    def _commit(
+        self, session: str | None, leases: list[Lease], names: Names, tokens: int, ends: set[int]
+    ) -> None:
+        holds = [(session or _name_of(lease), lease) for lease in leases]
+        if not session:  # without a name, only a lease can be found again
+            holds = [(name, lease) for name, lease in holds if lease.name]
+            if len(holds) < len(leases):
+                self._warn("a hold needs a session_id or a lease_id")
+        written = {session} if session else {name for name, lease in holds if lease.ttl_s}
+        try:
+            for link, roots in self._links:
+                blocks = self._blocks(link, roots, names, tokens, ends) if written else []
+                for name in written:
+                    link.converse(name, partial(ConversationCalls.overwrite, blocks=blocks), 0)
+                for name, lease in holds:
+                    hold = partial(ConversationCalls.hold, ttl_s=lease.ttl_s, lease=lease.name)
+                    link.converse(name, hold, None)
+        except Exception:
+            _logger.exception("kvlane: a session was not committed")
+
+    def _blocks(
+        self,
+        link: AgentLink,
+        roots: Mapping[bytes, Sequence[int]],
+        names: Names,
+        tokens: int,
+        ends: set[int],
+    ) -> list[ListedBlock]:
+        """List full attention by position, so that turns share a prefix, and then the rest."""
+        full, rest, step = list[ListedBlock](), dict[bytes, ListedBlock](), self._groups.hit_tokens
+        for at, group in enumerate(self._groups.each):
+            size, own = group.block_tokens, [tokens] if group.kind == FULL else sorted(ends)
+            for end in own:
+                needed = group.needed(
+                    end if group.kind == FULL else min(end, tokens) // step * step
+                )
+                for position, name in zip(needed, names(at, needed), strict=True):
+                    for root, lengths in roots.items():
+                        key = adopted_key(root, name)
+                        if group.kind == FULL:
+                            full.append(ListedBlock(key, position * size, size, lengths[at]))
+                        else:
+                            rest[key] = ListedBlock(key, tokens - 1, 1, lengths[at])
+        full.sort(key=lambda block: block.end)
+        return [*full, *compress(rest.values(), link.check(list(rest)))]
+
+
+def _name_of(lease: Lease) -> str:
+    return f"lease/{lease.name}"[:MAX_CONVERSATION_NAME_CHARS]

@@ -1,0 +1,174 @@
+"""``kvlane conversations``: see and change conversations through any agent of a cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from datetime import datetime, timezone
+from functools import wraps
+from typing import Any
+
+import click
+
+from host_driver.conversations.by_name import ConversationClient, FoundConversations
+from kvlane.control.v1.conversations_pb2 import Conversation
+from kvlane.errors import ConversationNotFoundError
+from kvlane.limits import MAX_HOLD_S
+from kvlane.report.units import bytes_text
+from kvlane_tools.command_line import options
+from kvlane_tools.command_line.status import DEFAULT_TARGET
+from kvlane_tools.command_line.tasks import grid
+
+_COLUMNS = ("name", "namespace", "version", "tokens", "used", "held until")
+
+
+@click.group()
+def conversations() -> None:
+    """See and change conversations. A NAME covers all of a tenant's namespaces."""
+
+
+def _command(name: str) -> Callable[[Callable[..., FoundConversations]], click.Command]:
+    """Register a subcommand that takes a client, and print the conversations that it returns."""
+
+    def register(function: Callable[..., FoundConversations]) -> click.Command:
+        @wraps(function)
+        def command(
+            target: str, tls_directory: str, tenant: str, as_json: bool, **others: Any
+        ) -> None:
+            client = ConversationClient(target, tenant=tenant, tls_directory=tls_directory)
+            found = function(client, **others)
+            facts = [_facts_of(each, has_blocks=name == "show") for each in found.conversations]
+            if as_json:
+                click.echo(json.dumps({"conversations": facts, "unheard": found.unheard}, indent=2))
+            else:
+                click.echo((_details if name == "show" else _table)(facts))
+            if found.unheard:
+                silent = ", ".join(found.unheard)
+                click.echo(f"{silent} may have more, and does not answer", err=True)
+                raise click.exceptions.Exit(1)
+
+        tenant = click.option(
+            "--tenant", default="", show_default=False, help="A tenant or a namespace."
+        )
+        shared = options.target(DEFAULT_TARGET)(
+            options.tls_directory(options.as_json(tenant(command)))
+        )
+        return conversations.command(name)(shared)
+
+    return register
+
+
+@_command("list")
+def list_all(client: ConversationClient) -> FoundConversations:
+    """List the conversations that you may read; exit 1 if a member does not answer."""
+    return client.find()
+
+
+@_command("show")
+@click.argument("name")
+def show(client: ConversationClient, name: str) -> FoundConversations:
+    """Show a conversation's versions, holds and expiry, and the tiers of its blocks."""
+    if not any(found := client.find(name)):
+        raise ConversationNotFoundError(f"conversation {name!r} does not exist; see the list")
+    return found
+
+
+@_command("hold")
+@click.argument("name")
+@click.option(
+    "--ttl-s", type=click.FloatRange(0, MAX_HOLD_S), required=True, help="Seconds; 0 ends the hold."
+)
+def hold(client: ConversationClient, name: str, ttl_s: float) -> FoundConversations:
+    """Keep a conversation from eviction and expiry for some time."""
+    return FoundConversations(client.hold(name, ttl_s), [])
+
+
+@_command("prefetch")
+@click.argument("name")
+def prefetch(client: ConversationClient, name: str) -> FoundConversations:
+    """Bring a conversation's blocks into the top tier."""
+    return FoundConversations(client.prefetch(name), [])
+
+
+@_command("fork")
+@click.argument("name")
+@click.argument("new_name")
+@click.option("--version", type=options.COUNT, help="The version to copy.  [default: the newest]")
+def fork(
+    client: ConversationClient, name: str, new_name: str, version: int | None
+) -> FoundConversations:
+    """Make a new conversation that shares the blocks of another."""
+    return FoundConversations(client.fork(name, new_name, version), [])
+
+
+@_command("drop")
+@click.argument("name")
+def drop(client: ConversationClient, name: str) -> FoundConversations:
+    """Remove a conversation, also a held one, and free the blocks that nothing else needs."""
+    return FoundConversations(client.drop(name), [])
+
+
+def _facts_of(each: Conversation, *, has_blocks: bool) -> dict[str, Any]:
+    versions = [
+        {"number": one.number, "tokens": one.tokens, "committed_ms": one.committed_ms}
+        for one in each.versions
+    ]
+    names = ["name", "namespace", "member", "row_bytes", "created_ms", "used_ms", "expires_ms"]
+    facts = {name: getattr(each, name) for name in names} | {
+        "version": versions[-1]["number"] if versions else 0,
+        "tokens": versions[-1]["tokens"] if versions else 0,
+        "versions": versions,
+        "held_until_ms": max(each.leases.values(), default=0),
+        "leases": dict(sorted(each.leases.items())),
+        "is_rival": each.is_rival,
+        **{field.name: getattr(each.terms, field.name) for field in each.terms.DESCRIPTOR.fields},
+    }
+    if has_blocks:
+        tiers = list(each.blocks_by_tier)
+        facts |= {"blocks": each.blocks, "bytes": each.bytes, "blocks_by_tier": tiers}
+        facts["lost_blocks"] = each.blocks - sum(tiers)
+    return facts
+
+
+def _time(since_ms: int) -> str:
+    moment = datetime.fromtimestamp(since_ms / 1000, timezone.utc)
+    return moment.strftime("%Y-%m-%d %H:%M:%SZ") if since_ms else "-"
+
+
+def _table(facts: Sequence[dict[str, Any]]) -> str:
+    rows = [
+        [
+            *(each[name] for name in _COLUMNS[:4]),
+            _time(each["used_ms"]),
+            _time(each["held_until_ms"]),
+        ]
+        for each in facts
+    ]
+    return grid([_COLUMNS, *rows]) if rows else "no conversations"
+
+
+def _details(facts: Sequence[dict[str, Any]]) -> str:
+    parts = []
+    for each in facts:
+        middle = "dropped" if each["drop_middle"] else "demoted"
+        window = f"first {each['sink_tokens']} and last {each['window_tokens']:,}; middle {middle}"
+        tiers = ", ".join(f"{count:,}" for count in each["blocks_by_tier"])
+        rows = [
+            *((name, each[name]) for name in ("name", "namespace", "member") if each[name]),
+            ("blocks", f"{each['blocks']:,} with {bytes_text(each['bytes'])}"),
+            ("by tier", f"{tiers} from the top; {each['lost_blocks']:,} lost"),
+            ("window", window if each["window_tokens"] else "-"),
+            *(
+                (name.replace("_", " "), _time(each[f"{name}_ms"]))
+                for name in ("created", "used", "held_until", "expires")
+            ),
+            *(
+                (
+                    f"version {one['number']}",
+                    f"{one['tokens']:,} tokens, {_time(one['committed_ms'])}",
+                )
+                for one in each["versions"]
+            ),
+        ]
+        parts.append(grid(rows))
+    return "\n\n".join(parts)

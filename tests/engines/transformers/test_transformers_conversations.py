@@ -1,0 +1,50 @@
+"""``PromptCache`` resumes a conversation by its name, after a flood and a kill of the agent."""
+
+import pytest
+import torch
+
+from host_driver.integrations.transformers import PromptCache
+from kvlane.errors import AgentUnreachableError, ConfigError
+from tests.engines.examples import run_example
+from tests.engines.hybrid_models import FORMS
+from tests.engines.make_model import main as make_model
+from tests.engines.transformers.test_transformers_hybrids import generate, model_of, text
+from tests.support.agent_process import AgentProcess
+from tests.support.chats import flood, host
+from tests.support.clusters import files_in
+from tests.support.pipelines import AES, KeyPlace
+
+
+@pytest.mark.parametrize("name", ["llama", next(iter(FORMS))])
+def test_a_name_gives_back_tokens_and_cache(tmp_path, name):
+    model, keys = model_of(name), KeyPlace(tmp_path)
+    options = "--capacity=16MiB", *files_in(tmp_path / "files"), *keys.agent_options
+    settings = {"deadline_ms": 30_000, "tenant": "a", "pipeline": AES}
+    with AgentProcess(*options) as agent, PromptCache(agent.control, model, **settings) as prompts:
+        cache, loaded, ids = prompts.resume("s")
+        assert (loaded, ids.shape) == (0, (1, 0))
+        said = generate(model, [text(1, 100)], cache=cache)
+        saved = prompts.save(cache, said, conversation="s", ttl_s=600)
+        with pytest.raises(ConfigError):
+            prompts.save(cache, said, ttl_s=600)
+        with host(agent) as other:
+            flood(other, 24 << 20)
+        agent.process.kill()
+        agent.process.wait()
+        with pytest.raises(AgentUnreachableError):
+            prompts.resume("s")
+    with AgentProcess(*options) as agent, PromptCache(agent.control, model, **settings) as prompts:
+        cache, loaded, ids = prompts.resume("s")
+        assert (loaded, ids.tolist()) == (saved, said.tolist())
+        assert loaded >= 96
+        ids = torch.cat((ids, torch.tensor([text(2, 9)])), 1)
+        assert generate(model, ids, cache=cache).tolist() == generate(model, ids).tolist()
+        keys.run("destroy", "a", "--yes")
+        assert prompts.resume("s").input_ids.numel() == 0
+
+
+def test_the_example_goes_on_after_a_kill_with_equal_tokens(tmp_path):
+    make_model(tmp_path)
+    said = run_example("conversation.py", str(tmp_path))
+    assert "of version 5." in said
+    assert "equal those of an unbroken dialogue" in said

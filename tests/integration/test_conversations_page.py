@@ -1,0 +1,21 @@
+"""The first program of docs/conversations.md, and its commands, run as printed."""
+
+import shlex
+
+from tests.support.agent_process import AgentProcess
+from tests.support.chats import command, host, say
+from tests.support.repository import ROOT, run_python
+
+PAGE = (ROOT / "docs/conversations.md").read_text()
+
+
+def test_the_program_and_the_commands_run(tmp_path):
+    with AgentProcess() as agent:
+        program = PAGE.split("```python\n")[1].split("```")[0].replace("emulated:", agent.control)
+        done = run_python(["-c", program], cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        command(agent, "drop", "user-42/retry")
+        with host(agent) as dpu:
+            say(dpu.conversation("user-42"), 0, 5)
+        for line in PAGE.split("```sh\n")[1].split("```")[0].splitlines():
+            assert "user-42" in command(agent, *shlex.split(line, comments=True)[2:])
