@@ -220,6 +220,7 @@ class Appender:
         entries = entries_of(placed, log.next_sequence)
         log.next_sequence += len(entries)
         nbytes = batch_nbytes(placed)
+        nbytes += -nbytes % log.config.stripe_bytes  # so no stripe is written twice
         synced = segment.commit.synced_through
         place = layout.BatchPlace(
             log.log_id,
@@ -242,8 +243,8 @@ class Appender:
         failure: OSError | None = None
         skipped = False
         try:
-            pieces = pieces_of(write.placed, write.place, entries, synced)
-            write.segment.file.write(pieces, write.place.offset)
+            header = layout.emit_header(write.place, entries, synced, write.nbytes)
+            write.segment.file.write(pieces_of(write.placed, header), write.place.offset)
         except OSError as error:
             failure = error
             skipped = self._skip(write, synced)

@@ -93,11 +93,8 @@ def entries_of(placed: Sequence[Placed], next_sequence: int) -> Any:
     return entries
 
 
-def pieces_of(
-    placed: Sequence[Placed], place: layout.BatchPlace, entries: Any, synced_through: int
-) -> list[memoryview]:
+def pieces_of(placed: Sequence[Placed], header: bytes) -> list[memoryview]:
     """Return a batch as aligned buffers of whole pages. Only unaligned payload is copied."""
-    header = layout.emit_header(place, entries, synced_through)
     records = [each.item.record for each in placed if each.item.record is not None]
     rests = aligned_buffer(len(header) + PAGE_BYTES * len(records))
     rests[: len(header)] = header

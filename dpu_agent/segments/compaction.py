@@ -15,7 +15,7 @@ from dpu_agent.segments import layout
 from dpu_agent.segments.appender import BATCH_BYTES, Appender
 from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of
-from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, padded
+from dpu_agent.segments.layout import SegmentState, padded
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
@@ -86,7 +86,7 @@ class Compactor:
             table = self._log.table
             entries = sum(1 for _ in table.live(victim)) + table.needed_entries(victim)
             batches = 2 + victim.live_bytes // BATCH_BYTES + entries // layout.MAX_ENTRIES_PER_BATCH
-            headers = entries * layout.ENTRY.itemsize + batches * PAGE_BYTES
+            headers = entries * layout.ENTRY.itemsize + batches * self._log.config.stripe_bytes
             room = self._appenders[victim.directory].room_for_moves()
             return victim.live_bytes + padded(headers) <= room
 

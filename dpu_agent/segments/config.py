@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES, padded
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_STRIPED_DIRECTORIES
 from kvlane.settings.config import parse_bytes
 
 DIRECT_MODES = ("auto", "require", "off")
@@ -69,10 +70,21 @@ class SegmentLogConfig:
     ``compact_below / (1 - compact_below)`` bytes for each that it makes room for."""
     compact_at_most: float = 0.85
     """The threshold that replaces ``compact_below`` in a directory that is short of room."""
+    parity: int = 0
+    """The number of directories that may be lost."""
+    stripe_bytes: int = PAGE_BYTES
+    """Each batch has a multiple of this length. Only ``striped`` sets it."""
 
     def __post_init__(self) -> None:
         if not self.directories or len(set(self.directories)) < len(self.directories):
             raise ConfigError("directories must name one or more paths, each once")
+        count = len(self.directories)
+        fits = self.parity in (1, 2) and self.parity + 2 <= count <= MAX_STRIPED_DIRECTORIES
+        if self.parity and not fits:
+            raise ConfigError(
+                f"parity is {self.parity} with {count} directories; parity 1 needs 3 to "
+                f"{MAX_STRIPED_DIRECTORIES} directories, and parity 2 needs at least 4"
+            )
         for name in ("capacity_bytes", "segment_bytes", "max_block_bytes"):
             parse_bytes(getattr(self, name))
         if self.segment_bytes % PAGE_BYTES:
@@ -97,6 +109,19 @@ class SegmentLogConfig:
             raise ConfigError(f"direct must be one of {', '.join(DIRECT_MODES)}")
         if not 0 < self.compact_below <= self.compact_at_most <= 0.9:
             raise ConfigError("the thresholds must be 0 < compact_below <= compact_at_most <= 0.9")
+
+    def striped(self) -> SegmentLogConfig:
+        """Return the settings for the one volume that the directories form with parity."""
+        data = len(self.directories) - self.parity
+        segment_bytes = FIRST_BATCH + data * (self.segment_bytes - FIRST_BATCH)
+        return replace(
+            self,
+            directories=self.directories[:1],
+            capacity_bytes=self.segments_per_directory * segment_bytes,
+            segment_bytes=segment_bytes,
+            parity=0,
+            stripe_bytes=data * PAGE_BYTES,
+        )
 
     @property
     def segments_per_directory(self) -> int:

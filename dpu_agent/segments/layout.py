@@ -12,6 +12,7 @@ that is parsed is believed before its checksum is right.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
 from typing import Any
@@ -25,6 +26,8 @@ PAGE_BYTES = 4096
 FORMAT_VERSION = 2
 READ_VERSIONS = (1, FORMAT_VERSION)
 """Version 1 has zeros in the fields that version 2 has added. One segment may have both."""
+STRIPED_VERSION = 3
+"""The version in the manifests of a log with parity. Its segments have version 2."""
 SUPERBLOCK_MAGIC = int.from_bytes(b"KVSG", "little")
 BATCH_MAGIC = int.from_bytes(b"KVSB", "little")
 LOG_ID_BYTES = 16
@@ -33,6 +36,8 @@ FIRST_BATCH = 2 * PAGE_BYTES
 """Where the first batch of a segment begins: behind both superblocks."""
 MAX_ENTRIES_PER_BATCH = 500
 """Each entry needs up to two buffers, and one vectored write takes at most 1024."""
+Vouch = Callable[[Any], int]
+"""Returns how many of some bytes, from the first on, a checksum proves right; 0 for none."""
 
 
 class DamagedSegmentError(StorageFormatError):
@@ -92,7 +97,7 @@ SUPERBLOCK = np.dtype(
     }
 )
 """The superblock with the higher ``revision`` is current. All bytes before ``end`` are durable.
-``stripes`` is room for a geometry of parity; zeros mean a plain file."""
+``stripes`` has the numbers of data and parity pages in a stripe; zeros mean a plain file."""
 
 BATCH_HEADER = np.dtype(
     {
@@ -195,7 +200,7 @@ def _parse_superblock(page: bytes) -> Superblock | None:
     if zlib.crc32(page[:_CHECKSUM_AT]) != row["checksum"] or row["state"] > SegmentState.SEALED:
         return None
     if any(row["stripes"].tobytes()):
-        raise StorageFormatError(_NEWER.format("it has stripes"))
+        raise StorageFormatError("has stripes; move it back to the log with parity that it is from")
     return Superblock(
         state=SegmentState(int(row["state"])),
         segment_bytes=int(row["segment_bytes"]),
@@ -204,6 +209,30 @@ def _parse_superblock(page: bytes) -> Superblock | None:
         revision=int(row["revision"]),
         end=int(row["end"]),
     )
+
+
+def revision_of(page: bytes) -> int:
+    """Return the revision of a superblock of any version, or -1 if its checksum is wrong."""
+    row = np.frombuffer(page, SUPERBLOCK, 1)[0]
+    is_valid = (
+        row["magic"] == SUPERBLOCK_MAGIC and zlib.crc32(page[:_CHECKSUM_AT]) == row["checksum"]
+    )
+    return int(row["revision"]) if is_valid else -1
+
+
+def with_stripes(page: bytes, stripes: bytes) -> bytes:
+    """Return a superblock with another field ``stripes``; an invalid one is returned as it is."""
+    if revision_of(page) < 0:
+        return page
+    row = np.frombuffer(changed := bytearray(page), SUPERBLOCK, 1)
+    row["stripes"] = np.void(stripes.ljust(SUPERBLOCK["stripes"].itemsize, b"\0"))
+    row["checksum"] = zlib.crc32(changed[:_CHECKSUM_AT])
+    return bytes(changed)
+
+
+def vouch_for(length: int, checksum: int) -> Vouch:
+    """Return the check of a record's payload."""
+    return lambda pages: length * (zlib.crc32(memoryview(pages)[:length]) == checksum)
 
 
 def current_superblock(pages: bytes) -> Superblock | None:
@@ -250,6 +279,7 @@ class Batch:
     """Array of ENTRY."""
     payload_offsets: Any
     """Array of int64. A tombstone has the offset at which its payload would begin."""
+    header: bytes = b""
 
 
 def payload_offsets(batch_offset: int, lengths: Any) -> Any:
@@ -262,7 +292,7 @@ def payload_offsets(batch_offset: int, lengths: Any) -> Any:
 def emit_header(
     place: BatchPlace, entries: Any, synced_through: int, nbytes: int | None = None
 ) -> bytes:
-    """Serialise a batch header. Pass ``nbytes`` to make an empty batch span a failed write."""
+    """Serialise a batch header. ``nbytes`` makes it span whole stripes, or a failed write."""
     size = header_nbytes(len(entries))
     if nbytes is None:
         nbytes = size + sum(map(padded, map(int, entries["length"])))
@@ -336,4 +366,5 @@ def parse_batch(header: bytes, place: BatchPlace) -> Batch | None:
         first_ordinal=int(row["first_ordinal"]),
         entries=entries,
         payload_offsets=payload_offsets(place.offset, entries["length"]),
+        header=header,
     )

@@ -13,11 +13,13 @@ from dpu_agent.segments.direct_file import SegmentFile
 from dpu_agent.segments.group_commit import GroupCommit
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState
 from dpu_agent.segments.page_reader import PageReader
-from dpu_agent.segments.recovery import Contents, load, resolve, scan
+from dpu_agent.segments.recovery import Contents, load, resolve
 from dpu_agent.segments.salvage import advice_on, end_records_of_set_aside, ended_in
+from dpu_agent.segments.scrubbing import mend_batch, scanned
 from dpu_agent.segments.segment_table import FreeSegment, Segment
 from dpu_agent.segments.state import FULL_DISK, LogState, write_superblock
-from dpu_agent.segments.volume import Manifest, Volume
+from dpu_agent.segments.striped_file import StripedFile
+from dpu_agent.segments.volume import MOVE_BY_BACKUP, Manifest, Volume
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
 _log = logging.getLogger(__name__)
@@ -41,6 +43,11 @@ def agree_on_log(volumes: Sequence[Volume], fresh_id: bytes) -> bytes:
     if len({manifest.log_id for manifest in known}) > 1:
         names = ", ".join(volume.name for volume in volumes)
         raise ConfigError(f"{names}: directories of different logs; name those of one")
+    if striped := next((manifest for manifest in known if manifest.parity), None):
+        raise ConfigError(
+            f"the log has {striped.directories} directories and parity {striped.parity}, but the "
+            f"settings have no parity; {MOVE_BY_BACKUP}"
+        )
     used = [m for v, m in zip(volumes, manifests, strict=True) if m is not None and v.segments()]
     least = min((manifest.directories for manifest in used), default=0)
     if len(known) < least:
@@ -86,8 +93,7 @@ def find_segments(log: LogState) -> list[Segment]:
     names = [(d, number) for d in log.directories for number in d.volume.segments()]
     depth = log.config.read_depth * len(log.directories)
     with ThreadPoolExecutor(depth, "segments-scan") as pool:
-        scanned = pool.map(lambda name: _look_at(log, name[0].number, name[1]), names)
-        looked_at = list(scanned)
+        looked_at = list(pool.map(lambda name: _look_at(log, name[0].number, name[1]), names))
     for each in looked_at:
         if isinstance(each, _FoundFile):
             _add_to_table(log, each)
@@ -142,7 +148,10 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
         _check(superblock, log, file)
     contents = None
     if superblock is not None and superblock.state is not SegmentState.FREE:
-        contents = _scan(reader, superblock)
+        contents = scanned(reader, file, superblock)
+        for batch in contents.batches if isinstance(file, StripedFile) else ():
+            if batch.offset >= contents.stable:  # its data is whole, but its parity may be torn
+                mend_batch(file, batch)
     return _FoundFile(directory, number, file, superblock, contents, len(reader.unreadable))
 
 
@@ -156,17 +165,6 @@ def _check(superblock: layout.Superblock, log: LogState, file: SegmentFile) -> N
         )
     if file.nbytes() < superblock.segment_bytes:
         raise layout.DamagedSegmentError("is shorter than it was made")
-
-
-def _scan(reader: PageReader, superblock: layout.Superblock) -> Contents:
-    steps = scan(superblock)
-    try:
-        ask = next(steps)
-        while True:
-            ask = steps.send(reader.read(ask.offset, ask.nbytes))
-    except StopIteration as stop:
-        contents: Contents = stop.value
-        return contents
 
 
 def _add_to_table(log: LogState, found: _FoundFile) -> None:

@@ -10,10 +10,11 @@ from operator import attrgetter
 import numpy as np
 
 from dpu_agent.segments.direct_file import aligned_buffer, memory_at
-from dpu_agent.segments.layout import PAGE_BYTES, padded
+from dpu_agent.segments.layout import PAGE_BYTES, padded, vouch_for
 from dpu_agent.segments.requests import ItemStatus, Read
 from dpu_agent.segments.segment_table import Life, Segment
 from dpu_agent.segments.state import LogState
+from dpu_agent.segments.striped_file import repaired
 from dpu_agent.segments.tickets import Ticket
 from kvlane.native.rawmem import copy, crc32
 
@@ -72,7 +73,8 @@ class Reader:
             job[0].segment.file.read(pieces, job[0].offset)
             for target, each in zip(targets, job, strict=True):
                 target.settle()
-                good.append(crc32(0, each.address, each.length) == each.checksum)
+                is_right = crc32(0, each.address, each.length) == each.checksum
+                good.append(is_right or _repair(each))
         except OSError as error:
             failure = error
         with self._log.lock:
@@ -86,6 +88,14 @@ class Reader:
                     status = ItemStatus.OK if good[number] else ItemStatus.BAD_CHECKSUM
                 each.ticket.finish(each.index, status, 0, each.length)
             self._log.lock.notify_all()
+
+
+def _repair(record: _WantedRecord) -> bool:
+    """Put a damaged record's right bytes into the caller's memory, if parity has them."""
+    length, vouch = record.length, vouch_for(record.length, record.checksum)
+    if (right := repaired(record.segment.file, record.offset, padded(length), vouch)) is not None:
+        memory_at(record.address, length)[:] = right[:length]
+    return right is not None
 
 
 class _Target:

@@ -5,7 +5,6 @@ The module does no I/O: ``scan`` is a generator that yields byte ranges and is s
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -27,6 +26,8 @@ class Ask(NamedTuple):
 
     offset: int
     nbytes: int
+    vouch: layout.Vouch | None = None
+    """Asks for bytes from parity that pass this check. The answer is empty if there are none."""
 
 
 @dataclass(slots=True)
@@ -39,26 +40,28 @@ class Contents:
     """Pages in the durable part that belong to no valid batch."""
     torn: int = 0
     """Batches that were discarded from the first incomplete write on."""
+    stable: int = FIRST_BATCH
+    """All bytes before this offset are known to have been synced."""
 
 
 Scan = Generator[Ask, bytes, Contents]
 
 
-def scan(superblock: layout.Superblock) -> Scan:
-    """Read a segment that is OPEN or SEALED."""
-    contents = Contents()
+def scan(superblock: layout.Superblock, *, repairs: bool = False) -> Scan:
+    """Read a segment that is OPEN or SEALED. With ``repairs``, its file has parity."""
     stable = min(max(superblock.end, FIRST_BATCH), superblock.segment_bytes)
+    contents = Contents(stable=stable)
     sealed = superblock.state is SegmentState.SEALED
     limit = stable if sealed else superblock.segment_bytes
     place = layout.BatchPlace(
         superblock.log_id, superblock.incarnation, FIRST_BATCH, 0, superblock.segment_bytes, 0
     )
-    while (batch := (yield from _next_batch(place, superblock, limit))) is not None:
+    while (batch := (yield from _next_batch(place, superblock, limit, repairs))) is not None:
         contents.batches.append(batch)
         end, ordinal = batch.offset + batch.nbytes, batch.first_ordinal + len(batch.entries)
         place = replace(place, offset=end, first_ordinal=ordinal)
     if not sealed:
-        yield from _drop_torn(contents, stable)
+        yield from _drop_torn(contents, repairs)
     contents.end = max([stable, *(batch.offset + batch.nbytes for batch in contents.batches[-1:])])
     found = sum(batch.nbytes for batch in contents.batches)
     contents.damaged = (contents.end - FIRST_BATCH - found) // PAGE_BYTES
@@ -66,12 +69,14 @@ def scan(superblock: layout.Superblock) -> Scan:
 
 
 def _next_batch(
-    place: layout.BatchPlace, superblock: layout.Superblock, limit: int
+    place: layout.BatchPlace, superblock: layout.Superblock, limit: int, repairs: bool
 ) -> Generator[Ask, bytes, layout.Batch | None]:
     """Return the batch at ``place``, or the next valid one if that header is damaged."""
     if place.offset + PAGE_BYTES > limit:
         return None
     batch = yield from _header(_within(place, superblock))
+    if batch is None and repairs:
+        batch = yield from _repaired_header(_within(place, superblock), limit)
     at = place.offset + PAGE_BYTES
     while batch is None and at + PAGE_BYTES <= limit:
         pages = yield Ask(at, min(_SEARCH_BYTES, limit - at) // PAGE_BYTES * PAGE_BYTES)
@@ -99,26 +104,44 @@ def _header(place: layout.BatchPlace) -> Generator[Ask, bytes, layout.Batch | No
     return layout.parse_batch(first + rest, place)
 
 
-def _drop_torn(contents: Contents, stable: int) -> Generator[Ask, bytes, None]:
+def _repaired_header(
+    place: layout.BatchPlace, limit: int
+) -> Generator[Ask, bytes, layout.Batch | None]:
+    def parsed(pages: bytes) -> layout.Batch | None:
+        return layout.parse_batch(pages[: layout.wanted_header_bytes(pages)], place)
+
+    def vouch(pages: bytes) -> int:
+        return len(batch.header) if (batch := parsed(pages)) else 0
+
+    return parsed(
+        (yield Ask(place.offset, min(layout.MAX_HEADER_BYTES, limit - place.offset), vouch))
+    )
+
+
+def _drop_torn(contents: Contents, repairs: bool) -> Generator[Ask, bytes, None]:
     """Discard the batches from the first gap or wrong payload on; none was acknowledged. A fault in
     a range that a later batch records as synced is damage, not a torn write."""
-    stable = max([stable, *(batch.synced_through for batch in contents.batches)])
+    synced = (batch.synced_through for batch in contents.batches)
+    contents.stable = stable = max([contents.stable, *synced])
     end = FIRST_BATCH
     for number, batch in enumerate(contents.batches):
         is_next = batch.offset == end or end < stable
-        if not is_next or (batch.offset >= stable and not (yield from _is_whole(batch))):
+        if not is_next or (batch.offset >= stable and not (yield from _is_whole(batch, repairs))):
             contents.torn = len(contents.batches) - number
             del contents.batches[number:]
             return
         end = batch.offset + batch.nbytes
 
 
-def _is_whole(batch: layout.Batch) -> Generator[Ask, bytes, bool]:
+def _is_whole(batch: layout.Batch, repairs: bool) -> Generator[Ask, bytes, bool]:
     for entry, offset in zip(batch.entries, batch.payload_offsets, strict=True):
         length = int(entry["length"])
         if length:
-            payload = yield Ask(int(offset), padded(length))
-            if zlib.crc32(memoryview(payload)[:length]) != entry["checksum"]:
+            ask, vouch = (
+                Ask(int(offset), padded(length)),
+                layout.vouch_for(length, entry["checksum"]),
+            )
+            if not vouch((yield ask)) and not (repairs and (yield ask._replace(vouch=vouch))):
                 return False
     return True
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
 from dpu_agent.segments.layout import TAG_BYTES
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES
+
+Advance = Callable[[int, int], None]
+"""Is told the bytes that long work has done, and their total. It may wait, or raise to end it."""
 
 
 class ItemStatus(IntEnum):

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import resource
 import secrets
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
 
 from dpu_agent.segments import opening
 from dpu_agent.segments.appender import BATCH_BYTES, RESERVED_SEGMENTS, Appender
@@ -20,10 +24,12 @@ from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, Entry
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.recovery import resolve
-from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record, Usage
+from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
 from dpu_agent.segments.revival import revive
-from dpu_agent.segments.segment_table import DESCRIBING, Life, Segment, SegmentTable
+from dpu_agent.segments.scrubbing import TellDamaged, scrub
+from dpu_agent.segments.segment_table import DESCRIBING, HELD_ENTRY, Life, Segment, SegmentTable
 from dpu_agent.segments.state import LogFolder, LogState, usage_of
+from dpu_agent.segments.striped_volume import StripedVolume
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError
@@ -42,7 +48,9 @@ class SegmentLog:
 
     def __init__(self, log: LogState) -> None:
         """Use ``open``."""
-        self._log = log
+        self._log, self.config = log, log.config
+        volume = log.directories[0].volume
+        self.stripes = volume if isinstance(volume, StripedVolume) else None
         directories = log.directories
         self._for_compaction = [Appender(log, directory, self._kick) for directory in directories]
         self._for_callers = [
@@ -68,8 +76,10 @@ class SegmentLog:
         opening.check_descriptors(config, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         with contextlib.ExitStack() as undo:
             volumes: list[Volume] = []
-            for path in config.directories:
-                volumes.append(open_volume(path, config.direct))
+            for path in [None] if config.parity else config.directories:
+                volumes.append(
+                    open_volume(path, config.direct) if path else StripedVolume(config, open_volume)
+                )
                 undo.callback(volumes[-1].close)
             try:
                 log = _recovered(config, volumes, workers, undo)
@@ -84,6 +94,40 @@ class SegmentLog:
             table = self._log.table
             kept = [each for s in list(table.in_use.values()) for each in _kept_in(table, s)]
         return iter(kept)
+
+    def live_entries(self) -> Any:
+        """Return the same as an array of ``HELD_ENTRY``, which takes little time and memory."""
+        with self._log.lock:
+            rows = [each.entries.rows for each in self._log.table.in_use.values()]
+            live = [each[each["life"] == Life.LIVE] for each in rows]
+        return np.concatenate([np.zeros(0, HELD_ENTRY), *live])
+
+    def fetch(self, records: Sequence[Record]) -> Sequence[ItemStatus]:
+        """Read records by key, and wait. One with another checksum or length is NOT_FOUND."""
+        ended: list[Completion] = []
+        with self._log.lock:
+            self._require_open()
+            reads = []
+            for each in records:
+                found = self._log.table.find(location := self._log.index.get(each.key, NOWHERE))
+                is_same = found and found[1][DESCRIBING[:2]].item() == (each.length, each.checksum)
+                reads.append(Read(location if is_same else NOWHERE, each.address, each.length))
+            self._reader.start(Ticket(0, len(reads), ended.append), reads)
+            self._log.lock.wait_for(lambda: ended or not reads)
+        return ended[0].statuses if reads else ()
+
+    def scrub(self, advance: Advance, tell: TellDamaged = lambda _: None) -> Counter[str]:
+        """Check all records, headers and parity, and mend them as far as parity can. It blocks."""
+        try:
+            if self.stripes is None:
+                return scrub(self._log, advance, tell)
+            before = self.stripes.directories.repaired_pages
+            self.stripes.check_files()
+            counts = scrub(self._log, advance, tell)
+            counts["repaired_pages"] = self.stripes.directories.repaired_pages - before
+            return counts
+        except OSError as error:
+            raise StorageError(f"scrubbing has failed ({error}); check the devices") from error
 
     def append(self, records: Sequence[Record], *, durable: bool) -> int:
         """Start to append records, and return a ticket. A record replaces any other of its key. The
@@ -257,6 +301,12 @@ class SegmentLog:
                     queue.close()
             self._close_files()
 
+    def _follow_losses(self) -> None:
+        """Stop appending when no parity is left; ``revive`` resumes after a rebuild."""
+        if self.stripes is not None and not self.stripes.takes_appends:
+            directory = self._log.directories[0]
+            directory.failed, directory.error_number = True, errno.EROFS
+
     def _resume(self, found_open: Sequence[Sequence[Segment]]) -> None:
         """Give reopened segments to the appenders. Compaction goes first, to keep its reserve."""
         for number, segments in enumerate(found_open):
@@ -364,7 +414,8 @@ def _recovered(
 ) -> SegmentLog:
     log_id = opening.agree_on_log(volumes, secrets.token_bytes(LOG_ID_BYTES))
     lock = workers.new_lock()
-    disks = [os.stat(path).st_dev for path in config.directories]
+    disks = [0] if config.parity else [os.stat(path).st_dev for path in config.directories]
+    config = config.striped() if config.parity else config
     directories = [
         LogFolder(
             number,
@@ -396,6 +447,9 @@ def _recovered(
     log._resume(opening.reopen(state, segments))
     opening.enrol(volumes, log_id, only_new=False)
     log._end_losers(losers)
+    if log.stripes is not None:
+        log.stripes.directories.on_change = log._follow_losses
+        log._follow_losses()
     return log
 
 

@@ -21,7 +21,7 @@ _ROOM_ON_DISK = "make room on the disk, or lower capacity_bytes"
 _MORE_DESCRIPTORS = "raise the limit of open files (ulimit -n; LimitNOFILE= of a systemd unit)"
 FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 """Error numbers of a full disk or quota."""
-_WANTED_FOR_FILES = {
+WANTED_FOR_FILES = {
     **dict.fromkeys(FULL_DISK, _ROOM_ON_DISK),
     errno.EMFILE: _MORE_DESCRIPTORS,
     errno.ENFILE: _MORE_DESCRIPTORS,
@@ -184,7 +184,7 @@ class LogState:
 
     def not_opened(self, directory: LogFolder, error: OSError) -> None:
         """Mark a directory as full or as failed after a segment could not be opened."""
-        if error.errno in _WANTED_FOR_FILES:
+        if error.errno in WANTED_FOR_FILES:
             directory.full = True
             self.tell_full(directory, error)
         else:
@@ -200,7 +200,7 @@ class LogState:
             "earlier; %s",
             directory.volume.name,
             error.strerror,
-            _WANTED_FOR_FILES[error.errno or 0],
+            WANTED_FOR_FILES[error.errno or 0],
         )
 
     def opened(self, directory: LogFolder) -> None:

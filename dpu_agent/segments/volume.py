@@ -8,22 +8,30 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
 
 from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer
-from dpu_agent.segments.layout import FORMAT_VERSION, LOG_ID_BYTES, PAGE_BYTES, READ_VERSIONS
+from dpu_agent.segments.layout import (
+    FORMAT_VERSION,
+    LOG_ID_BYTES,
+    PAGE_BYTES,
+    READ_VERSIONS,
+    STRIPED_VERSION,
+)
 from kvlane.errors import ConfigError, StorageError, StorageFormatError
 
 _log = logging.getLogger(__name__)
 _SEGMENT_NAME = re.compile(r"segment-([0-9]{6})")
 _NAME_ASIDE = re.compile(r"segment-[0-9]{6}\.damaged(-[0-9]+)?")
-_MANIFEST = "manifest.json"
+MANIFEST_FILE = "manifest.json"
 _LOCK = "lock"
 _PROBE = "probe"
 _MANIFEST_KIND = "kvlane segment log"
+_STRIPE_FIELDS = ("parity", "position", "generation", "lost")
+MOVE_BY_BACKUP = "keep the former settings, or make a backup, empty the directories and restore it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +44,11 @@ class Manifest:
     """The number of the log's directories, so that an unmounted one is noticed."""
     format: int = FORMAT_VERSION
     kind: str = _MANIFEST_KIND
+    parity: int = 0
+    """Without parity, the file lacks this field and the following ones."""
+    position: int = 0
+    generation: int = 0
+    lost: Sequence[int] = ()
 
 
 class Volume(Protocol):
@@ -60,6 +73,9 @@ class Volume(Protocol):
     def create_segment(self, number: int, nbytes: int) -> SegmentFile:
         """Create and preallocate a segment file durably. After ``OSError`` no file is left."""
 
+    def remove_segment(self, number: int) -> None:
+        """Remove a segment file."""
+
     def set_aside(self) -> dict[str, SegmentFile]:
         """Open the segment files that the operator has renamed as damaged; return them by name."""
 
@@ -78,6 +94,11 @@ class Volume(Protocol):
 
 VolumeOpener = Callable[[Path, str], Volume]
 """Opens a volume, given its path and ``SegmentLogConfig.direct``."""
+
+
+def segment_number(name: str) -> int:
+    """Return the number in the name of a segment file."""
+    return int(_SEGMENT_NAME.findall(name)[0])
 
 
 def longest_segment_bytes(paths: Iterable[Path]) -> int:
@@ -109,7 +130,7 @@ class DirectoryVolume:
 
     def manifest(self) -> Manifest | None:
         """Read and validate the manifest, if there is one."""
-        path = self._path / _MANIFEST
+        path = self._path / MANIFEST_FILE
         try:
             text = path.read_bytes()
         except FileNotFoundError:
@@ -118,12 +139,13 @@ class DirectoryVolume:
 
     def write_manifest(self, manifest: Manifest) -> None:
         """Replace the manifest atomically."""
-        beside = self._path / f"{_MANIFEST}.new"
+        beside = self._path / f"{MANIFEST_FILE}.new"
         with beside.open("w") as file:
-            json.dump(asdict(manifest), file)
+            omitted = () if manifest.parity else _STRIPE_FIELDS
+            json.dump({k: v for k, v in asdict(manifest).items() if k not in omitted}, file)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(self._path / _MANIFEST)
+        beside.replace(self._path / MANIFEST_FILE)
         self._sync_names()
 
     def segments(self) -> list[int]:
@@ -150,6 +172,10 @@ class DirectoryVolume:
             raise
         finally:
             os.close(fd)
+
+    def remove_segment(self, number: int) -> None:
+        """Remove a segment file."""
+        self._segment_path(number).unlink()
 
     def set_aside(self) -> dict[str, SegmentFile]:
         """Open the files that were renamed as damaged, and return them by name."""
@@ -261,11 +287,14 @@ def _parse_manifest(text: bytes, path: Path) -> Manifest:
         manifest = Manifest(**fields)
         ours = manifest.kind == _MANIFEST_KIND and type(manifest.directories) is int
         known = len(bytes.fromhex(manifest.log_id)) == LOG_ID_BYTES
+        numbers = manifest.parity, manifest.position, manifest.generation, *manifest.lost
+        ours &= all(type(each) is int and each >= 0 for each in numbers)
+        ours &= manifest.position < manifest.directories or not manifest.parity
     except (ValueError, TypeError) as error:
         raise StorageFormatError(f"{path}: not a manifest of kvlane ({error})") from error
     if not ours or not known:
         raise StorageFormatError(f"{path}: not a manifest of kvlane; name another directory")
-    if manifest.format not in READ_VERSIONS:
+    if manifest.format not in ((STRIPED_VERSION,) if manifest.parity else READ_VERSIONS):
         raise StorageFormatError(
             f"{path}: format {manifest.format}, this kvlane has {FORMAT_VERSION}; use the kvlane "
             f"that wrote it, or another directory"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -14,7 +16,6 @@ from pathlib import Path
 import numpy as np
 
 from dpu_agent.cache.policy.base import EvictionPolicy
-from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore, Guesses
@@ -25,6 +26,7 @@ from dpu_agent.segments.config import (
     fitting_segment_bytes,
     longest_block_in,
 )
+from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Kept, Usage
 from dpu_agent.segments.segment_log import SegmentLog
@@ -185,14 +187,14 @@ class NvmeTier:
             kept = list(as_blocks(kept))
             shape = _shape_of(config, above.shape, kept, is_compressed=is_compressed)
             promised = np.zeros(shape.slots, np.bool_)
-            policy = persistent_last(new_policy(config.policy, shape.slots), promised)
-            self.store = BlockStore.of_shape(shape, policy, seed)
+            policy = new_policy(config.policy, shape.slots)
+            self.store = BlockStore.lowest(shape, policy, seed, persistent=promised)
             codec = partial(BlockCodec, config.compression_level, config.element_bytes, size)
             self._medium = CompressedMedium(
                 log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
             )
             undo.callback(self._medium.close)
-            self._room = room = Room(self._segments, log_config, self._hurry)
+            self._room = room = Room(log, log.config, self._hurry)
             self._tier = ColdTier(
                 self.store,
                 self._medium,
@@ -209,7 +211,10 @@ class NvmeTier:
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
-        self.log_id = log.log_id
+        self.persistent_bytes = self._tier.kept_bytes
+        self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
+        self.log, self.directories, self.compresses = log, log_config.directories, compresses
+        self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)
         self.write_out_ms = config.write_out_ms
         self.mode = PrefetchMode(config.prefetch)
         pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)
@@ -248,7 +253,16 @@ class NvmeTier:
             figures[name] = getattr(usage, name)
         full, failed = self._segments.troubled_directories()
         figures |= {"full_disks": full, "failed_directories": failed}
+        figures |= self.parity_figures()
         return {f"nvme_{name}": int(value) for name, value in figures.items()}
+
+    def parity_figures(self) -> dict[str, int]:
+        """Return the figures of parity; none without it. Thread-safe."""
+        if self.log.stripes is None:
+            return {}
+        stripes = self.log.stripes.directories
+        figures = {"parity": stripes.parity, "lost_directories": len(stripes.lost)}
+        return figures | {"repaired_pages": stripes.repaired_pages}
 
     @property
     def moves(self) -> TierFigures:
@@ -274,11 +288,24 @@ class NvmeTier:
         """Return the segment log's space usage. Thread-safe."""
         return self._segments.usage()
 
+    def usable_bytes(self) -> int:
+        """Return the bytes that the files hold before they evict. Thread-safe."""
+        config, capacity_bytes = self.log.config, self.usage().capacity_bytes
+        spare = config.spare_of(capacity_bytes // config.segment_bytes // len(config.directories))
+        return max(capacity_bytes - spare * len(config.directories) * config.segment_bytes, 0)
+
     def health(self) -> DiskHealth:
         """Return the state of the disks. One thread may call."""
-        log = self._segments
+        log, lost, is_exhausted = self._segments, {}, False
+        if log.stripes is not None:
+            log.stripes.look()
+            stripes, is_exhausted = log.stripes.directories, not log.stripes.takes_appends
+            lost = {
+                str(stripes.paths[at]): cause for at, cause in (stripes.lost | stripes.gone).items()
+            }
+        troubles, is_squeezed = log.troubles(), self._room.is_squeezed(log.usage())
         return DiskHealth(
-            log.troubles(), self._room.is_squeezed(log.usage()), log.take_slowest_ns()
+            {} if is_exhausted else troubles, is_squeezed, log.take_slowest_ns(), lost, is_exhausted
         )
 
     def stop_compaction(self) -> None:
@@ -296,6 +323,20 @@ def _paths_of(config: NvmeConfig) -> tuple[Path, ...]:
     return tuple(Path(part) for part in config.directories.split(":") if part)
 
 
+def readable_directories(config: NvmeConfig) -> str:
+    """Return the setting without the directories whose device fails, if parity may cover them."""
+
+    def read_lists(path: Path) -> None:
+        for name in filter(lambda name: name.endswith(".json"), os.listdir(path)):
+            (path / name).read_bytes()
+
+    def is_dead(path: Path) -> bool:
+        return (error := failure_of(read_lists, path)) is not None and error.errno != errno.ENOENT
+
+    paths = _paths_of(config)
+    return ":".join(str(path) for path in paths if not (config.parity and is_dead(path)))
+
+
 def _shape_of(
     config: NvmeConfig, above: StoreShape, kept: Sequence[Kept], *, is_compressed: bool
 ) -> StoreShape:
@@ -306,7 +347,7 @@ def _shape_of(
             f"the files have a block of {longest} bytes, but the capacities limit blocks to "
             f"{above.block_bytes}; set store.block_bytes to {longest}, or lower to discard it"
         )
-    factor = len(_paths_of(config)) * (_COMPRESSED_FACTOR if is_compressed else 1)
+    factor = (len(_paths_of(config)) - config.parity) * (_COMPRESSED_FACTOR if is_compressed else 1)
     shape = StoreShape.of_tier(
         config.capacity_bytes * factor, above.block_bytes, above.stated_bytes
     )
@@ -352,4 +393,5 @@ def log_config_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) ->
         write_depth=config.write_depth,
         max_waiting=_MOST_MOVING + len(paths) * config.capacity_bytes // PAGE_BYTES,
         direct=config.direct,
+        parity=config.parity,
     )

@@ -129,7 +129,13 @@ class FaultyVolume:
         return self._inner.manifest()
 
     def write_manifest(self, manifest: Manifest) -> None:
+        if manifest.parity:
+            self._faults.strike("fail_writes")
         self._inner.write_manifest(manifest)
+
+    def remove_segment(self, number: int) -> None:
+        self._faults.strike("fail_writes")
+        self._inner.remove_segment(number)
 
     def segments(self) -> list[int]:
         return self._inner.segments()

@@ -1,0 +1,75 @@
+"""``kvlane storage``: see, scrub and rebuild the files of a running agent."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import click
+
+from kvlane.control.v1.durability_pb2 import GetStorageRequest, GetStorageResponse
+from kvlane.report.units import bytes_text
+from kvlane_tools.command_line import tasks
+
+
+@click.group()
+def storage() -> None:
+    """See, scrub and rebuild the files of a running agent."""
+
+
+@storage.command()
+@tasks.agent_options
+def status(target: str, tls_directory: str, as_json: bool) -> None:
+    """Show the parity, each directory's state and the running tasks; exit 1 if one is not sound."""
+    with tasks.service(target, tls_directory) as stub:
+        found = stub.GetStorage(GetStorageRequest(), timeout=tasks.TIMEOUT_S)
+    lost = sum(each.state != "sound" for each in found.directories)
+    if as_json:
+        facts = {
+            name: getattr(found, name) for name in ("parity", "takes_blocks", "repaired_pages")
+        }
+        for name in ("directories", "tasks"):
+            facts[name] = [_fields(each) for each in getattr(found, name)]
+        click.echo(json.dumps(facts, indent=2))
+    else:
+        click.echo(tasks.grid(_rows(found, lost)))
+    if lost:
+        raise click.exceptions.Exit(1)
+
+
+def _fields(message: Any) -> dict[str, Any]:
+    return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+
+
+def _rows(found: GetStorageResponse, lost: int) -> list[tuple[str, str]]:
+    rows = [("parity", "none") if found.directories else ("files", "none")]
+    if found.parity:
+        shape = f"{len(found.directories) - found.parity}+{found.parity}"
+        rows = [("parity", f"{shape}; {max(found.parity - lost, 0)} more may be lost")]
+        rows.append(("repaired", f"{found.repaired_pages:,} pages since the start"))
+    if found.directories and not found.takes_blocks:
+        rows.append(("refused", "persistent stores, commits and deletions"))
+    rows += [(each.state, f"{each.path} {each.cause}".rstrip()) for each in found.directories]
+    for each in found.tasks:
+        done, total = bytes_text(each.done_bytes), bytes_text(each.total_bytes)
+        rows.append(("task", f"{each.task}: {done} of {total}"))
+    return rows
+
+
+@storage.command()
+@tasks.rate_option("256MiB", "Data to check in a second; 0 means no limit.")
+@tasks.agent_options
+def scrub(**arguments: Any) -> None:
+    """Check all data and parity, and repair them; exit 1 if damage stays."""
+    tasks.run_task(task="scrub", **arguments)
+
+
+@storage.command()
+@tasks.rate_option("0", "Bytes of each directory to fill in a second; 0 means no limit.")
+@tasks.agent_options
+def rebuild(**arguments: Any) -> None:
+    """Fill the lost directories from the others; mount the new devices first.
+
+    It overwrites the segments in them, and goes on if this command is interrupted.
+    """
+    tasks.run_task(task="rebuild", **arguments)
