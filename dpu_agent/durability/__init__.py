@@ -1,1 +1,1 @@
-"""State other than blocks that an agent keeps across restarts."""
+"""Checkpoints, backups and restores, and the tasks that scrub and rebuild the files."""

@@ -15,8 +15,8 @@ from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import TenantConfig
-from dpu_agent.durability.policy_memory import PolicyMemory
 from dpu_agent.tenants.table import Tenants
+from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
 from tests.support.capsule_host import key_array

@@ -9,6 +9,8 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -27,6 +29,9 @@ _DAMAGED = ".damaged"
 class _Learning(Protocol):
     def learnt(self) -> bytes:
         """Return the state that ``make_policy`` accepts as ``learnt``."""
+
+    def adopt(self, learnt: bytes) -> bool:
+        """Load such a state, unless the policy has learnt anything. Return whether it did."""
 
 
 class PolicyMemory:
@@ -53,10 +58,8 @@ class PolicyMemory:
     ) -> EvictionPolicy:
         """Create the policy of a tier, or of one tenant in it, and load its saved state."""
         make = partial(make_policy, name, capacity_blocks, planned_blocks)
-        if self._directory is None:
-            return make()
-        path = self._directory / f"{tier}-{name}{_mark_of(tenant)}{_SUFFIX}"
-        policy = _loaded(path, name, make) if path.exists() else make()
+        path = (self._directory or Path()) / f"{tier}-{name}{_mark_of(tenant)}{_SUFFIX}"
+        policy = _loaded(path, name, make) if self._directory and path.exists() else make()
         if isinstance(policy, _Learning):
             self._made[tier, path] = policy
         return policy
@@ -67,11 +70,26 @@ class PolicyMemory:
             if made_for == tier:
                 self._kept[path] = (policy, store)
 
-    def save(self) -> None:
-        """Write each policy's state. A failure is logged once and leaves the old file."""
+    def states(self) -> dict[str, bytes]:
+        """Return each policy's state by the name of its file."""
+        states = {}
         for path, (policy, store) in self._kept.items():
             with store.quiet():
-                learnt = policy.learnt()
+                states[path.name] = policy.learnt()
+        return states
+
+    def adopt(self, states: Mapping[str, bytes]) -> int:
+        """Give another agent's states to the policies that have learnt nothing; count them."""
+        count = 0
+        for path, (policy, store) in self._kept.items():
+            with store.quiet(), suppress(ConfigError):
+                count += path.name in states and policy.adopt(states[path.name])
+        return count
+
+    def save(self) -> None:
+        """Write each policy's state. A failure is logged once and leaves the old file."""
+        for name, learnt in self.states().items() if self._directory else ():
+            path = (self._directory or Path()) / name
             try:
                 _replace(path, learnt)
                 self._failed = False
@@ -83,7 +101,7 @@ class PolicyMemory:
     @property
     def has_anything_to_save(self) -> bool:
         """Whether any of the included policies learns."""
-        return bool(self._kept)
+        return bool(self._directory and self._kept)
 
 
 def _mark_of(tenant: str) -> str:

@@ -1,0 +1,274 @@
+"""A restore adds a backup's blocks and conversations to a running agent, and removes nothing.
+
+Blocks pass the top tier as stored ones do, so the agent's sizes and layout do not matter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.conversations.blocks import ConversationBlocks
+from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array, tenant_settings
+from dpu_agent.durability.manifests import Backup, Entries, keys_in
+from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack, rooms_of
+from dpu_agent.durability.repository import Repository
+from dpu_agent.durability.restored_conversations import RestoredConversations
+from dpu_agent.offload.frames import KEY_ID_BYTES
+from dpu_agent.segments.layout import EntryFlags
+from dpu_agent.segments.requests import Advance
+from dpu_agent.tenant_names import names_of
+from dpu_agent.tenants.sources import tenant_id
+from dpu_agent.tiers.block_codec import BlockCodec
+from dpu_agent.tiers.lower_tier import Mask, fitting_count, reserve_for
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.control.v1.backups_pb2 import BackupContents
+from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
+
+_ROOM_TRIES, _KEPT_AT_ONCE, _MOST_TOLD = 4, 1024, 8
+_FILLED = 0.85
+"""Blocks that may be evicted fill this part of the room, so that they evict no others."""
+_UNDOES = "Blocks and conversations that were deleted after this backup are back."
+Sized = dict[str, list[tuple[bytes, int]]]
+
+
+class RestoredBlocks(ConversationBlocks):
+    """All methods belong to the agent's loop."""
+
+    async def put(
+        self, entries: Entries, blocks: Sequence[Bytes], owner_of: Callable[[int], int]
+    ) -> None:
+        """Store blocks, move them to the lowest tier, and leave the upper ones as they were."""
+        rows, tries, keys = np.arange(len(entries)), 0, key_array(entries)
+        owners = np.array([*map(owner_of, entries["tenant"].tolist())], np.int64)
+        lengths, has_lower = entries["length"].astype(np.int64), self._lower is not None
+        while len(rows := rows[~self.is_readable(keys[rows])]) and tries < _ROOM_TRIES:
+            slots, statuses = reserve_for(
+                self.store, keys[rows], lengths[rows], owners[rows], evicts=not has_lower
+            )
+            got, slots, rows = (
+                rows[slots >= 0],
+                slots[slots >= 0],
+                rows[statuses == KeyStatus.NO_SPACE],
+            )
+            tries = 0 if len(got) else tries + 1
+            if len(got):
+                copies = map(self._slots.write, slots.tolist(), [blocks[row] for row in got])
+                is_copied = await asyncio.to_thread(np.fromiter, copies, np.bool_)
+                self.store.abort(slots[~is_copied])
+                checksums = entries["checksum"][got[is_copied]]
+                self.store.publish(slots[is_copied], checksums, time.monotonic_ns())
+                await self.secure(entries[got])
+                self.demote(keys[got])
+            elif has_lower and len(rows):
+                await self._ask_lower(Opcode.STORE, keys[rows[:1]], int(lengths[rows[0]]))
+
+    async def secure(self, entries: Entries) -> None:
+        """Copy present blocks to the lowest tier, as persistent ones if they were that."""
+        for first in range(0, len(entries) if self._lower else 0, _KEPT_AT_ONCE):
+            assert self._lower is not None
+            some = entries[first : first + _KEPT_AT_ONCE]
+            is_persistent = _are_persistent(some) & self.has_files
+            if is_persistent.any():
+                await self.persist(key_array(some[is_persistent]))
+            if not is_persistent.all():
+                await asyncio.wrap_future(self._lower.keep(key_array(some[~is_persistent])))
+
+
+def restore(
+    parts: AgentParts, repository: Repository, asked: str, tenant: str, advance: Advance
+) -> TaskOutcome:
+    """Restore a backup, or one tenant of it. Before the first change, all that can is checked."""
+    backup = repository.read(name := repository.chosen(asked))
+    chats = RestoredConversations(backup.contents, tenant, parts.keeper)
+    held, entries = chats.blocks(only_held=True), backup.entries
+    is_listed = _are_among(entries, chats.blocks(only_held=False))
+    if tenant:
+        is_own = is_listed | np.isin(entries["tenant"], _ids_of(tenant, backup.contents))
+        entries, is_listed = entries[is_own], is_listed[is_own]
+        if not len(entries) and not chats.records:
+            raise ConfigError(f"backup {name} has nothing of tenant {tenant!r}; check the name")
+    is_needed = _are_persistent(entries) | _are_among(entries, held)
+    chosen = entries[_fitting(parts, entries, is_needed, is_listed)]
+    _adopt_key_ids(parts, backup.contents, tenant)
+    policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
+    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
+    is_present = blocks.is_readable(key_array(chosen))
+    with _protected(parts, held):
+        parts.on_loop(blocks.secure(chosen[is_present]))
+        damaged = _copy(parts, repository, backup, chosen[~is_present], blocks, advance)
+    for record in chats.records:
+        parts.on_loop(chats.add(record))
+        advance(0, 0)
+    parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
+    if damaged:
+        raise StorageFormatError(
+            f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
+            f"restore an older backup too, which may have them"
+        )
+    is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
+    if lost := int(np.count_nonzero(~is_kept(key_array(entries[is_needed])))):
+        raise CapacityError(
+            f"{lost} persistent or held blocks have found no room, and all else is restored; see "
+            f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
+        )
+    there = int(np.count_nonzero(blocks.is_readable(key_array(entries))))
+    figures = {"present_blocks": int(is_present.sum()), "skipped_blocks": len(entries) - there}
+    figures |= {"blocks": max(there - figures["present_blocks"], 0), **chats.counts}
+    figures["policies"] = policies
+    notes = [_UNDOES, *_notes(parts, backup.contents, tenant, figures)]
+    return TaskOutcome(backup=name, figures=figures, notes=notes)
+
+
+def _are_persistent(entries: Entries) -> Mask:
+    found: Mask = entries["flags"] & EntryFlags.PERSISTENT != 0
+    return found
+
+
+def _are_among(entries: Entries, blocks: Sized) -> Mask:
+    keys = keys_in(entries)
+    return np.isin(keys, np.array([key for own in blocks.values() for key, _ in own], keys.dtype))
+
+
+def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
+    """Blocks name the longest tenant with a share that covers them, or else the shortest name."""
+    names = [tenant, *(name for name in contents.tenants if tenant in names_of(name))]
+    if "/" in tenant and '"share"' not in contents.tenants.get(tenant, ""):
+        raise ConfigError(
+            f"the blocks of {tenant!r} are not told apart; restore {names_of(tenant)[-1]!r}"
+        )
+    return np.array([*map(tenant_id, names)], np.uint64)
+
+
+def _fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
+    """Choose all needed blocks or raise, then those of conversations, then the newest others."""
+    lowest, files = parts.tiers.ports[0].stores[-1], parts.files
+    if files is not None and not files.log.takes_appends():
+        raise StorageError("the files take no blocks; see `kvlane storage status`")
+    is_short = entries["length"] <= lowest.block_bytes
+    if (is_needed & ~is_short).any():
+        raise ConfigError(
+            f"the backup has a block of {entries['length'][is_needed].max()} bytes, and the limit "
+            f"is {lowest.block_bytes}; raise store.block_bytes"
+        )
+    own = TierReader(parts).in_files()
+    own = own[_are_persistent(own) & ~np.isin(keys_in(own), keys_in(entries))]
+    order = np.lexsort((-np.arange(len(entries)), ~is_listed, ~is_needed))
+    order = order[is_short[order]]
+    both, needed = np.concatenate([own, entries[order]]), len(own) + int(is_needed.sum())
+    limits = [(lowest.shape.rooms_of(both["length"]), lowest.shape.capacity_bytes)]
+    if files is not None:
+        lengths = both["stored_length" if files.compresses else "length"]
+        limits.append((rooms_of(lengths), files.usable_bytes()))
+    for rooms, most in limits:
+        if (nbytes := int(rooms[:needed].sum())) > most:
+            raise CapacityError(
+                f"the persistent and held blocks need {nbytes} bytes, and the agent has room for "
+                f"{most}; raise its capacity, or restore single tenants"
+            )
+    count = min(fitting_count(rooms, int(_FILLED * most)) for rooms, most in limits)
+    is_chosen = np.zeros(len(entries), np.bool_)
+    is_chosen[order[: max(count, needed) - len(own)]] = True
+    return is_chosen
+
+
+def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> None:
+    """Raise ``ConfigError`` unless each data key is there or destroyed; then note them all."""
+    wanted = {
+        namespace: {raw[at : at + KEY_ID_BYTES] for at in range(0, len(raw), KEY_ID_BYTES)}
+        for namespace, raw in contents.key_ids.items()
+        if not tenant or tenant in names_of(namespace)
+    }
+    for namespace, ids in sorted(wanted.items()):
+        directory = parts.offload.key_directory
+        keys = directory.read(namespace) if directory else None
+        if keys is None or not ids <= {*keys.wrapped, *keys.destroyed}:
+            raise ConfigError(
+                f"the backup has encrypted blocks of {namespace!r}, whose data keys this agent "
+                f"lacks; restore its key directory and master key first, or other tenants only"
+            )
+    parts.offload.needed_keys.add(wanted)
+
+
+@contextmanager
+def _protected(parts: AgentParts, held: Sized) -> Iterator[None]:
+    """Hold blocks before their conversations exist."""
+
+    def change(sign: int) -> None:
+        for namespace, blocks in held.items():
+            parts.keeper.ledger.holds.change(namespace, blocks, sign)
+
+    parts.in_ledger(change, 1)
+    try:
+        yield
+    finally:
+        parts.in_ledger(change, -1)
+
+
+def _copy(
+    parts: AgentParts,
+    repository: Repository,
+    backup: Backup,
+    entries: Entries,
+    blocks: RestoredBlocks,
+    advance: Advance,
+) -> int:
+    """Store the blocks of these entries, and return the number of damaged ones."""
+    packs, damaged = list(backup.packs.items()), dict[str, int]()
+
+    def copy(name: str, nbytes: int, some: Entries, memory: Bytes) -> None:
+        pack = read_pack(repository, name, nbytes, memory)
+        sound = some[are_right(some, pack)]
+        found = list(_decoded(sound, pack))
+        sound = sound[[block is not None for block in found]]
+        if len(sound) < len(some):
+            damaged[name] = len(some) - len(sound)
+        decoded = [block for block in found if block is not None]
+        parts.on_loop(blocks.put(sound, decoded, parts.sources.owner_of_id))
+
+    done, total = 0, int(entries["stored_length"].sum(dtype=np.uint64))
+    with closing(PackWorkers()) as workers:
+        for number, some in by_pack(entries):
+            memory = workers.memory(packs[number][1])
+            workers.start(partial(copy, *packs[number], some, memory), memory)
+            advance(done := done + int(some["stored_length"].sum(dtype=np.uint64)), total)
+        workers.wait()
+    if damaged:
+        repository.distrust(damaged)
+    return sum(damaged.values())
+
+
+def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
+    codec = None
+    for offset, stored, length in entries[["offset", "stored_length", "length"]].tolist():
+        if stored == length:
+            yield pack[offset : offset + length]
+            continue
+        codec = codec or BlockCodec(1, 1, int(entries["length"].max()))
+        (block := np.empty(length, np.uint8))[:stored] = pack[offset : offset + stored]
+        yield block if codec.decode(block.ctypes.data, stored, length) else None
+
+
+def _notes(
+    parts: AgentParts, contents: BackupContents, tenant: str, figures: dict[str, int]
+) -> Iterator[str]:
+    if count := figures["present_conversations"]:
+        yield f"{count} conversations exist and stay as they are; drop one to restore it."
+    if count := figures["ended_holds"]:
+        yield f"{count} conversations are not held any more, because of their tenants' limits."
+    if count := figures["skipped_blocks"]:
+        yield f"{count} blocks that are neither persistent nor held have found no room."
+    config = parts.config()
+    if contents.has_policy != bool(config.security.policy_file):
+        yield "Only one of both agents has security.policy_file, so hosts will miss the blocks."
+    own = tenant_settings(config)
+    names = [name for name in sorted(contents.tenants) if not tenant or tenant in names_of(name)]
+    for name in [name for name in names if own.get(name) != contents.tenants[name]][:_MOST_TOLD]:
+        yield f"Tenant {name!r} had other settings: {contents.tenants[name]}."

@@ -1,0 +1,205 @@
+"""The target of backups: a folder, or a prefix in an S3 bucket. An object appears whole or not."""
+
+from __future__ import annotations
+
+import configparser
+import errno
+import os
+import re
+import secrets
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Protocol
+
+from dpu_agent.config import BackupConfig
+from dpu_agent.offload.key_files import sync_directory
+from kvlane.errors import ConfigError, StorageError
+from kvlane.text.saved_files import UnreadableFileError, read_text
+
+DRAFT = re.compile(r"\.[0-9a-f]{16}\.new")
+"""The name of a file that is being written, or whose writer was killed."""
+_S3_CLIENT = {"allow_http": True, "connect_timeout": "5s", "timeout": "60s"}
+_S3_RETRIES = {"max_retries": 4, "retry_timeout": timedelta(seconds=15)}
+_S3_REMEDIES = {
+    r"\b40[13]\b|AccessDenied|Signature|InvalidAccessKey|privileges": (
+        "check the keys in backup.s3_key_file, and their permissions"
+    ),
+    r"NoSuchBucket|\b404\b": "create the bucket, or correct its name",
+    r"error sending|connect|timed? ?out": "the server does not answer; check backup.s3_endpoint",
+    r"": "check the server and its room",
+}
+_MOST_TOLD = 300
+_KEY_NAMES = "aws_access_key_id", "aws_secret_access_key"
+
+
+class BackupTarget(Protocol):
+    """Objects in folders. Any thread may call; failures are ``StorageError``."""
+
+    url: str
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the size of each object by name."""
+
+    def read(self, folder: str, name: str, into: memoryview) -> int:
+        """Read an object from its start; return the bytes read, or -1 if it is absent."""
+
+    def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
+        """Create or replace an object durably."""
+
+    def delete(self, folder: str, name: str) -> None:
+        """Remove an object durably, if it exists."""
+
+
+def open_target(url: str, config: BackupConfig) -> BackupTarget:
+    """Return the target that a setting names, without reaching it."""
+    if not url:
+        raise ConfigError("backup.target is empty; set it to a folder or to s3://BUCKET/PREFIX")
+    url = url.replace("{host}", socket.gethostname())
+    return BucketTarget(url, config) if url.startswith("s3://") else FolderTarget(url)
+
+
+class FolderTarget:
+    """The folder must exist, so that a missing mount is noticed."""
+
+    def __init__(self, url: str) -> None:
+        self.url, self._path = url, Path(url)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            remedy = "create or mount the folder, and let the agent's user write to it"
+            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                remedy = "make room there, or run `kvlane backup prune`"
+            raise StorageError(
+                f"the target {self.url} fails ({error.strerror}); {remedy}"
+            ) from error
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the size of each file by name."""
+        sizes = {}
+        with self._explained():
+            for name in os.listdir(self._path / folder) if folder in os.listdir(self._path) else ():
+                with suppress(FileNotFoundError):
+                    if (path := self._path / folder / name).is_file():
+                        sizes[name] = path.stat().st_size
+        return sizes
+
+    def read(self, folder: str, name: str, into: memoryview) -> int:
+        """Read a file, and leave the page cache to others."""
+        with self._explained(), suppress(FileNotFoundError):
+            with (self._path / folder / name).open("rb") as file:
+                nbytes = file.readinto(into)
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            return nbytes
+        return -1
+
+    def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
+        """Write a draft, sync it and rename it."""
+        draft = self._path / folder / f".{secrets.token_hex(8)}.new"
+        with self._explained():
+            if not draft.parent.exists():
+                draft.parent.mkdir(0o700, exist_ok=True)
+                sync_directory(self._path)
+            try:
+                with open(
+                    os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+                ) as file:
+                    file.write(content)
+                    file.flush()
+                    os.fsync(file.fileno())
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                draft.replace(draft.with_name(name))
+            finally:
+                draft.unlink(missing_ok=True)
+            sync_directory(draft.parent)
+
+    def delete(self, folder: str, name: str) -> None:
+        """Remove a file."""
+        with self._explained(), suppress(FileNotFoundError):
+            (self._path / folder / name).unlink()
+            sync_directory(self._path / folder)
+
+
+def read_s3_keys(name: str) -> tuple[str, str]:
+    """Return access key and secret key from a file in the form of AWS's credentials."""
+    remedy = "write aws_access_key_id = ... and aws_secret_access_key = ... into backup.s3_key_file"
+    parser = configparser.ConfigParser(
+        interpolation=None, strict=False, delimiters="=", inline_comment_prefixes=("#", ";")
+    )
+    try:
+        if not Path(name).is_file():
+            raise UnreadableFileError("it is no file")
+        lines = map(str.strip, read_text(Path(name)).splitlines())
+        parser.read_string("\n".join(["[default]", *lines]))
+        access, secret = (parser["default"][name].strip("\"'") for name in _KEY_NAMES)
+    except (OSError, UnreadableFileError) as error:
+        cause = getattr(error, "strerror", None) or error
+        raise ConfigError(f"the S3 keys in {name!r} cannot be read ({cause}); {remedy}") from None
+    except (configparser.Error, KeyError):  # their texts may quote a secret
+        access = secret = ""
+    if not all(re.fullmatch(r"[!-~]{1,1024}", each) for each in (access, secret)):
+        raise ConfigError(f"{name} has no S3 keys of the profile default; {remedy}")
+    return access, secret
+
+
+class BucketTarget:
+    """Always has keys, so the client never asks a cloud's metadata service for some."""
+
+    def __init__(self, url: str, config: BackupConfig) -> None:
+        try:
+            from obstore.store import S3Store
+        except ImportError:
+            raise ConfigError(f"{url} needs obstore; pip install 'kvlane[s3]'") from None
+        self.url, (bucket, _, prefix) = url, url.removeprefix("s3://").partition("/")
+        access, secret = read_s3_keys(config.s3_key_file)
+        options: dict[str, Any] = {"endpoint": config.s3_endpoint} if config.s3_endpoint else {}
+        options |= {"access_key_id": access, "secret_access_key": secret}
+        options |= {"client_options": _S3_CLIENT, "retry_config": _S3_RETRIES}
+        with self._explained():
+            self._store = S3Store(
+                bucket, prefix=prefix.strip("/") or None, region=config.s3_region, **options
+            )
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # obstore's errors have several roots
+            text = " ".join(str(error).partition("Debug source")[0].split())
+            remedy = next(r for words, r in _S3_REMEDIES.items() if re.search(words, text, re.I))
+            code = re.search(r"<Code>(\w+)</Code>", text)
+            cause = code[1] if code else text[-_MOST_TOLD:]
+            raise StorageError(f"the target {self.url} fails ({cause}); {remedy}") from None
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the size of each object by name."""
+        with self._explained():
+            found = self._store.list(folder).collect()
+        return {each["path"].removeprefix(f"{folder}/"): each["size"] for each in found}
+
+    def read(self, folder: str, name: str, into: memoryview) -> int:
+        """Read an object as a stream, because some servers fail on ranges."""
+        with self._explained(), suppress(FileNotFoundError):
+            at = 0
+            for chunk in self._store.get(f"{folder}/{name}").stream(min(len(into), 1 << 20)):
+                taken = memoryview(chunk)[: len(into) - at]
+                into[at : at + len(taken)] = taken
+                if (at := at + len(taken)) == len(into):
+                    break
+            return at
+        return -1
+
+    def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
+        """Write an object in one request; an unfinished upload in parts would stay unseen."""
+        with self._explained():
+            self._store.put(f"{folder}/{name}", bytes(content), use_multipart=False)
+
+    def delete(self, folder: str, name: str) -> None:
+        """Remove an object."""
+        with self._explained(), suppress(FileNotFoundError):
+            self._store.delete(f"{folder}/{name}")
