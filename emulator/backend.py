@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import mmap
 import os
 import secrets
 import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -27,6 +26,8 @@ from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.settings.config import load_mapping, parse_endpoint
+from kvlane.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
+from kvlane.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.verbs.protocols import (
@@ -40,35 +41,11 @@ from kvlane.verbs.records import RecordArray
 if TYPE_CHECKING:
     from emulator.link.psp import PspLayer
 
-HUGE_PAGE_BYTES = 2 << 20
-
 Place = tuple[str, int]
 """An interface's name and its network namespace."""
 
 _domains = itertools.count(1)
 """Protection domain numbers. Each device gets its own, because devices may share a NIC."""
-
-
-def anonymous_memory(nbytes: int) -> NDArray[np.uint8]:
-    """Allocate page-aligned zeroed memory, in huge pages if it is large enough.
-
-    System calls displace TLB entries, so small pages would cost a page walk every 4 KiB.
-    """
-    if nbytes < HUGE_PAGE_BYTES:
-        return np.frombuffer(_private(max(nbytes, 1)), np.uint8)[:nbytes]
-    # The extra page allows alignment; untouched memory costs nothing.
-    area = _private(nbytes + HUGE_PAGE_BYTES)
-    with suppress(OSError):  # Linux may lack huge pages
-        area.madvise(mmap.MADV_HUGEPAGE)
-    memory = np.frombuffer(area, np.uint8)
-    start = -int(memory.ctypes.data) % HUGE_PAGE_BYTES
-    return memory[start : start + nbytes]
-
-
-def _private(nbytes: int) -> mmap.mmap:
-    """Map private memory. Shared memory, the default, has other rules for huge pages, and would let
-    a forked child write into the parent's regions."""
-    return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
 @dataclass(slots=True)
@@ -291,7 +268,12 @@ def _open_nic(options: NicOptions) -> SharedNic:
             f"an IPv4 address of this host, such as 127.0.0.1:0"
         )
     place = LinkPlace(
-        options.link, options.interface, endpoint, options.mtu_bytes, options.batching
+        options.link,
+        options.interface,
+        endpoint,
+        options.mtu_bytes,
+        options.batching,
+        options.switch,
     )
     link, mtu, where = open_link(place)
     parts = NicParts(
@@ -299,6 +281,7 @@ def _open_nic(options: NicOptions) -> SharedNic:
         pcap=options.pcap,
         trace=options.trace,
         congestion_bps=options.congestion_bps,
+        dcqcn=options.dcqcn,
         mtu=mtu,
     )
     faults = f", faults {options.faults}" if options.faults else ""

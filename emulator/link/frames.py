@@ -33,6 +33,9 @@ FRAME = np.dtype(
 )
 """One datagram. GID halves are the 64-bit patterns read as signed integers."""
 
+PRIORITIES, PRIORITY_SHIFT = 8, 5
+"""A frame's priority is the top three bits of ``tos``: its DSCP divided by 8, as mlx5 maps it."""
+
 IPV4_MAPPED_LOW = 0xFFFF << 32
 """Upper part of ``dst_lo`` when the GID is an IPv4 address (``::ffff:a.b.c.d``), ``dst_hi`` 0."""
 

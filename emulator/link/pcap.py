@@ -23,6 +23,7 @@ from kvlane.seams import Clock
 
 LINKTYPE_RAW = 101
 """Packets begin with an IPv4 or IPv6 header."""
+LINKTYPE_ETHERNET = 1
 
 _SECTION_HEADER = 0x0A0D0D0A
 _INTERFACE_DESCRIPTION = 1
@@ -55,9 +56,9 @@ def section_header(application: str) -> bytes:
     return _block(_SECTION_HEADER, body, [(_SHB_APPLICATION, application.encode())])
 
 
-def interface_description(name: str) -> bytes:
+def interface_description(name: str, link_type: int = LINKTYPE_RAW) -> bytes:
     """Return the block for the file's only interface, with no limit on packet length."""
-    body = struct.pack("<HHI", LINKTYPE_RAW, 0, 0)
+    body = struct.pack("<HHI", link_type, 0, 0)
     options = [(_IDB_NAME, name.encode()), (_IDB_TIME_RESOLUTION, _NANOSECONDS)]
     return _block(_INTERFACE_DESCRIPTION, body, options)
 
@@ -65,7 +66,7 @@ def interface_description(name: str) -> bytes:
 def enhanced_packet(
     packet: bytes, at_ns: int, direction: PacketDirection, comment: str = ""
 ) -> bytes:
-    """One packet, from its IP header on."""
+    """One packet, from the header on that the interface's link type names."""
     head = struct.pack(
         "<IIIII", 0, at_ns >> 32 & 0xFFFFFFFF, at_ns & 0xFFFFFFFF, len(packet), len(packet)
     )

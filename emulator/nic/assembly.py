@@ -9,8 +9,10 @@ from dataclasses import dataclass, field
 from emulator.link.faults import FaultLink, FaultPlan
 from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink
+from emulator.link.switched import SwitchedLink
 from emulator.link.trace import TraceLink
 from emulator.nic.softnic import SoftNic
+from emulator.roce.congestion.settings import parse_dcqcn
 from emulator.roce.engine import RoceEngine
 from emulator.trace.sinks import JsonLines
 from emulator.trace.tracer import Tracer
@@ -28,6 +30,7 @@ class NicParts:
     pcap: str = ""
     trace: str = ""
     congestion_bps: int = 0
+    dcqcn: str = ""
 
 
 def assemble_nic(
@@ -37,6 +40,7 @@ def assemble_nic(
 
     If a file cannot be written, close the link and raise ``ConfigError``.
     """
+    lowest = link
     try:
         sink = JsonLines(parts.trace) if parts.trace else None
         if parts.faults != FaultPlan():
@@ -60,7 +64,9 @@ def assemble_nic(
         more_gids=link.gids[1:],
     )
     if parts.congestion_bps:
-        engine.enable_congestion_control(parts.congestion_bps)
+        engine.enable_congestion_control(parts.congestion_bps, dcqcn=parse_dcqcn(parts.dcqcn))
+    if isinstance(lowest, SwitchedLink):
+        lowest.on_pause = engine.pause
     if sink is not None:
         Tracer(engine, sink, clock)
     return SoftNic(engine, link, clock)

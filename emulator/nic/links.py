@@ -10,6 +10,7 @@ from emulator.link.frames import Link
 from emulator.link.gid import gid_ip
 from emulator.link.mtu import IPV6_HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.link.raw import RawLink
+from emulator.link.switched import SwitchedLink
 from emulator.link.udp import UdpLink
 from kvlane.errors import ConfigError
 from kvlane.verbs.enums import Mtu
@@ -44,6 +45,19 @@ class LinkPlace(NamedTuple):
     endpoint: tuple[str, int]
     mtu_bytes: int
     batching: str = AUTO
+    switch: str = ""
+
+
+def require_switch(link: str, switch: str) -> None:
+    """Raise ``ConfigError`` if a link other than udp has a switch."""
+    if switch and link != UDP:
+        raise ConfigError(f"switch: only the udp link attaches to one; write link: {UDP}")
+
+
+def require_line_rate(congestion_bps: int, dcqcn: str) -> None:
+    """Raise ``ConfigError`` if parameters of DCQCN would have no effect."""
+    if dcqcn and not congestion_bps:
+        raise ConfigError("dcqcn: congestion control is off; set congestion_bps too")
 
 
 def require_batching(link: str, batching: str) -> None:
@@ -78,13 +92,15 @@ def open_link(place: LinkPlace, addressing: Addressing | None = None) -> tuple[L
     host, port = place.endpoint
     udp = UdpLink(host, port, addressing=addressing, batching=place.batching)
     where = f"UDP {host}:{udp.udp_port}" if addressing is None else f"GID {gid_ip(udp.gid)}"
-    if place.mtu_bytes:
-        return udp, Mtu.from_bytes_size(place.mtu_bytes), where
     try:
-        return udp, largest_mtu(interface_mtu_bytes(host)), where
+        nbytes = place.mtu_bytes
+        mtu = Mtu.from_bytes_size(nbytes) if nbytes else largest_mtu(interface_mtu_bytes(host))
     except ConfigError:
         udp.close()
         raise
+    if place.switch:
+        return SwitchedLink(udp, place.switch), mtu, f"{where} at the switch {place.switch}"
+    return udp, mtu, where
 
 
 def _open_raw_link(interface: str, mtu_bytes: int) -> tuple[RawLink, Mtu]:

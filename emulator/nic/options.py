@@ -8,6 +8,7 @@ from emulator.link.faults import FaultPlan
 from emulator.nic import links
 from emulator.nic.links import AUTO_MTU, PCIE, UDP
 from emulator.pcie.channels import AUTO_CHANNELS
+from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.errors import ConfigError
 from kvlane.settings.agent_settings import SharedNicOptions
 from kvlane.settings.config import parse_endpoint, setting
@@ -45,6 +46,7 @@ class NicOptions(SharedNicOptions):
         "the network marks packets; 0 for no congestion control. Set it on both ends.",
         minimum=0,
     )
+    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn)
     pcap: str = setting(
         "",
         "File that gets every packet, for Wireshark (pcapng); empty for none. An older file is "
@@ -68,6 +70,8 @@ class NicOptions(SharedNicOptions):
         elif self.channels != AUTO_CHANNELS:
             raise ConfigError(f"channels: only the pcie link has them; write link: {PCIE}, or 0")
         links.require_batching(self.link, self.batching)
+        links.require_switch(self.link, self.switch)
+        links.require_line_rate(self.congestion_bps, self.dcqcn)
         links.require_interface(self.link, self.interface)
         FaultPlan.parse(self.faults)
         links.require_mtu(self.mtu_bytes)

@@ -20,8 +20,11 @@ from emulator.nic.links import (
     UDP,
     require_batching,
     require_interface,
+    require_line_rate,
     require_mtu,
+    require_switch,
 )
+from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint, setting
 
@@ -61,6 +64,12 @@ class FabricConfig:
         "the network marks packets; 0 disables it. Set it on both ends.",
         minimum=0,
     )
+    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn)
+    switch: str = setting(
+        "",
+        "Address of a `kvlane fabric switch`, at which each device takes a port; empty for none.",
+        check=lambda text: text and parse_endpoint(text),
+    )
     faults: str = setting(
         "",
         "Faults that the link injects both ways, such as drop=0.01,dup=0.01,reorder=0.01; "
@@ -85,6 +94,8 @@ class FabricConfig:
         if self.endpoint(max(0, self.devices - 1))[1] > MAX_PORT:
             raise ConfigError(f"listen: {self.devices} devices need ports up to {MAX_PORT}")
         require_batching(self.link, self.batching)
+        require_switch(self.link, self.switch)
+        require_line_rate(self.congestion_bps, self.dcqcn)
         require_interface(self.link, self.interface)
         if self.link == RAW and self.devices > 1:
             raise ConfigError("devices: an interface has one NIC; write devices: 1 with link: raw")

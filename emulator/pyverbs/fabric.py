@@ -331,6 +331,7 @@ def _open_nic(device: RdmaDevice) -> tuple[SoftNic, Mtu]:
         config.endpoint(index, in_child=in_child),
         config.mtu_bytes,
         config.batching,
+        config.switch,
     )
     link, mtu, _ = open_link(place, ADDRESSING[config.addressing]())
     parts = NicParts(
@@ -338,6 +339,7 @@ def _open_nic(device: RdmaDevice) -> tuple[SoftNic, Mtu]:
         pcap=config.record_path(config.pcap, device.name, in_child=in_child),
         trace=config.record_path(config.trace, device.name, in_child=in_child),
         congestion_bps=config.congestion_bps,
+        dcqcn=config.dcqcn,
         mtu=mtu,
     )
     seed = config.seed + index if config.seed else secrets.randbits(64)

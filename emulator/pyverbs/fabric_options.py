@@ -32,6 +32,8 @@ _OPTIONS = (
         type=int,
         help="Line rate for congestion control; 0, the default, is none.",
     ),
+    click.option("--dcqcn", help="Its parameters: default, tuned, or NAME=VALUE,..."),
+    click.option("--switch", help="Address of a `kvlane fabric switch` to attach to."),
     click.option(
         "--faults", help="Faults of the link, such as drop=0.01,dup=0.01; none by default."
     ),

@@ -1,9 +1,10 @@
-"""Pacing: turns the rate from ``emulator.roce.congestion`` into the next packet's send time."""
+"""When a packet may leave: by the rate from ``emulator.roce.congestion``, and by pauses."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from emulator.link.frames import PRIORITY_SHIFT
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
 from kvlane.jit import kernel
@@ -11,6 +12,20 @@ from kvlane.jit import kernel
 _BURST_NS = 10_000
 """The most delay that a sender may catch up at once; more would defeat pacing."""
 _BITS_NS = 8 * 1_000_000_000
+_IPV4_FRAMING_BYTES, IPV6_FRAMING_BYTES = 66, 86
+"""Ethernet with preamble and gap, IP and UDP."""
+
+
+@kernel
+def wire_bytes(nbytes: int, gid_hi: int) -> int:
+    """Return the room that a frame to this GID takes on a link."""
+    return nbytes + (_IPV4_FRAMING_BYTES if gid_hi == 0 else IPV6_FRAMING_BYTES)
+
+
+@kernel
+def is_paused(nic: Any, traffic_class: int) -> bool:
+    """Return whether the port holds back the priority of this traffic class."""
+    return bool(nic.paused >> (traffic_class >> PRIORITY_SHIFT) & 1)
 
 
 @kernel
@@ -35,5 +50,23 @@ def slow_down(qp: Any, now: int) -> bool:
 def spend_pace(qp: Any, nbytes: int, now: int) -> None:
     """Delay the next packet by the time that ``nbytes`` take at the allowed rate."""
     if qp.cc_kind != CongestionAlgorithm.NONE.value:
-        rate = dcqcn.allowed_rate(dcqcn.dcqcn_at(qp.cc, 0), nbytes, now)
-        qp.pace_time = max(qp.pace_time, now - _BURST_NS) + nbytes * _BITS_NS // rate
+        qp.pace_from, qp.pace_bytes = (
+            max(qp.pace_time, now - _BURST_NS),
+            wire_bytes(nbytes, qp.remote_hi),
+        )
+        rate = dcqcn.allowed_rate(dcqcn.dcqcn_at(qp.cc, 0), qp.pace_bytes, now)
+        qp.pace_time = qp.pace_from + qp.pace_bytes * _BITS_NS // rate
+
+
+@kernel
+def is_early(qp: Any, now: int) -> bool:
+    """Return whether pacing holds the next packet back. A rate that has risen shortens the wait."""
+    if now >= qp.pace_time:
+        return False
+    cc = dcqcn.dcqcn_at(qp.cc, 0)
+    sooner = qp.pace_from + qp.pace_bytes * _BITS_NS // dcqcn.allowed_rate(cc, 0, now)
+    qp.pace_time = min(qp.pace_time, max(sooner, now))
+    if now >= qp.pace_time:
+        return False
+    qp.pace_wait = min(qp.pace_time, cc.increase_time) if cc.limited != 0 else qp.pace_time
+    return True

@@ -13,7 +13,7 @@ from emulator.roce._memory_kernels import (
     invalidate_window,
     sges_allowed,
 )
-from emulator.roce._pacing_kernels import spend_pace
+from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
 from emulator.roce.state import MAX_MESSAGE_BYTES, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
@@ -437,8 +437,8 @@ def transmit_requests(nic: Any, qp: Any, now: int, quota: int) -> int:
         wqe = wqe_at(qp.sq, qp.sq_next % qp.sq_size)
         if qp.state == QpState.SQD.value and wqe.assigned == 0:
             break
-        if now < qp.pace_time:
-            qp.pace_wait = qp.pace_time
+        traffic_class = wqe.ud_traffic_class if qp.kind == QpType.UD.value else qp.traffic_class
+        if is_paused(nic, traffic_class) or is_early(qp, now):
             break
         if wqe.assigned == 0 and not _assign(nic, qp, wqe):
             break

@@ -14,7 +14,7 @@ from emulator.roce._completion_kernels import (
     stop_answering,
 )
 from emulator.roce._memory_kernels import copy_out, host_address, readable
-from emulator.roce._pacing_kernels import spend_pace
+from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import psn_add
 from emulator.roce._requester_kernels import check_ack_timer, transmit_requests
 from emulator.roce.state import (
@@ -48,33 +48,37 @@ _RESPONSE_LAST = int(Opcode.RC_RDMA_READ_RESPONSE_LAST)
 _RESPONSE_ONLY = int(Opcode.RC_RDMA_READ_RESPONSE_ONLY)
 _CNP = int(Opcode.CNP)
 _CNP_PAYLOAD_BYTES = 16
-_CNP_TOS = (48 << 2) | 2
-"""DSCP 48 and ECT(0), as ConnectX marks its notifications."""
 _BECN = 0x40
 
 
 @kernel
 def transmit_burst(nic: Any, now: int) -> int:
-    """Fill the empty burst of ``nic``; return the number of frames in it."""
+    """Fill the empty burst of ``nic``; return the number of frames in it.
+
+    The next burst begins behind the first queue pair that has sent, so all get equal turns.
+    """
+    first = nic.next_qp
     nic.now = now
     nic.tx_count = 0
     nic.tx_bytes = 0
     for step in range(nic.qp_high):
         if not emit.has_room(nic):
             break
-        index = (nic.next_qp + step) % nic.qp_high
+        index = (first + step) % nic.qp_high
         qp = qp_at(nic.qps, index)
         if qp.in_use == 0:
             continue
         qp.pace_wait = 0
+        if nic.tx_count == 0:
+            nic.next_qp = index + 1
         # A NAK that put this QP in error must still go out.
         _transmit_answers(nic, qp, now, _QUOTA)
         if qp.state in (QpState.RTS.value, QpState.SQD.value):
             check_ack_timer(nic, qp, now)
             transmit_requests(nic, qp, now, _QUOTA)
         end_users_of_failed_cqs(nic)
-    if nic.qp_high > 0:
-        nic.next_qp = (nic.next_qp + 1) % nic.qp_high
+    if nic.tx_count == 0:
+        nic.next_qp = first
     return int(nic.tx_count)
 
 
@@ -86,15 +90,16 @@ def next_deadline(nic: Any) -> int:
         qp = qp_at(nic.qps, index)
         if qp.in_use == 0:
             continue
-        if qp.job_head < qp.job_tail:
+        may_send = not is_paused(nic, qp.traffic_class)
+        if may_send and qp.job_head < qp.job_tail:
             earliest = min(earliest, qp.pace_wait)
-        elif qp.answer != ANSWER_NONE:
+        elif may_send and qp.answer != ANSWER_NONE:
             return 0
         if qp.ack_deadline != 0:
             earliest = min(earliest, qp.ack_deadline)
         if qp.rnr_deadline != 0:
             earliest = min(earliest, qp.rnr_deadline)
-        if qp.cnp_due != 0:
+        if qp.cnp_due != 0 and not is_paused(nic, nic.cnp_tos):
             earliest = min(earliest, qp.cnp_time + nic.cnp_interval_ns)
         if qp.pace_wait != 0:
             earliest = min(earliest, qp.pace_wait)
@@ -185,7 +190,7 @@ def _emit_cnp(nic: Any, qp: Any, now: int) -> None:
     bth[4] = _BECN
     put_be(address + emit.BTH_BYTES, 0, 8)
     put_be(address + emit.BTH_BYTES + 8, 0, 8)
-    frame_at(nic.tx_frames, nic.tx_count).tos = _CNP_TOS
+    frame_at(nic.tx_frames, nic.tx_count).tos = nic.cnp_tos
     emit.finish_frame(nic, address, emit.BTH_BYTES + _CNP_PAYLOAD_BYTES, 0)
     qp.cnp_due = 0
     qp.cnp_time = now
@@ -197,14 +202,16 @@ def _transmit_answers(nic: Any, qp: Any, now: int, quota: int) -> int:
     """Send up to ``quota`` response packets, then the pending ACK or NAK; return the count. The ACK
     must come last, because it would acknowledge the READs before it."""
     emitted = 0
-    if qp.cnp_due != 0 and now >= qp.cnp_time + nic.cnp_interval_ns and emit.has_room(nic):
+    is_due = qp.cnp_due != 0 and now >= qp.cnp_time + nic.cnp_interval_ns
+    if is_due and emit.has_room(nic) and not is_paused(nic, nic.cnp_tos):
         _emit_cnp(nic, qp, now)
+    if is_paused(nic, qp.traffic_class):
+        return 0
     while qp.job_head < qp.job_tail:
         if emitted >= quota or not emit.has_room(nic):
             return emitted
         job = job_at(qp.jobs, qp.job_head % MAX_READ_JOBS)
-        if job.kind == JOB_READ and now < qp.pace_time:
-            qp.pace_wait = qp.pace_time
+        if job.kind == JOB_READ and is_early(qp, now):
             return emitted
         emitted += 1
         if job.kind == JOB_READ:

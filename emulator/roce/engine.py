@@ -17,6 +17,7 @@ from emulator.roce._queue_kernels import take_ready_cq
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.completion_queues import CqTable, SrqTable
+from emulator.roce.congestion.settings import DcqcnSettings
 from emulator.roce.congestion.state import CongestionAlgorithm
 from emulator.roce.queue_pairs import EngineObserver, QpTable
 from emulator.roce.regions import RegionTable
@@ -28,8 +29,7 @@ from kvlane.verbs.enums import EventType, Mtu
 from kvlane.verbs.records import new_records
 
 DEFAULT_PKEY = bth.DEFAULT_PKEY
-CNP_INTERVAL_NS = 4_000
-"""MIN_TIME_BETWEEN_CNPS, ConnectX's default."""
+_ECT0, _USUAL_DCQCN = 2, DcqcnSettings()
 _SCRATCH_BYTES = 256
 
 
@@ -102,17 +102,23 @@ class RoceEngine:
         nic.source_port = source_port
         nic.pkey = DEFAULT_PKEY
         nic.port_mtu = self.port_mtu.nbytes
-        nic.cnp_interval_ns = CNP_INTERVAL_NS
 
     def enable_congestion_control(
         self,
         line_rate_bps: int,
         algorithm: CongestionAlgorithm = CongestionAlgorithm.DCQCN,
+        dcqcn: DcqcnSettings = _USUAL_DCQCN,
     ) -> None:
         """Turn on ECN and CNPs; queue pairs that connect afterwards slow down on a CNP."""
         self._state.ecn = 1
-        self.qps.line_rate_bps = line_rate_bps
+        self._state.cnp_interval_ns = 1000 * dcqcn.min_time_between_cnps
+        self._state.cnp_tos = dcqcn.cnp_dscp << 2 | _ECT0
+        self.qps.line_rate_bps, self.qps.dcqcn = line_rate_bps, dcqcn
         self.qps.congestion_algorithm = algorithm
+
+    def pause(self, priorities: int) -> None:
+        """Send nothing in the priorities whose bits are set, until the next call."""
+        self._state["paused"] = priorities
 
     def reach_others(self, context: int, read: int, write: int) -> None:
         """Set the functions that copy from and to regions of other processes."""

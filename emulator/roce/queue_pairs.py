@@ -24,6 +24,8 @@ from emulator.roce.attributes import (
     require_values,
 )
 from emulator.roce.completion_queues import UNSOUND_TEXT, first_free
+from emulator.roce.congestion._dcqcn_kernels import DCQCN
+from emulator.roce.congestion.settings import DcqcnSettings
 from emulator.roce.congestion.state import CC_WORDS, CongestionAlgorithm
 from emulator.roce.state import (
     ATOMIC_RESULT,
@@ -77,6 +79,7 @@ class QpTable:
         """The highest rate of a connected queue pair under congestion control."""
         self.congestion_algorithm = CongestionAlgorithm.NONE
         """The algorithm for queue pairs that connect from now on."""
+        self.dcqcn = DcqcnSettings()
 
     def create(
         self,
@@ -266,6 +269,8 @@ class QpTable:
         qp.remote_port = path.udp_port
         qp.traffic_class = path.traffic_class
         qp.flow_label = path.flow_label
+        if self.congestion_algorithm is CongestionAlgorithm.DCQCN:
+            self.dcqcn.write_into(self._memory[index][6][: DCQCN.itemsize // 8].view(DCQCN))
         start_pacing(qp, int(self.congestion_algorithm), self.line_rate_bps)
 
     def _window_packets(self, limit_bytes: int, mtu_bytes: int) -> int:

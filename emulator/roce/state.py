@@ -56,6 +56,8 @@ NIC = int_record(
     "port_mtu",  # payload of the longest packet, bytes
     "ecn",  # 1 = mark frames as ECN capable, and answer congestion marks
     "cnp_interval_ns",  # no two CNPs of a QP closer than this
+    "cnp_tos",
+    "paused",  # a bit for each priority in which nothing may be sent
     "scratch",  # 256 bytes
     "icrc",  # address of an ICRC_WORK
     "tx_frames",  # the burst being filled: descriptors, arena, limits, fill
@@ -203,7 +205,9 @@ QP = int_record(
     "cc",  # address of the state of its congestion control, 0 = none
     "cc_kind",
     "pace_time",  # earliest time for the next data packet; 0 without congestion control
-    "pace_wait",  # pace_time while a packet is held back, else 0
+    "pace_from",  # when the last packet began, and its bytes on the wire
+    "pace_bytes",
+    "pace_wait",  # while a packet is held back, when to look again; else 0
 )
 
 INBOUND_NONE = 0

@@ -20,11 +20,11 @@ class PlainDcqcn:
         """A CNP at ``now``."""
         self.advance(now)
         if self.limited:
-            self.alpha = (self.alpha * 1019 + 5 * 1024) // 1024
+            self.alpha = (self.alpha * 1019 + 5 * 2**20) // 1024
         else:
             self.limited = True
             self.rate = self.target = self.line_rate
-            self.alpha = 1023
+            self.alpha = 1023 * 1024
             self._start_recovery(now)
         self.due["decay"] = now + 1_000
         if now < self.no_cut_before:
@@ -38,7 +38,7 @@ class PlainDcqcn:
         if self.limited:
             self.bytes_left -= nbytes
             while self.limited and self.bytes_left <= 0:
-                self.bytes_left += 32_767
+                self.bytes_left += 32_767 * 64
                 self.byte_stage += 1
                 self._increase()
         return self.rate if self.limited else self.line_rate
@@ -65,13 +65,13 @@ class PlainDcqcn:
 
     def _start_recovery(self, now: int) -> None:
         self.time_stage = self.byte_stage = 0
-        self.bytes_left = 32_767
+        self.bytes_left = 32_767 * 64
         self.due["increase"] = now + 300_000
 
     def _cut(self, now: int) -> None:
         if self.time_stage > 0:
             self.target = self.rate
-        taken = self.rate * self.alpha // 2048
+        taken = self.rate // 1024 * self.alpha // 2048
         self.rate = max(1_000_000, self.rate * 50 // 100, self.rate - taken)
         self.target = max(self.target, self.rate)
         self.due.pop("cut", None)

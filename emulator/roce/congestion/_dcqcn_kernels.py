@@ -1,4 +1,4 @@
-"""DCQCN's reaction point (Zhu et al., SIGCOMM 2015), with the defaults of ConnectX.
+"""DCQCN's reaction point (Zhu et al., SIGCOMM 2015).
 
 A notification cuts the rate by alpha/2 and raises alpha. Without notifications alpha decays, and
 the rate recovers: by halves towards the target (fast recovery), then by a fixed step (additive),
@@ -13,25 +13,16 @@ from typing import Any
 from kvlane.jit import kernel
 from kvlane.native.rawmem import int_record, record_accessor
 
-ALPHA_ONE = 1024  # alpha is kept in 1/1024; the comments below name ConnectX's parameters
-INITIAL_ALPHA = 1023  # INITIAL_ALPHA_VALUE
-G = 1019  # DCE_TCP_G: each step multiplies alpha by 1019/1024
-ALPHA_STEP_NS = 1_000  # DCE_TCP_RTT
-DECREASE_STEP_NS = 4_000  # RATE_REDUCE_MONITOR_PERIOD: at most one cut per period
-INCREASE_STEP_NS = 300_000  # RPG_TIME_RESET
-INCREASE_STEP_BYTES = 32_767  # RPG_BYTE_RESET
-THRESHOLD = 1  # RPG_THRESHOLD: stages of fast recovery
-ADDITIVE_BPS = 5_000_000  # RPG_AI_RATE
-HYPER_BPS = 50_000_000  # RPG_HAI_RATE
-DECREASE_ONE = 1 << 11  # RPG_GD is 11: a cut removes alpha/2^11 of the rate
-MIN_DECREASE_PERCENT = 50  # RPG_MIN_DEC_FAC: one cut leaves at least this part
-MIN_BPS = 1_000_000  # RPG_MIN_RATE
+ALPHA_ONE = 1 << 20
+"""With the ten bits of its parameters, rounding would keep a small alpha from ever rising."""
+_UNIT, _UNIT_BITS = 1024, 10
+_US, _MBPS, _BYTE_UNIT = 1_000, 1_000_000, 64
 
 DCQCN = int_record(
     "rate",  # allowed now, bit/s
     "target",  # rate that recovery approaches, bit/s
     "line_rate",  # highest rate, bit/s
-    "alpha",  # congestion estimate, in 1/1024
+    "alpha",  # congestion estimate, of ALPHA_ONE
     "limited",  # 0 until the first notification: the line rate holds
     "cut_due",  # a notification has come that has not yet cut the rate
     "alpha_time",  # next decay of alpha
@@ -40,6 +31,11 @@ DCQCN = int_record(
     "bytes_left",  # until the next increase by bytes
     "time_stage",  # increases by time since the last cut
     "byte_stage",  # increases by bytes since the last cut
+    # the parameters, as ``DcqcnSettings`` describes them
+    *("initial_alpha_value", "dce_tcp_g", "dce_tcp_rtt", "rate_reduce_monitor_period"),
+    *("rpg_gd", "rpg_min_dec_fac", "rpg_min_rate", "clamp_tgt_rate"),
+    *("clamp_tgt_rate_after_time_inc", "rpg_time_reset", "rpg_byte_reset", "rpg_threshold"),
+    *("rpg_ai_rate", "rpg_hai_rate"),
 )
 """State of one queue pair."""
 
@@ -58,8 +54,8 @@ def start(cc: Any, line_rate: int) -> None:
 def _restart_increase(cc: Any, now: int) -> None:
     cc.time_stage = 0
     cc.byte_stage = 0
-    cc.increase_time = now + INCREASE_STEP_NS
-    cc.bytes_left = INCREASE_STEP_BYTES
+    cc.increase_time = now + cc.rpg_time_reset * _US
+    cc.bytes_left = cc.rpg_byte_reset * _BYTE_UNIT
 
 
 @kernel
@@ -68,22 +64,21 @@ def _begin_limit(cc: Any, now: int) -> None:
     cc.limited = 1
     cc.rate = cc.line_rate
     cc.target = cc.line_rate
-    cc.alpha = INITIAL_ALPHA
+    cc.alpha = cc.initial_alpha_value * (ALPHA_ONE // _UNIT)
     cc.cut_due = 0
     _restart_increase(cc, now)
 
 
 @kernel
 def _cut(cc: Any, now: int) -> None:
-    """Multiply the rate by 1 - alpha/2 and restart recovery. The old rate becomes the target only
-    after an increase by time (CLAMP_TGT_RATE is 0, CLAMP_TGT_RATE_AFTER_TIME_INC is 1)."""
-    if cc.time_stage > 0:
+    """Multiply the rate by 1 - alpha/2 and restart recovery."""
+    if cc.clamp_tgt_rate != 0 or (cc.clamp_tgt_rate_after_time_inc != 0 and cc.time_stage > 0):
         cc.target = cc.rate
-    least = cc.rate * MIN_DECREASE_PERCENT // 100
-    cc.rate = max(MIN_BPS, least, cc.rate - cc.rate * cc.alpha // DECREASE_ONE)
+    least = max(cc.rate * cc.rpg_min_dec_fac // 100, min(cc.rpg_min_rate * _MBPS, cc.line_rate))
+    cc.rate = max(least, cc.rate - ((cc.rate >> _UNIT_BITS) * cc.alpha >> cc.rpg_gd))
     cc.target = max(cc.target, cc.rate)
     cc.cut_due = 0
-    cc.decrease_time = now + DECREASE_STEP_NS
+    cc.decrease_time = now + cc.rate_reduce_monitor_period * _US
     _restart_increase(cc, now)
 
 
@@ -91,10 +86,10 @@ def _cut(cc: Any, now: int) -> None:
 def _increase(cc: Any) -> None:
     """One stage of recovery: fast while both counts are low, hyper when both are high."""
     low = min(cc.time_stage, cc.byte_stage)
-    if low > THRESHOLD:
-        cc.target += (low - THRESHOLD) * HYPER_BPS
-    elif max(cc.time_stage, cc.byte_stage) > THRESHOLD:
-        cc.target += ADDITIVE_BPS
+    if low > cc.rpg_threshold:
+        cc.target += (low - cc.rpg_threshold) * cc.rpg_hai_rate * _MBPS
+    elif max(cc.time_stage, cc.byte_stage) > cc.rpg_threshold:
+        cc.target += cc.rpg_ai_rate * _MBPS
     cc.target = min(cc.target, cc.line_rate)
     # Rounded up, or the last bit/s to the target would never be gained.
     cc.rate = (cc.rate + cc.target + 1) // 2
@@ -114,13 +109,13 @@ def advance(cc: Any, now: int) -> None:
         if due > now:
             return
         if cc.alpha > 0 and due == cc.alpha_time:
-            cc.alpha = cc.alpha * G // ALPHA_ONE
-            cc.alpha_time += ALPHA_STEP_NS
+            cc.alpha = cc.alpha * cc.dce_tcp_g // _UNIT
+            cc.alpha_time += cc.dce_tcp_rtt * _US
         elif cc.cut_due != 0 and due == cc.decrease_time:
             _cut(cc, due)
         else:
             cc.time_stage += 1
-            cc.increase_time += INCREASE_STEP_NS
+            cc.increase_time += cc.rpg_time_reset * _US
             _increase(cc)
 
 
@@ -131,8 +126,8 @@ def on_notification(cc: Any, now: int) -> None:
     if cc.limited == 0:
         _begin_limit(cc, now)
     else:
-        cc.alpha = (cc.alpha * G + (ALPHA_ONE - G) * ALPHA_ONE) // ALPHA_ONE
-    cc.alpha_time = now + ALPHA_STEP_NS
+        cc.alpha = (cc.alpha * cc.dce_tcp_g + (_UNIT - cc.dce_tcp_g) * ALPHA_ONE) // _UNIT
+    cc.alpha_time = now + cc.dce_tcp_rtt * _US
     cc.cut_due = 1
     if now >= cc.decrease_time:
         _cut(cc, now)
@@ -145,7 +140,7 @@ def allowed_rate(cc: Any, nbytes: int, now: int) -> int:
     if cc.limited != 0:
         cc.bytes_left -= nbytes
     while cc.limited != 0 and cc.bytes_left <= 0:
-        cc.bytes_left += INCREASE_STEP_BYTES
+        cc.bytes_left += cc.rpg_byte_reset * _BYTE_UNIT
         cc.byte_stage += 1
         _increase(cc)
     return int(cc.rate if cc.limited != 0 else cc.line_rate)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dpu_agent.segments.direct_file import memory_at
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
+from emulator.roce.congestion.settings import DcqcnSettings, parse_dcqcn
 from emulator.roce.congestion.state import CC_WORDS
 from emulator.wire.icrc import icrc
 from emulator.wire.opcode import Opcode
@@ -23,10 +27,12 @@ GBPS = 1_000_000_000
 LINE = 100 * GBPS
 US = 1_000
 CE = 3
+STEP_BYTES, ADDITIVE_BPS, HYPER_BPS, MIN_BPS = 32_767 * 64, 5_000_000, 50_000_000, 1_000_000
 
 
-def reaction_point(line_rate: int = LINE) -> Any:
+def reaction_point(line_rate: int = LINE, parameters: str = "") -> Any:
     (cc,) = new_records(dcqcn.DCQCN, 1)
+    parse_dcqcn(parameters).write_into(cc)
     dcqcn.start(cc, line_rate)
     return cc
 
@@ -70,7 +76,7 @@ def test_a_second_one_within_the_monitoring_period_cuts_at_its_end() -> None:
 def test_without_notifications_alpha_decays_by_its_gain_every_microsecond() -> None:
     cc = reaction_point()
     dcqcn.on_notification(cc, 0)
-    alpha = 1023
+    alpha = 1023 * 1024
     for step in range(1, 50):
         dcqcn.advance(cc, step * US)
         alpha = alpha * 1019 // 1024
@@ -98,7 +104,7 @@ def test_time_and_bytes_count_as_stages_of_their_own() -> None:
     cc = reaction_point()
     dcqcn.on_notification(cc, 0)
     low = rate(cc, 0)
-    dcqcn.allowed_rate(cc, dcqcn.INCREASE_STEP_BYTES - 1, US)
+    dcqcn.allowed_rate(cc, STEP_BYTES - 1, US)
     assert (cc.byte_stage, cc.rate) == (0, low)
     dcqcn.allowed_rate(cc, 1, US)
     assert (cc.byte_stage, cc.time_stage) == (1, 0)
@@ -118,9 +124,9 @@ def test_past_the_threshold_the_target_grows_by_a_fixed_step() -> None:
     dcqcn.advance(cc, 300 * US)
     assert cc.target == 10 * GBPS
     dcqcn.advance(cc, 600 * US)
-    assert cc.target == 10 * GBPS + dcqcn.ADDITIVE_BPS
+    assert cc.target == 10 * GBPS + ADDITIVE_BPS
     dcqcn.advance(cc, 900 * US)
-    assert cc.target == 10 * GBPS + 2 * dcqcn.ADDITIVE_BPS
+    assert cc.target == 10 * GBPS + 2 * ADDITIVE_BPS
 
 
 def test_past_the_threshold_on_both_counts_it_grows_faster_and_faster() -> None:
@@ -128,17 +134,17 @@ def test_past_the_threshold_on_both_counts_it_grows_faster_and_faster() -> None:
     dcqcn.advance(cc, 600 * US)
     targets = [int(cc.target)]
     for _ in range(4):
-        dcqcn.allowed_rate(cc, dcqcn.INCREASE_STEP_BYTES, 600 * US)
+        dcqcn.allowed_rate(cc, STEP_BYTES, 600 * US)
         targets.append(int(cc.target))
         dcqcn.advance(cc, int(cc.increase_time))
         targets.append(int(cc.target))
     steps = [b - a for a, b in pairwise(targets)]
     # The first count of bytes finds time past the threshold; then both are.
-    assert steps[0] == steps[1] == dcqcn.ADDITIVE_BPS
+    assert steps[0] == steps[1] == ADDITIVE_BPS
     hyper = steps[2:]
     assert hyper == sorted(hyper)
-    assert hyper[0] == dcqcn.HYPER_BPS
-    assert hyper[-1] > dcqcn.HYPER_BPS
+    assert hyper[0] == HYPER_BPS
+    assert hyper[-1] > HYPER_BPS
 
 
 def test_the_rate_comes_back_to_the_line_and_the_limit_ends() -> None:
@@ -164,7 +170,7 @@ def test_the_rate_never_falls_below_the_least_nor_more_than_by_half_at_once() ->
         now = rate(cc, step * 4 * US)
         assert now >= before // 2
         before = now
-    assert before == dcqcn.MIN_BPS
+    assert before == MIN_BPS
 
 
 def test_the_target_follows_the_rate_down_only_after_an_increase_by_time() -> None:
@@ -172,12 +178,36 @@ def test_the_target_follows_the_rate_down_only_after_an_increase_by_time() -> No
     dcqcn.on_notification(cc, 0)
     dcqcn.on_notification(cc, 10 * US)
     assert cc.target == LINE
-    dcqcn.allowed_rate(cc, dcqcn.INCREASE_STEP_BYTES, 11 * US)
+    dcqcn.allowed_rate(cc, STEP_BYTES, 11 * US)
     dcqcn.on_notification(cc, 20 * US)
     assert cc.target == LINE, "bytes do not count (CLAMP_TGT_RATE_AFTER_TIME_INC)"
     before = rate(cc, 330 * US)
     dcqcn.on_notification(cc, 330 * US)
     assert cc.target == before
+
+
+def test_steady_notifications_raise_a_small_alpha() -> None:
+    cc = reaction_point(parameters="initial_alpha_value=20")
+    for step in range(500):
+        dcqcn.on_notification(cc, step * 4 * US)
+    assert cc.alpha > dcqcn.ALPHA_ONE // 6
+
+
+@pytest.mark.parametrize("name", [n for n in asdict(DcqcnSettings()) if n in dcqcn.DCQCN.names])
+def test_each_parameter_changes_the_rates(name: str) -> None:
+    def rates(parameters: str) -> list[int]:
+        cc, found = reaction_point(parameters=parameters), []
+        for step in range(12_000):
+            if (step < 200 and step % 2) or step in (1000, 2000):
+                dcqcn.on_notification(cc, step * US)
+            found.append(dcqcn.allowed_rate(cc, 4096, step * US))
+        return found
+
+    usual = getattr(DcqcnSettings(), name)
+    other = {"clamp_tgt_rate_after_time_inc": 0, "rpg_min_dec_fac": 90}.get(name)
+    assert rates("") != rates(
+        f"{name}={(usual // 2 if usual > 99 else usual + 1) if other is None else other}"
+    )
 
 
 @st.composite
@@ -187,7 +217,7 @@ def histories(draw: st.DrawFn) -> list[tuple[int, str, int]]:
     for _ in range(draw(st.integers(1, 40))):
         now += draw(st.sampled_from([0, 1, 999, 1_000, 1_001, 4_000, 50_000, 300_000, 2_000_000]))
         kind = draw(st.sampled_from(["notify", "send", "send", "look"]))
-        history.append((now, kind, draw(st.integers(0, 70_000))))
+        history.append((now, kind, draw(st.integers(0, 2 * STEP_BYTES))))
     return history
 
 
@@ -428,6 +458,18 @@ def test_a_waiting_sender_sleeps_and_does_not_spin() -> None:
         pair.a.transmit(now)
         now += 100 * US
     assert pair.a.engine.next_deadline() > now
+
+
+def test_a_rate_that_rises_shortens_the_wait_for_the_next_packet() -> None:
+    pair = congested_pair(line_rate=LINE)
+    memory = memory_at(int(pair.a.engine.qps.table.cc[pair.a.qp]), dcqcn.DCQCN.itemsize)
+    (cc,) = np.frombuffer(memory, dcqcn.DCQCN).view(np.recarray)
+    for step in range(40):
+        dcqcn.on_notification(cc, step * 4 * US)
+    write(pair)
+    assert (len(pair.a.transmit(160 * US)), cc.rate) == (1, MIN_BPS)  # this takes 9 ms
+    assert (due := pair.a.engine.next_deadline()) < 500 * US
+    assert pair.a.transmit(due)
 
 
 def test_the_same_history_gives_the_same_frames() -> None:
