@@ -1,0 +1,1 @@
+"""Scenarios for the fabric: their files, their runs in virtual time, and their reports."""

@@ -1,0 +1,188 @@
+"""Explains a run: the faults of a lossless network, each with its place and its remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from emulator.fabric.simulation import OFF
+from emulator.fabric.state import PS_PER_MS, PS_PER_S
+from kvlane.report.units import ms_text
+from kvlane.verbs.enums import WcStatus
+from kvlane_tools.fabric.playing import FabricRun
+
+_VICTIM_SLOWDOWN, _VICTIM_PAUSED = 1.5, 0.2
+_DSCPS_OF_A_PRIORITY, _TIMEOUT_UNIT_MS = 8, 0.004096
+
+
+class FabricFinding(NamedTuple):
+    """One fault."""
+
+    name: str
+    text: str
+
+
+def findings(run: FabricRun) -> list[FabricFinding]:
+    """Return the faults, causes before their effects."""
+    causes = _lossy_priority, _headroom, _late_ecn, _deadlock, _storm, _slow_host, _failed_link
+    checks = *causes, _early_timeout, _victim, _incomplete
+    return [FabricFinding(check.__name__[1:], text) for check in checks for text in check(run)]
+
+
+def _lossy_priority(run: FabricRun) -> Iterator[str]:
+    lossless = sorted(run.network.settings.lossless)
+    for dscp in np.unique(run.flows.dscp).tolist():
+        priority = dscp // _DSCPS_OF_A_PRIORITY
+        drops = int(run.network.queues.refused_frames[:, priority].sum())
+        if priority not in lossless and (lossless or drops):
+            first = _DSCPS_OF_A_PRIORITY * lossless[0] if lossless else 0
+            other = f", or send with a DSCP from {first} to {first + 7}" * bool(lossless)
+            yield (
+                f"Traffic with DSCP {dscp} is in priority {priority}, which has no PFC (lost "
+                f"frames: {drops:,}); add {priority} to switch.pfc{other}."
+            )
+
+
+def _headroom(run: FabricRun) -> Iterator[str]:
+    network, lossless = run.network, sorted(run.network.settings.lossless)
+    drops = network.queues.refused_frames[:, lossless].sum(axis=1)
+    is_short = network.ports.headroom_bytes < network.needed_headroom
+    is_short[: network.host_count] = False
+    if lossless and is_short.any():
+        port = int(np.lexsort((network.needed_headroom, drops, is_short))[-1])
+        lost = int(drops[is_short].sum())
+        yield (
+            f"Port {network.name(port)} has {network.ports.headroom_bytes[port]:,} bytes of "
+            f"headroom, and its link needs {network.needed_headroom[port]:,} (frames lost despite "
+            f"PFC: {lost:,}); set switch.headroom_bytes to {network.needed_headroom.max()}, the "
+            f"most that any link needs, or to 0 for each link's own need."
+        )
+
+
+def _late_ecn(run: FabricRun) -> Iterator[str]:
+    network, settings = run.network, run.network.settings
+    own, switch = network.queues[network.host_count :], network.ports.switch[network.host_count :]
+    xoffs, marks = (np.bincount(switch, own[n].sum(axis=1)) for n in ("tx_xoffs", "marked_frames"))
+    most = (network.switches.shared_bytes * settings.alpha / (1 + settings.alpha)).astype(np.int64)
+    is_late = (xoffs > 0) & ((marks == 0) | (most <= settings.ecn_min_bytes))
+    if run.scenario.nic.dcqcn != OFF and is_late.any():
+        at = int(np.argmax(xoffs * is_late))
+        yield (
+            f"PFC acts before ECN in switch {network.switch_names[at]}: it has sent "
+            f"{xoffs[at]:,.0f} XOFFs and {marks[at]:,.0f} marks. A port is paused at {most[at]:,} "
+            f"bytes or less, and marking begins at {settings.ecn_min_bytes:,}; lower "
+            f"switch.ecn_min_bytes and ecn_max_bytes, or raise switch.alpha or buffer_bytes."
+        )
+
+
+def _deadlock(run: FabricRun) -> Iterator[str]:
+    network = run.network
+    if cycle := run.cycle or ([] if run.simulation.has_ended else network.paused_cycle()):
+        storms = network.totals()["storms"]
+        end = "The watchdog has ended it by dropping" if storms else "No watchdog has ended it"
+        way = " > ".join(network.nodes[port] for port in [*cycle, cycle[0]])
+        yield (
+            f"A deadlock has paused the cycle {way}. {end}; route so that no cycle of links "
+            f"carries lossless traffic."
+        )
+
+
+def _storm(run: FabricRun) -> Iterator[str]:
+    network, storms = run.network, run.network.queues.storms.sum(axis=1)
+    stuck = [host for host, bps in run.scenario.receive_bps.items() if not bps]
+    sources = [host for host in stuck if network.ports.pausing[host]]
+    if storms.any() and not run.cycle:
+        sources.append(network.ports.peer[storms.argmax()])
+    if sources:
+        dropped = f"has made the watchdog drop frames ({network.queues.dropped_frames.sum():,})"
+        end = dropped if storms.any() else "holds its senders, and no watchdog has ended it"
+        yield (
+            f"A pause storm from {network.nodes[sources[0]]} {end}; find out why that node takes "
+            f"no frames."
+        )
+
+
+def _slow_host(run: FabricRun) -> Iterator[str]:
+    network, queues = run.network, run.network.settled_queues()
+    paused_ps = {
+        h: queues.tx_pause_ps[h].max() for h, bps in run.scenario.receive_bps.items() if bps
+    }
+    if any(paused_ps.values()):
+        host = max(paused_ps, key=paused_ps.__getitem__)
+        yield (
+            f"Host {network.nodes[host]} takes frames more slowly than they come, and has paused "
+            f"its switch for {ms_text(paused_ps[host] / PS_PER_MS)}; speed it up, or give its "
+            f"traffic a lossless priority of its own."
+        )
+
+
+def _failed_link(run: FabricRun) -> Iterator[str]:
+    if (lost := run.network.ports.lost_frames).any():
+        yield (
+            f"Failed links have lost frames ({lost.sum():,}), most at port "
+            f"{run.network.name(lost.argmax())}. A flow whose last frames are lost waits for its "
+            f"ACK timeout, {_timeout_text(run)}; nic.ack_timeout_code sets it."
+        )
+
+
+def _timeout_text(run: FabricRun) -> str:
+    return ms_text(_TIMEOUT_UNIT_MS * 2**run.scenario.nic.ack_timeout_code)
+
+
+def _early_timeout(run: FabricRun) -> Iterator[str]:
+    timeouts = run.simulation.nic_counters()["local_ack_timeout_err"]
+    if timeouts and run.simulation.has_ended and not run.network.totals()["drops"]:
+        yield (
+            f"ACKs have timed out ({timeouts:,}) although no frame was lost, because queues and "
+            f"pauses last longer than {_timeout_text(run)}; raise nic.ack_timeout_code."
+        )
+
+
+def _victim(run: FabricRun) -> Iterator[str]:
+    """A victim takes longer than all the traffic of its busiest link, on a path with pauses."""
+    network, queues, victims = run.network, run.network.settled_queues(), []
+    rates_bps = network.ports.rate_bps.copy()
+    for host, bps in run.scenario.receive_bps.items():
+        rates_bps[network.ports.peer[host]] = np.clip(bps, 1, rates_bps[host])
+    busy_ps = 8.0 * queues.tx_bytes.sum(axis=1) * PS_PER_S / rates_bps
+    for flow in run.flows[run.is_own_write & run.is_done] if queues.tx_xoffs.any() else ():
+        path, took_ps = run.simulation.path(flow), int(flow.end - flow.start)
+        paused_ps = queues.rx_pause_ps[path[1:], flow.dscp // _DSCPS_OF_A_PRIORITY]
+        is_slow = took_ps > _VICTIM_SLOWDOWN * (needed_ps := busy_ps[path].max())
+        is_held = len(path) > 2 and paused_ps[:-1].max() > _VICTIM_PAUSED * took_ps
+        if is_slow and is_held:
+            victims.append((took_ps / needed_ps, took_ps, path[1 + paused_ps[:-1].argmax()], flow))
+    if victims and not queues.storms.any():
+        slowdown, took_ps, port, flow = max(victims, key=lambda each: each[0])
+        behind = np.flatnonzero(
+            network.ports.switch == network.ports.switch[network.ports.peer[port]]
+        )
+        behind = behind[behind >= network.host_count]
+        root = behind[queues.peak_bytes[behind].max(axis=1).argmax()]
+        remedy = "set nic.dcqcn" if run.scenario.nic.dcqcn == OFF else "lower switch.ecn_max_bytes"
+        yield (
+            f"The flow from {network.nodes[flow.host]} to {network.nodes[flow.peer]} is a victim "
+            f"({len(victims):,} in all): it took {ms_text(took_ps / PS_PER_MS)}, {slowdown:.1f} "
+            f"times as long as all traffic of its busiest link. Port {network.name(port)} was "
+            f"paused for the queue at {network.name(root)}; {remedy}, or give it another "
+            f"lossless priority."
+        )
+
+
+def _incomplete(run: FabricRun) -> Iterator[str]:
+    nodes, left = run.network.nodes, f"Flows are incomplete ({(~run.is_done).sum():,})"
+    if len(failed := run.flows[run.flows.status != 0]):
+        flow = failed[failed.end.argmin()]
+        yield (
+            f"{left}. That from {nodes[flow.host]} to {nodes[flow.peer]} has failed first, with "
+            f"{WcStatus(flow.status).name}; the other findings name the cause."
+        )
+    elif not run.simulation.has_ended:
+        is_late = run.network.record.started < run.network.record.start_count
+        cause = "some start later" if is_late else "they are under way or paused"
+        yield (
+            f"{left} after {ms_text(run.network.now_ps / PS_PER_MS)}, because {cause}; unless "
+            f"another finding names a fault, raise limit_ms."
+        )

@@ -1,0 +1,219 @@
+"""Reads a scenario's file into links, settings and flows. Each error names its line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from itertools import islice
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+import yaml
+
+from emulator.fabric.network import Cable, FabricNetwork
+from emulator.fabric.settings import SwitchSettings, with_texts
+from emulator.fabric.simulation import OFF, SimulatedNicSettings
+from kvlane.errors import ConfigError
+from kvlane.limits import MAX_FABRIC_CABLES, MAX_FABRIC_PACKETS, MAX_SCENARIO_BYTES
+from kvlane.settings.config import load_mapping, setting
+from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.text.yaml_text import parse_yaml
+from kvlane_tools.command_line.overrides import put_setting
+from kvlane_tools.fabric.topologies import TOPOLOGIES, CableSettings, ListedCable, hosts_of
+from kvlane_tools.fabric.traffic import TRAFFIC, FlowTable, KvTraffic
+from kvlane_tools.replay.workload import Workload
+
+T = TypeVar("T")
+Place = tuple[str | int, ...]
+READY = {path.stem: path for path in sorted(Path(__file__).with_name("scenarios").glob("*.yaml"))}
+_FRAMING_BYTES = 98
+"""Ethernet with preamble and gap, IPv4, UDP, BTH, RETH and ICRC."""
+_LISTS = ("traffic", "failures", "slow_hosts")
+_SECTIONS = ("topology", "link", "switch", "nic", *_LISTS)
+
+
+@dataclass(frozen=True, slots=True)
+class RunSettings:
+    """The keys beside the sections."""
+
+    seed: int = setting(0, "Seed of hashes, marks and random traffic.", minimum=0)
+    limit_ms: int = setting(
+        10_000, "Virtual time at which the run ends.", unit="milliseconds", minimum=1, maximum=10**6
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class CableFailure:
+    """One entry of `failures`: the links between two nodes lose all frames."""
+
+    a: str = setting("", "A node.")
+    b: str = setting("", "Its neighbour.")
+    at_us: int = setting(0, "The start.", unit="microseconds", minimum=0, maximum=10**9)
+    for_us: int = setting(0, "0 means for good.", unit="microseconds", minimum=0, maximum=10**9)
+    reroute_us: int = setting(
+        100, "Time until the routes follow.", unit="microseconds", minimum=0, maximum=10**9
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class SlowHost:
+    """One entry of `slow_hosts`, whose receive buffer fills."""
+
+    host: str = setting("", "The host.")
+    gbps: float = setting(0.0, "It takes frames at this rate; 0 never.", minimum=0, maximum=3200)
+
+
+@dataclass(frozen=True, slots=True)
+class FabricScenario:
+    """A scenario that is ready for one run."""
+
+    title: str
+    network: FabricNetwork
+    nic: SimulatedNicSettings
+    flows: FlowTable
+    failures: list[CableFailure]
+    receive_bps: dict[int, int]
+    run: RunSettings
+
+
+class _ScenarioFile:
+    def __init__(self, where: str, text: str, changes: Mapping[str, object]) -> None:
+        self._where, self._text, self._changes = where, text, changes
+        if not isinstance(document := parse_yaml(text, where), dict):
+            raise ConfigError(f"{where}: it is no mapping of sections; see `kvlane fabric show`")
+        self.document: dict[Any, Any] = document
+        for path, value in changes.items():
+            if (section := path.partition(".")[0]) in _LISTS and section != path:
+                raise ConfigError(f"--set {path}: {section} is a list; give all of it, in [ ]")
+            put_setting(self.document, path, value)
+
+    @contextmanager
+    def at(self, *place: str | int) -> Iterator[None]:
+        """Give errors their line: that of the key with which they begin, or else of the place."""
+        try:
+            yield
+        except ConfigError as error:
+            text = str(error).removeprefix(": ")
+            place += tuple(re.findall(r"^([^\s:]+)(?::| is an unknown)", text))
+            path = ".".join(map(str, place))
+            if changed := next((n for n in self._changes if f"{path}.".startswith(f"{n}.")), None):
+                raise ConfigError(f"--set {changed}: {text}") from error
+            where = f"line {line}" if (line := self._line(place)) else place[0]
+            raise ConfigError(f"{self._where}: {where}: {text}") from error
+
+    def _line(self, place: Place) -> int:
+        """Return the line of the innermost key that the file has, or 0."""
+        node, line = yaml.compose(self._text, yaml.SafeLoader), 0
+        for step in place:
+            if isinstance(node, yaml.MappingNode):
+                key, node = next((p for p in node.value if p[0].value == step), (None, None))
+            elif isinstance(node, yaml.SequenceNode) and step in range(len(node.value)):
+                key = node = node.value[step]
+            else:
+                break
+            line = key.start_mark.line + 1 if key else line
+        return line
+
+    def load(self, cls: type[T], value: object, *place: str | int, **usual: object) -> T:
+        with self.at(*place):
+            if not isinstance(value := {} if value is None else value, dict):
+                raise ConfigError("this is no mapping; write NAME: VALUE for each setting")
+            return load_mapping(cls, usual | value, "")
+
+    def listed(self, value: object, *place: str) -> list[Any]:
+        with self.at(*place):
+            if not isinstance(value := [] if value is None else value, list):
+                raise ConfigError(f"{place[-1]} is no list; begin each entry with a dash")
+        return value
+
+    def kind(self, value: object, kinds: Sequence[str], *place: str | int) -> tuple[str, Any]:
+        with self.at(*place):
+            if not isinstance(value, dict) or len(value) != 1 or next(iter(value)) not in kinds:
+                raise ConfigError(f"{place[0]} needs exactly one of the keys {', '.join(kinds)}")
+        return next(iter(value.items()))
+
+
+def scenario_text(name: str) -> str:
+    """Return the text of a file, or else of a ready scenario."""
+    path = READY[name] if name in READY and not Path(name).is_file() else Path(name)
+    try:
+        text = read_text(path)
+    except (OSError, UnreadableFileError, ValueError) as error:
+        cause = getattr(error, "strerror", None) or str(error).partition("; ")[0]
+        raise ConfigError(f"{name}: {cause}; name a YAML file, or {', '.join(READY)}") from error
+    if len(text) > MAX_SCENARIO_BYTES:
+        raise ConfigError(f"{name}: it exceeds {MAX_SCENARIO_BYTES:,} bytes; make it smaller")
+    return text
+
+
+def read_scenario(
+    name: str, changes: Mapping[str, object] | None = None, trace: Path | None = None
+) -> FabricScenario:
+    """Read and check a scenario; ``changes`` are values by dotted path."""
+    file = _ScenarioFile(name, scenario_text(name), changes or {})
+    parts = {section: file.document.pop(section, None) for section in _SECTIONS}
+    for key in file.document.keys() - asdict(RunSettings()).keys():
+        with file.at(key):
+            known = ", ".join([*_SECTIONS, *asdict(RunSettings())])
+            raise ConfigError(f"the key {str(key)[:40]!r} is unknown; write one of {known}")
+    run = file.load(RunSettings, file.document)
+    switch = file.load(SwitchSettings, with_texts(parts["switch"]), "switch")
+    if isinstance(parts["nic"], dict) and isinstance(is_on := parts["nic"].get("dcqcn"), bool):
+        parts["nic"] = parts["nic"] | {"dcqcn": "default" if is_on else OFF}  # YAML's on and off
+    nic = file.load(SimulatedNicSettings, parts["nic"], "nic")
+    cables = _cables(file, parts["topology"], file.load(CableSettings, parts["link"], "link"))
+    with file.at("topology"):
+        table = FlowTable(hosts_of(cables), nic.dscp, Random(run.seed))
+    _add_traffic(file, parts["traffic"], table, cables, Workload(trace, None, run.seed))
+    with file.at("switch"):
+        sizes = nic.mtu_bytes + _FRAMING_BYTES, MAX_FABRIC_PACKETS
+        network = FabricNetwork(table.hosts, cables, switch, *sizes, table.rng)
+    with file.at("topology"):
+        for host, peer in {(row["host"], row["peer"]) for row in table.rows}:
+            if not network.has_route(host, peer):
+                ends = f"{table.hosts[host]} and {table.hosts[peer]}"
+                raise ConfigError(f"no path joins {ends}, which have traffic; add a link")
+    failures, receive_bps = [], {}
+    for number, entry in enumerate(file.listed(parts["failures"], "failures")):
+        failures.append(failure := file.load(CableFailure, entry, "failures", number))
+        with file.at("failures", number):
+            if not network.ports_between(failure.a, failure.b):
+                raise ConfigError("no link joins these nodes; name two neighbours as a and b")
+    for number, entry in enumerate(file.listed(parts["slow_hosts"], "slow_hosts")):
+        slow = file.load(SlowHost, entry, "slow_hosts", number)
+        with file.at("slow_hosts", number):
+            receive_bps[table.host("host", slow.host)] = round(slow.gbps * 1e3) * 10**6
+    return FabricScenario(Path(name).stem, network, nic, table, failures, receive_bps, run)
+
+
+def _cables(file: _ScenarioFile, section: object, usual: CableSettings) -> list[Cable]:
+    kind, value = file.kind(section, [*TOPOLOGIES, "links"], "topology")
+    place = "topology", kind
+    if kind in TOPOLOGIES:
+        topology: Any = file.load(TOPOLOGIES[kind], value, *place)
+        return [usual.between(*pair) for pair in islice(topology.pairs(), MAX_FABRIC_CABLES + 1)]
+    entries = enumerate(file.listed(value, *place))
+    listed = [file.load(ListedCable, entry, *place, n, **asdict(usual)) for n, entry in entries]
+    return [each.between(each.a, each.b) for each in listed]
+
+
+def _add_traffic(
+    file: _ScenarioFile, section: object, table: FlowTable, cables: list[Cable], source: Workload
+) -> None:
+    for number, entry in enumerate(file.listed(section, "traffic")):
+        kind, value = file.kind(entry, [*TRAFFIC], "traffic", number)
+        traffic: Any = file.load(TRAFFIC[kind], value, "traffic", number, kind)
+        more: tuple[Any, ...] = ()
+        if isinstance(traffic, KvTraffic):
+            requests = list(Workload(source.trace, traffic.requests, source.seed).requests())
+            more = requests, next(c.rate_bps for c in cables if table.hosts[-1] in c[:2])
+        with file.at("traffic", number, kind):
+            traffic.add_to(table, *more)
+    with file.at("traffic"):
+        if not table.rows:
+            raise ConfigError(f"there is no traffic; list some of {', '.join(TRAFFIC)}")
+    if source.trace and not any("kv_cache" in entry for entry in file.listed(section, "traffic")):
+        raise ConfigError("--trace needs traffic of the kind kv_cache; leave it out")
