@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kvlane.cluster.limits import MAX_ADDRESS_BYTES
+from kvlane.cluster.limits import MAX_ADDRESS_BYTES, MAX_NAME_BYTES
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConfigError
@@ -59,7 +59,7 @@ class ClusterConfig:
     network: str = setting(
         "lan", "The set of timers for gossip and failure detection.", choices=TIMINGS
     )
-    zone: str = setting("", "A rack or site. Blocks come from a holder in the same zone if any.")
+    zone: str = setting("", "A rack or site. Copies go to other zones, and reads to the same.")
     device_options: Mapping[str, object] = setting(
         {},
         "Options of the NIC between agents. Empty: device.options on hardware; on the emulator "
@@ -98,6 +98,11 @@ class ClusterConfig:
     etcd_password_file: str = setting(
         "", "File with that user's password.", rule="Without TLS the password travels in plain."
     )
+    name: str = setting(
+        "",
+        "The cluster's name. Members with another name are refused; empty: no name is checked.",
+        rule=f"It has {MAX_NAME_BYTES} bytes at most.",
+    )
 
     def validate(self) -> None:
         """``ConfigError`` for settings that cannot work together."""
@@ -118,3 +123,5 @@ class ClusterConfig:
             raise ConfigError("advertise names no host, and listen names all; set one address")
         if len(self.zone.encode()) > MAX_ADDRESS_BYTES:
             raise ConfigError(f"zone has more than {MAX_ADDRESS_BYTES} bytes; shorten it")
+        if len(self.name.encode()) > MAX_NAME_BYTES:
+            raise ConfigError(f"name has more than {MAX_NAME_BYTES} bytes; shorten it")

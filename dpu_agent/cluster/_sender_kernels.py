@@ -53,6 +53,8 @@ SENDER = np.dtype(
         ("receive", "i8"),  # address of one RECV_WR
         ("peers", "i8"),  # address of the PEER records
         ("sent_blocks", "i8"),
+        ("has_tiers", "i8"),
+        ("has_cold_wants", "i8"),  # 1 = some want has cold_keys
     ]
 )
 PEER = np.dtype(
@@ -67,6 +69,7 @@ PEER = np.dtype(
         ("pins", "i8"),  # address of WANT_KEYS slot numbers for each want
         ("pin_counts", "i8", WANTS),
         ("wanted_at", "i8", WANTS),  # 0 = the row has no want
+        ("cold_keys", "i8", WANTS),  # keys that lie in the row's capsule until Python promotes them
     ]
 )
 _sender_at, _peer_at, _wc_at = record_accessor(SENDER), record_accessor(PEER), record_accessor(WC)
@@ -143,7 +146,7 @@ def _unpin(store: Any, slots: Any) -> None:
 @kernel
 def _drop_want(store: Any, peer: Any, row: int) -> None:
     _unpin(store, _pins_of(peer, row))
-    peer.pin_counts[row] = peer.wanted_at[row] = 0
+    peer.pin_counts[row] = peer.wanted_at[row] = peer.cold_keys[row] = 0
 
 
 @kernel
@@ -156,32 +159,56 @@ def assign(sending: Sending, index: int, number: int) -> None:
 
 
 @kernel
-def _pin_all(store: Any, keys: Any, now: int) -> Any:
-    """Pin the blocks of all keys, or of none: only a search has blocks promoted."""
+def _count_present(store: Any, keys: Any) -> int:
+    """Move the keys that the store has to the front, and count them."""
+    statuses, count = store_kernels.exist(store, keys), 0
+    for i in range(len(keys)):
+        if statuses[i] == _OK:
+            copy_elements(keys[count], keys[i])
+            count += 1
+    return count
+
+
+@kernel
+def answer_want(sending: Sending, index: int, row: int, keys: Any, now: int) -> bool:
+    """Send the wanted blocks that the top tier has; False if the NIC refuses. ``keys`` change."""
+    peer, count = _peer_at(_sender_at(sending.sender, 0).peers, index), 0
+    slots = store_kernels.pin(sending.store, keys[: _count_present(sending.store, keys)], now)
+    for i in range(len(slots)):
+        if slots[i] >= 0:
+            copy_elements(keys[count], keys[i])
+            slots[count] = slots[i]
+            count += 1
+    peer.pin_counts[row] = count
+    copy_elements(_pins_of(peer, row), slots[:count])
+    return post_command(sending, index, SEARCH_FETCHES + row, keys[: max(count, 1)], slots[:count])
+
+
+@kernel
+def _lacks_any(store: Any, keys: Any) -> bool:
     statuses = store_kernels.exist(store, keys)
-    for i in range(len(keys)):
+    for i in range(len(keys)):  # noqa: SIM110 - numba compiles no generator
         if statuses[i] != _OK:
-            return np.empty(0, np.int64)
-    slots = store_kernels.pin(store, keys, now)
-    for i in range(len(keys)):
-        if slots[i] < 0:
-            _unpin(store, slots)
-            return np.empty(0, np.int64)
-    return slots
+            return True
+    return False
 
 
 @kernel
 def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int) -> bool:
-    peer, header = _peer_at(_sender_at(sending.sender, 0).peers, index), words_at(message, 1)[0]
+    sender = _sender_at(sending.sender, 0)
+    peer, header = _peer_at(sender.peers, index), words_at(message, 1)[0]
     row, count = header >> 32 & 0xFFFF, header >> 48
     is_whole = 0 < count <= WANT_KEYS and nbytes == WANT_HEADER_BYTES + count * KEY_BYTES
     if not is_whole or row >= WANTS or peer.wanted_at[row] != 0:
         return False
     keys = words_at(message + WANT_HEADER_BYTES, count * KEY_WORDS).reshape((count, KEY_WORDS))
-    slots = _pin_all(sending.store, keys, now)
-    peer.pin_counts[row], peer.wanted_at[row] = len(slots), now
-    copy_elements(_pins_of(peer, row), slots)
-    return post_command(sending, index, SEARCH_FETCHES + row, keys, slots)
+    peer.wanted_at[row] = now
+    if not (sender.has_tiers and _lacks_any(sending.store, keys)):
+        return answer_want(sending, index, row, keys, now)
+    capsule_at = peer.buffers + (SEARCH_FETCHES + row) * MAX_CAPSULE_BYTES
+    copy(capsule_at, message + WANT_HEADER_BYTES, count * KEY_BYTES)
+    peer.cold_keys[row], sender.has_cold_wants = count, 1
+    return True
 
 
 @kernel
@@ -236,7 +263,8 @@ def serve(sending: Sending, limit_ns: int, wake_fd: int) -> int:
                 first = sender.completions
                 copy(first + left * _WC_BYTES, first + i * _WC_BYTES, _WC_BYTES)
                 left += 1
-        if left != 0 or load_acquire(sending.sender) != 0 or verbs.is_wanted(calls):
+        has_work = left != 0 or sender.has_cold_wants != 0
+        if has_work or load_acquire(sending.sender) != 0 or verbs.is_wanted(calls):
             return left
         is_idle = worked == 0 and count == 0
         if is_idle and verbs.sleep(calls, limit_ns - (now - start), wake_fd, True) == FAULT:

@@ -152,7 +152,7 @@ class Checkup:
     def _without_stream(self, address: str, error: Exception, has_gossip: bool) -> Finding | None:
         reason = reason_of(error)
         if is_refusal(error):
-            hint = "its TLS differs" if has_gossip else "its keys or its TLS differ"
+            hint = "its TLS differs" if has_gossip else "its keys, its name or its TLS differ"
             return REFUSED, f"the member at {address} takes no connection, so {hint} ({reason})"
         if has_gossip:
             return PORT_BLOCKED, f"TCP to {address} fails ({reason}), though gossip (UDP) passes"

@@ -10,14 +10,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cluster.copies import Copies
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.holder import Holder
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.data._tier_kernels import PUT_OFF
 from dpu_agent.data.deferred import DeferredCommand, Execute
+from dpu_agent.data.worker import WorkerDeadError
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.node import WAYS, Way
 from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
@@ -30,45 +31,68 @@ _AWAIT_WRITER_NS = 50 * MS
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks, holder: Holder, most_wanted_keys: int) -> None:
-        self._holder = holder
-        self._edge, self._own, self._most_wanted_keys = edge, own, most_wanted_keys
+    def __init__(self, edge: Edge, own: OwnBlocks, holder: Holder, copies: Copies) -> None:
+        self._edge, self._own, self._holder, self._copies = edge, own, holder, copies
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_bytes = 0
 
     def take(self, command: DeferredCommand, execute: Execute) -> None:
         """Begin with a command that a lane has deferred."""
-        self._edge.spawn(self._run(command, execute))
+        if command.opcode in (Opcode.MATCH, Opcode.EXIST) or (
+            command.opcode is Opcode.RETRIEVE and command.may_want
+        ):
+            self._look_up(command, execute)
+        else:
+            self._edge.spawn(self._run(command, execute))
+
+    def _look_up(self, command: DeferredCommand, execute: Execute) -> None:
+        """Ask the homes of the missing keys. A task would take as long as that round trip."""
+        asked = np.flatnonzero(self._own.exist(command.keys) != OK)
+        elsewhere = np.full(len(command.keys), NOT_FOUND, np.uint8)
+        way = Search.name_holders if command.opcode is Opcode.RETRIEVE else Search.exist
+
+        def done(search: Search) -> None:
+            holders = None
+            if way is Search.name_holders:
+                # A block that is evicted here meanwhile must be searched, and not be a miss.
+                holders = np.full(len(elsewhere), self._edge.node.mail.boot, np.uint64)
+                holders[asked] = 0
+                for boot, positions in search.holders.items():
+                    holders[asked[positions]] = boot
+            elsewhere[asked] = search.statuses
+            with contextlib.suppress(WorkerDeadError):
+                execute(command, elsewhere, holders)
+
+        self._edge.node.search(way, command.keys[asked], command.owner, done, time.monotonic_ns())
+        self._edge.flush()
 
     async def _run(self, command: DeferredCommand, execute: Execute) -> None:
-        elsewhere, holder = np.full(len(command.keys), NOT_FOUND, np.uint8), 0
+        elsewhere = np.full(len(command.keys), NOT_FOUND, np.uint8)
         with contextlib.ExitStack() as pins:
             try:
                 if command.opcode is Opcode.RETRIEVE:
-                    holder = await self._gather(command, pins, elsewhere)
+                    await self._gather(command, pins, elsewhere)
                 elif command.opcode is Opcode.DELETE:
                     elsewhere = await self._delete(command.keys)
                 else:
-                    asked = self._own.exist(command.keys) != OK
-                    search = await self._edge.search(WAYS[command.opcode], command.keys[asked])
-                    elsewhere[asked] = search.statuses
+                    stored = command.keys, command.owner, command.buffer_bytes
+                    elsewhere[await self._copies.keep(*stored)] = OK
             finally:
                 unpin = pins.pop_all()
-                execute(command, elsewhere, holder).add_done_callback(lambda _: unpin.close())
+                execute(command, elsewhere, None).add_done_callback(lambda _: unpin.close())
 
     async def _delete(self, keys: KeyArray) -> Statuses:
         """Delete here first, so that no member copies a block while the others are searched."""
         here = await self._holder.delete(keys)
-        statuses = (await self._edge.search(WAYS[Opcode.DELETE], keys)).statuses
+        statuses = (await self._edge.search(Search.delete, keys)).statuses
         return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 
     async def _gather(
         self, command: DeferredCommand, pins: contextlib.ExitStack, statuses: Statuses
-    ) -> int:
+    ) -> None:
         """Fetch and pin a piece of a RETRIEVE; a block that is evicted before its pin comes again.
 
         Mark the keys for a later piece as PUT_OFF, and those without room in time as NO_SPACE.
-        Return 0, or the boot number of the holder from which the lane is to want the blocks.
         """
         deadline = command.arrived_at + self._edge.node.settings.call_timeout_ms * MS
         store = self._own.store
@@ -80,10 +104,9 @@ class Commands:
         while self._is_crowded(len(piece) * room) and time.monotonic_ns() < deadline:
             await asyncio.sleep(_LOOK_AGAIN_S)
         self._wanted_bytes += len(piece) * room
-        holder, may_want, fetch_at = 0, command.may_want and len(piece) == len(statuses), 0
-        lacks_room = time.monotonic_ns() >= deadline
+        fetch_at, lacks_room = 0, time.monotonic_ns() >= deadline
         try:
-            while not holder and len(keys := pins.enter_context(self._own.kept(keys))):
+            while len(keys := pins.enter_context(self._own.kept(keys))):
                 has_some = lacks_room and (self._own.exist(piece) == OK).any()
                 if has_some or time.monotonic_ns() >= deadline:
                     if lacks_room:
@@ -93,15 +116,12 @@ class Commands:
                 if time.monotonic_ns() < fetch_at:
                     await asyncio.sleep(_LOOK_AGAIN_S)
                     continue
-                may_want = may_want and len(keys) <= self._most_wanted_keys
-                way = Search.retrieve_or_want if may_want else Search.retrieve
-                keys, search = await self._fetch(way, keys, command, deadline)
-                holder, may_want, lacks_room = search.want_from, False, bool(search.without_room)
+                keys, search = await self._fetch(keys, command, deadline)
+                lacks_room = bool(search.without_room)
                 if search.unmoved or lacks_room:
                     fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
             if not lacks_room and time.monotonic_ns() + MS >= deadline:  # timers may be early
                 statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
-            return holder
         finally:
             self._wanted_bytes -= len(piece) * room
 
@@ -112,7 +132,7 @@ class Commands:
         return available - self._wanted_bytes < min(nbytes, store.shape.capacity_bytes // 2)
 
     async def _fetch(
-        self, way: Way, keys: KeyArray, command: DeferredCommand, deadline: int
+        self, keys: KeyArray, command: DeferredCommand, deadline: int
     ) -> tuple[KeyArray, Search]:
         """Fetch each block once, however many commands need it.
 
@@ -126,7 +146,7 @@ class Commands:
         self._fetching.update(dict.fromkeys(own, fetched))
         try:
             search = await self._edge.search(
-                way, keys[rows], command.owner, deadline, command.buffer_bytes
+                Search.retrieve, keys[rows], command.owner, deadline, command.buffer_bytes
             )
             came[rows] = search.statuses == OK
             came[[rows[position] for position in search.without_room]] = True

@@ -17,6 +17,7 @@ from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.node import Node, Way
 from kvlane.cluster.requests import MemberRequest
+from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError
@@ -27,6 +28,8 @@ _BURST_DATAGRAMS = 64
 _LARGEST_DATAGRAM_BYTES = 65536
 _WARN_EVERY_S = 30.0
 _PINGS = 10
+_IDLE_S, _MOST_IDLE = TCP_TIMEOUT_S / 2, 8
+"""A connection is used again within this time; each member gets so many idle ones at most."""
 _CALLER_LASTS_S = 15.0
 """The trouble with an agent that calls this one ends when it has not called for so long."""
 _log = logging.getLogger(__name__)
@@ -58,6 +61,8 @@ class Edge:
         self._warn_at_s: dict[str, float] = {}
         self._server: asyncio.Server | None = None
         self._pings: dict[int, asyncio.Event] = {}
+        self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
+        self.before_flush: Callable[[], None] = lambda: None
         self.troubles = Troubles()
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
         """Is told the answer of each exchange, and None for a failed exchange or transfer."""
@@ -75,8 +80,11 @@ class Edge:
 
     async def stop(self) -> None:
         """Leave the cluster, and end all tasks."""
-        self.node.membership.leave(time.monotonic_ns())
+        self.node.membership.leave(time.monotonic_ns(), for_good=self.node.journal.has_left)
         self.flush()
+        for address, channels in list(self._idle.items()):
+            for channel in list(channels):
+                self._wake(address, channel).close()
         server, self._server = self._server, None
         if server is not None:
             server.close()
@@ -108,6 +116,7 @@ class Edge:
         node, now = self.node, time.monotonic_ns()
         if self._server is None:
             return
+        self.before_flush()
         for address, datagram in node.take_datagrams(now):
             with contextlib.suppress(OSError, ConfigError):  # the protocol repairs a loss
                 self._sockets.udp.sendto(datagram, _parsed(address))
@@ -146,6 +155,45 @@ class Edge:
             channel.send(packet)
             return await channel.receive()
 
+    async def ask_again(self, address: str, packet: Packet) -> Packet:
+        """Do as ``ask``, but over a connection that has just served, if there is one.
+
+        The packet may arrive twice, since the other end may have closed that connection.
+        """
+        while True:
+            idle = next(reversed(self._idle.get(address, {})), None)
+            channel = self._wake(address, idle) if idle else await self.connect(address)
+            with contextlib.ExitStack() as undo:
+                undo.callback(channel.close)
+                try:
+                    channel.send(packet)
+                    answer = await channel.receive()
+                except PEER_ERRORS:
+                    if idle:
+                        continue
+                    raise
+                if len(channels := self._idle.setdefault(address, {})) < _MOST_IDLE:
+                    undo.pop_all()
+                    channels[channel] = self._loop.call_later(
+                        _IDLE_S, self._end_idle, address, channel
+                    )
+                return answer
+
+    def _wake(self, address: str, channel: Channel) -> Channel:
+        self._idle[address].pop(channel).cancel()
+        if not self._idle[address]:
+            del self._idle[address]
+        return channel
+
+    def _end_idle(self, address: str, channel: Channel) -> None:
+        self._wake(address, channel).close()
+
+    async def meet(self, packet: Packet) -> Rumor | None:
+        """Return a packet's sender, after an exchange with it if it is not known as present."""
+        if packet.boot not in self.node.roster.by_boot:
+            await self.exchange(packet.sender)
+        return self.node.roster.by_boot.get(packet.boot)
+
     async def exchange(self, address: str) -> bool:
         """Exchange all members with another agent; False when it does not answer."""
         try:
@@ -153,10 +201,13 @@ class Edge:
             answer = await asyncio.wait_for(asked, TCP_TIMEOUT_S)
         except PEER_ERRORS as error:
             self.on_contact(address, None)
+            if isinstance(error, ConnectionRefusedError):
+                self.node.note_refusal(address, time.monotonic_ns())
+                self.flush()
             if not self.node.roster.peers:
                 self.warn(
                     "no member answers at %s (%s); check cluster.seeds and cluster.key_file, "
-                    "and that all members or none have TLS",
+                    "the cluster's name, and that all members or none have TLS",
                     address,
                     reason_of(error),
                 )
@@ -268,10 +319,11 @@ class Edge:
             if self.is_twin(packet):
                 self.note_twin(f"an agent that calls from {sender[0] if sender else 'elsewhere'}")
             handler = self.handlers.get(packet.WhichOneof("body"))
-            if handler is not None and packet.receiver in (0, self.node.mail.boot):
+            while handler is not None and packet.receiver in (0, self.node.mail.boot):
                 await handler(packet, channel)
-                # The other side closes first, when it has the whole answer.
-                await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
+                # The other side closes first, when it has the whole answer, or asks again.
+                packet = await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
+                handler = self.handlers.get("offer") if packet.HasField("offer") else None
         except ProtocolError as error:
             self._refuse(sender, error)
         except PEER_ERRORS as error:

@@ -1,4 +1,4 @@
-"""Read one key of etcd, with TLS and a password if they are set.
+"""Reach etcd and read the settings there, with TLS and a password if they are set.
 
 aetcd's client has no TLS, so only its generated stubs are used. No error names the password.
 """
@@ -21,11 +21,12 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from dpu_agent.cluster_config import ClusterConfig
 from kvlane.errors import AgentUnreachableError, ConfigError
 
-_TIMEOUT_S = 2
+TIMEOUT_S = 2
 _LOGIN_TIMEOUT_S = 10
 """etcd hashes the password, which is slow on purpose."""
 _MOST_FILE_BYTES = 1 << 20
-_DIRECT = [("grpc.enable_http_proxy", 0)]
+_DIRECT = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+"""A new channel does not wait out the backoff of an earlier one."""
 _OUT_OF_REACH = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -42,6 +43,14 @@ def require_etcd_client(config: ClusterConfig) -> None:
     _read_access(config)
 
 
+async def open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:
+    """Return a channel to one server, and the present password."""
+    access = await asyncio.to_thread(_read_access, config)
+    if access.tls is None:
+        return grpc.aio.insecure_channel(address, _DIRECT), access.password
+    return grpc.aio.secure_channel(address, access.tls, _DIRECT), access.password
+
+
 async def poll(
     config: ClusterConfig, address: str, every_s: float
 ) -> AsyncGenerator[tuple[int, bytes], None]:
@@ -51,22 +60,18 @@ async def poll(
     """
     from aetcd import rpc
 
-    access = await asyncio.to_thread(_read_access, config)
-    if access.tls is None:
-        channel = grpc.aio.insecure_channel(address, _DIRECT)
-    else:
-        channel = grpc.aio.secure_channel(address, access.tls, _DIRECT)
+    channel, password = await open_channel(config, address)
     read, request = rpc.KVStub(channel).Range, rpc.RangeRequest(key=config.etcd_key.encode())
     try:
-        token = await _log_in(channel, config.etcd_user, access.password)
+        token = await log_in(channel, config.etcd_user, password)
         while True:
             try:
-                answer = await read(request, timeout=_TIMEOUT_S, metadata=token)
+                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
             except grpc.aio.AioRpcError as error:
                 if error.code() in _OUT_OF_REACH or not config.etcd_user:
                     raise
-                token = await _log_in(channel, config.etcd_user, access.password)  # it may expire
-                answer = await read(request, timeout=_TIMEOUT_S, metadata=token)
+                token = await log_in(channel, config.etcd_user, password)  # it may expire
+                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
             yield next(((each.mod_revision, each.value) for each in answer.kvs), (0, b""))
             await asyncio.sleep(every_s)
     except grpc.aio.AioRpcError as error:
@@ -75,7 +80,7 @@ async def poll(
         await channel.close(None)
 
 
-async def _log_in(channel: Any, user: str, password: str) -> list[tuple[str, str]]:
+async def log_in(channel: Any, user: str, password: str) -> list[tuple[str, str]]:
     """The metadata of later calls."""
     from aetcd import rpc
 

@@ -94,7 +94,6 @@ class Fetcher:
         """Let wants use a session. Call this after the first answer, when both ends are ready."""
         lane = self._lane
         self._routes.open.add(session.key)
-        self._routes.refresh()
         lane.worker.call(partial(lane.server.open_route, session.session_id, session.key[0]))
 
     def note_failure(self, session_id: int, reason: str) -> None:

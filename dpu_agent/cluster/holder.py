@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cluster.announcer import BlockAnnouncer
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import IDLE_S
 from dpu_agent.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.cluster.sender import MOST_SESSIONS, Sender
 from dpu_agent.cluster.sockets import Channel
-from dpu_agent.data.worker import DataWorker
+from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of
-from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
+from kvlane.cluster.v1.gossip_pb2 import Attach, Deletion, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
 
@@ -29,7 +31,17 @@ _LOOK_AGAIN_S = 0.001
 class Holder:
     """A peer session lives as long as its TCP connection, and no pin outlasts a call's time."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks, sender: Sender, worker: DataWorker) -> None:
+    def __init__(
+        self,
+        edge: Edge,
+        own: OwnBlocks,
+        sender: Sender,
+        worker: DataWorker,
+        announcer: BlockAnnouncer,
+    ) -> None:
+        self._announcer = announcer
+        self.note: Callable[[Deletion], Awaitable[bool]] | None = None
+        """Notes a deletion for members that are away, and says whether they will ask here."""
         self._edge, self._own, self._sender, self._worker = edge, own, sender, worker
         self._channels: dict[int, Channel] = {}
         """The sessions' connections, in the order of their last use."""
@@ -37,6 +49,17 @@ class Holder:
         edge.handlers |= {"attach": self._on_attach, "remove": self._on_remove}
         loop = asyncio.get_running_loop()
         sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
+        if len(own.stores) > 1:
+            sender.promote_by(self._promote)
+
+    def _promote(self, keys: KeyArray, answer: Callable[[], None]) -> None:
+        def send(release: Callable[[], None]) -> None:
+            try:
+                self._worker.call(answer).add_done_callback(lambda _: release())
+            except WorkerDeadError:
+                release()
+
+        self._own.promote(keys, send)
 
     def _close_channel(self, number: int) -> None:
         if number in self._channels:
@@ -55,11 +78,17 @@ class Holder:
             if not await asyncio.wrap_future(self._worker.call(is_sending)):
                 break
             await asyncio.sleep(_LOOK_AGAIN_S)
+        await self._announcer.withdraw(keys)
         return statuses
 
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:
-        statuses = await self.delete(rows_of(packet.remove))
-        channel.send(Packet(found=statuses.tobytes()))
+        answer = Packet(found=b"")
+        if packet.remove:
+            answer.found = (await self.delete(rows_of(packet.remove))).tobytes()
+        if packet.HasField("deletion") and self.note is not None:
+            packet.deletion.keys = packet.remove
+            answer.has_custody = await self.note(packet.deletion)
+        channel.send(answer)
 
     async def _on_attach(self, _packet: Packet, channel: Channel) -> None:
         number, room = self._sender.new_number(), asyncio.Semaphore(SEARCH_FETCHES)
@@ -91,7 +120,8 @@ class Holder:
         sender = self._sender
         endpoint, slots = await asyncio.wrap_future(self._worker.call(partial(sender.open, number)))
         region = MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey)
-        ours = Attach(endpoint=endpoint_message(endpoint), region=region, takes_wants=True)
+        ours = Attach(endpoint=endpoint_message(endpoint), region=region)
+        ours.takes_wants = not self._edge.node.roster.me.member.withholds
         channel.send(Packet(attach=ours))
         theirs = (await channel.receive()).attach
         remote = endpoint_from_message(theirs.endpoint)
@@ -115,6 +145,8 @@ class Holder:
     async def _send(self, number: int, keys: KeyArray) -> Statuses | None:
         """Send blocks in pieces, and return their statuses; None when the session has ended."""
         statuses, is_left = np.full(len(keys), NOT_FOUND, np.uint8), np.ones(len(keys), np.bool_)
+        if self._edge.node.roster.me.member.withholds:
+            return statuses
         async for rows, slots in self._own.pinned_pieces(keys):
             if (stored := await self._store(number, keys[rows], slots)) is None:
                 return None

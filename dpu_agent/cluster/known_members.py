@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_files import write_durably
+from dpu_agent.tiers.nvme import readable_directories
 from kvlane.cluster.roster import LEFT, Roster, rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.errors import StorageError
@@ -24,7 +25,7 @@ class KnownMembers:
 
     def __init__(self, config: AgentConfig) -> None:
         """Read the files, or raise ``StorageError``."""
-        folders = [*config.nvme.directories.split(":"), config.state.directory]
+        folders = [*readable_directories(config.nvme).split(":"), config.state.directory]
         self._paths = [Path(folder, _NAME) for folder in folders if folder]
         self.rumors = [rumor for path in self._paths for rumor in _read(path)]
         """The noted members as away, in an incarnation that any word of them outranks."""

@@ -8,20 +8,26 @@ import re
 import secrets
 import time
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 from random import Random, SystemRandom
 
-import numpy as np
-
 from dpu_agent.agent import Agent
+from dpu_agent.cluster.advisor import Advisor
+from dpu_agent.cluster.announcer import BlockAnnouncer
 from dpu_agent.cluster.checkup import Checkup
 from dpu_agent.cluster.commands import Commands
+from dpu_agent.cluster.conversations import ConversationMembers
+from dpu_agent.cluster.copies import Copies
+from dpu_agent.cluster.deletions import Deletions
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.fetcher import DEPTH, Fetcher
 from dpu_agent.cluster.handover import HandedOver, Handover
 from dpu_agent.cluster.holder import Holder
+from dpu_agent.cluster.journal_file import JournalFile
 from dpu_agent.cluster.known_members import KnownMembers
 from dpu_agent.cluster.live_settings import LiveSettings
+from dpu_agent.cluster.offers import Offers, OfferTerms
 from dpu_agent.cluster.opening import Resources, fetched_into
 from dpu_agent.cluster.own_blocks import OwnBlocks
 from dpu_agent.cluster.path_check import PathCheck
@@ -30,6 +36,7 @@ from dpu_agent.cluster.routes import Routes
 from dpu_agent.cluster.sender import Sender
 from dpu_agent.cluster.sockets import Secure, endpoint_text
 from dpu_agent.config import AgentConfig, SessionsConfig
+from dpu_agent.conversations.keeper import Keeper
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
@@ -39,21 +46,22 @@ from dpu_agent.open_tiers import OpenedTiers
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
 from dpu_agent.tenants.sources import Sources
-from kvlane.capsule import KeyArray
+from dpu_agent.tiers.nvme import readable_directories
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
 from kvlane.cluster.node import Node
+from kvlane.cluster.placement import rows_of
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
 from kvlane.cluster.timing import TIMINGS
-from kvlane.cluster.v1.gossip_pb2 import Member, Packet
-from kvlane.errors import CapacityError, ConfigError
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
+from kvlane.errors import CapacityError, ConfigError, StorageError
 
-_LOOK_EVERY_S = 0.02
-_REST_FACTOR = 4
-"""After a look at the stores the member rests so many times as long, up to a second."""
-_PUBLISHED_AT_ONCE = 4096
 _FIRST_JOIN_S = 1.0
+_HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
+_TOLD_OF_A_DRAIN = 16
+_ABORTED = int(KeyStatus.ABORTED)
 _MOST_NAMED = 8
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
 _log = logging.getLogger(__name__)
@@ -77,23 +85,46 @@ class ClusterMember:
         tiers: OpenedTiers,
         sources: Sources,
         agent: Agent,
+        keeper: Keeper,
     ) -> None:
         self._config, self._agent, self._host = config, agent, resources.sockets.host
-        self._loop = asyncio.get_running_loop()
-        blocks, cluster = tiers.ports[0], config.cluster
-        self.own = OwnBlocks(blocks, tiers.lower)
-        self.node = self._new_node(resources)
-        self.node.on_change, self.node.may_return = self._note_member, self.own.may_return
+        self._loop, self._keeper = asyncio.get_running_loop(), keeper
+        cluster, files = config.cluster, tiers.lower and tiers.lower.nvme
+        self.own = own = OwnBlocks(tiers.ports[0], tiers.lower)
+        file = JournalFile(files.directories, own.files_id) if files else None
+        saved = file.read(readable_directories(config.nvme).split(":")) if file else []
+        self.node = node = self._new_node(resources, saved)
+        node.on_change, node.may_return, node.keeps = self._note_member, own.may_return, own.keeps
         self._known = KnownMembers(config)
-        self.node.roster.hear(self._known.rumors, time.monotonic_ns())
-        agent.conditions.sources.append(self._away)
-        self.edge = Edge(self.node, resources.sockets, self._transfer, _secure_of(agent.guard))
-        self._sending_nic, protects = resources.sending, config.security.requires_psp()
-        self._settings = LiveSettings(cluster, self.edge, config.tenant_table(), self.own.stores)
+        node.roster.hear(self._known.rumors, time.monotonic_ns())
+        self.edge = edge = Edge(node, resources.sockets, self._transfer, _secure_of(agent.guard))
+        self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores)
+        self._announcer = announcer = BlockAnnouncer(edge, own)
+        self._open_data_path(resources, tiers)
+        offers = Offers(edge, own, self._fetcher, sources, agent.purge)
+        self._copies = Copies(edge, own, offers, announcer)
+        self._handover = Handover(edge, own, offers, self._copies, announcer)
+        self.deletions = Deletions(edge, file, self._apply, self._drop_all)
+        self._holder.note = self.deletions.note
+        self._conversations = ConversationMembers(cluster, edge, keeper, self._fetcher, sources)
+        keeper.members = self._conversations
+        self._purges = Purges(edge, agent.purge)
+        self._commands = Commands(edge, own, self._holder, self._copies)
+        path = PathCheck(self._lane, protects=config.security.requires_psp())
+        self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
+        self.advisor = Advisor(node, agent.load, self._kept_bytes)
+        self.count_sessions = agent.load.count_sessions
+        agent.conditions.sources += self._away, self._checkup.causes
+        agent.conditions.sources += self.deletions.causes, self._copies.causes
+        agent.count_members = self._count_members
+
+    def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
+        blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions
+        self._sending_nic, protects = resources.sending, self._config.security.requires_psp()
         self._sender = sender = Sender(resources.sending, blocks, protects=protects)
         self._lane = Lane(
             fetched_into(blocks, resources.fetching),
-            SessionsConfig(cluster.max_peer_sessions, DEPTH),
+            SessionsConfig(most, DEPTH),
             boot_id=agent.boot_id,
             spin_ns=0,
             on_failure=self._note_failure,
@@ -101,23 +132,13 @@ class ClusterMember:
             tier=tiers.lower.new_lane() if tiers.lower else None,
         )
         self._sending = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
+        self._holder = Holder(self.edge, self.own, sender, self._sending, self._announcer)
         self._sending.start()
-        self._holder = Holder(self.edge, self.own, sender, self._sending)
-        most = cluster.max_peer_sessions
-        self._routes = Routes(self.node, WantBoard(most))
+        self._routes = Routes(self.node, WantBoard(most), blocks.store.shape.capacity_bytes)
+        self.edge.before_flush = lambda: self._routes.follow(time.monotonic_ns())
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
-        self._handover = Handover(self.edge, self.own, self._fetcher, sources, agent.purge)
-        self._purges = Purges(self.edge, agent.purge)
-        most_keys = int(self._routes.board.record["most_keys"])
-        self._commands = Commands(self.edge, self.own, self._holder, most_keys)
-        path = PathCheck(self._lane, protects=protects)
-        self._checkup = Checkup(self.edge, path, cluster.seeds, TIMINGS[cluster.network])
-        agent.conditions.sources.append(self._checkup.causes)
-        agent.count_members = self._count_members
-        self._publishing = asyncio.Lock()
-        self._looked_at = time.monotonic_ns()
 
-    def _new_node(self, resources: Resources) -> Node:
+    def _new_node(self, resources: Resources, saved: Sequence[Journal]) -> Node:
         cluster, events = self._config.cluster, self._config.events
         me = Member(
             address=endpoint_text(self._host, resources.sockets.tcp.getsockname()[1]),
@@ -130,12 +151,14 @@ class ClusterMember:
             events_replay=self._reachable(events.replay_endpoint),
             started_ms=resources.started_ms,
             files_id=self.own.files_id,
+            keeps_conversations=True,
+            learns_deletions=True,
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         ring, timing = KeyRing(resources.secrets, SystemRandom()), TIMINGS[cluster.network]
-        rng = Random(secrets.randbits(128))
-        return Node(me, ring, timing, cluster.seeds, self.own.exist, rng, time.monotonic_ns())
+        parts = ring, timing, cluster.seeds, self.own.exist, Random(secrets.randbits(128))
+        return Node(me, *parts, time.monotonic_ns(), cluster=cluster.name, saved=saved)
 
     def _reachable(self, endpoint: str) -> str:
         """An endpoint with the advertised host in the place of a wildcard."""
@@ -150,35 +173,66 @@ class ClusterMember:
         lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
         await self._agent.defer_to(self._defer, board)
         for work in (
-            self._keep_publishing,
-            self._routes.follow,
+            self._announcer.keep_announcing,
+            self.advisor.keep_advising,
             self._checkup.keep_checking,
             self._settings.follow_key_file,
             self._settings.follow_etcd,
+            self._conversations.keep_comparing,
         ):
             edge.spawn(work())
         edge.spawn(self._known.follow(self.node.roster))
+        edge.spawn(self.deletions.keep_learning(self._conversations.compare_first))
+        repair = self._conversations.copies.repair
+        edge.spawn(self._copies.keep_repairing(lambda: self.deletions.is_settled, repair))
         edge.spawn(follow_rejections(self._agent.guard, self._packet_counters))
         _log.info("member %s of a cluster", self.node.mail.address)
         if joins := [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]:
             await asyncio.wait(joins, timeout=_FIRST_JOIN_S)
+        if not self.deletions.serves.is_set():
+            await asyncio.wait([edge.spawn(self.deletions.serves.wait())], timeout=_FIRST_JOIN_S)
 
     async def stop(self) -> None:
         """Leave the cluster; the agent's tiers must still be open."""
         await self.edge.stop()
+        self.node.follow_journal(time.monotonic_ns())
+        await self.deletions.save()
         await asyncio.to_thread(self._sending.stop)
         await asyncio.to_thread(self._lane.stop)
         self.own.close()
 
-    async def hand_over(self, *, may_evict: bool = True) -> HandedOver:
-        """Give directory entries and blocks to others."""
+    async def hand_over(self, *, may_evict: bool = True, leaves: bool = False) -> HandedOver:
+        """Give directory entries, conversations and blocks to others.
+
+        A member that ``leaves`` first lets its hosts move. If nothing that must be kept is left, it
+        is not awaited after its stop, and drops its blocks at its next start.
+        """
         self.node.drain(time.monotonic_ns())
+        self.node.follow_journal(time.monotonic_ns())
+        await self.deletions.save()
+        # Gossip may be slower than the handover, and an heir awaits this member until it knows.
+        self.node.mail.exchanges += self.node.roster.peers[:_TOLD_OF_A_DRAIN]
         self.edge.flush()
-        return await self._handover.hand_over_all(self._publish, may_evict=may_evict)
+        until_s = self._loop.time() + _HOSTS_MOVE_S * leaves
+        while self.count_sessions() and self._loop.time() < until_s:
+            await asyncio.sleep(_LOOK_FOR_HOSTS_S)
+        if leaves:
+            await self._agent.end_sessions("the agent leaves its cluster")
+        handed = await self._conversations.hand_over_all()
+        terms = OfferTerms(may_evict, spares_persistent=leaves)
+        counts = await self._handover.hand_over_all(terms)
+        counts.conversations = handed
+        counts.left_conversations = (await self._keeper.figures())["kept"]
+        if leaves and not (counts.left_persistent or counts.left_conversations):
+            self.node.journal.has_left = True
+            await self.deletions.save()
+        return counts
 
     def require_heir(self) -> None:
         """Raise ``CapacityError`` if this agent has blocks, and no member could take them."""
         roster = self.node.roster
+        if roster.me.member.withholds:
+            raise ConfigError("this agent withholds its blocks; see `kvlane status` for the remedy")
         has_heir = any(not roster.members[each].member.draining for each in roster.peers)
         if not has_heir and any(store.stats().blocks for store in self.own.stores):
             raise CapacityError(
@@ -188,6 +242,8 @@ class ClusterMember:
 
     def cancel_drain(self) -> None:
         """Take directory entries and blocks again."""
+        self.node.journal.has_left = False
+        self.deletions.changed.set()
         if self.node.roster.me.member.draining:
             self.node.drain(time.monotonic_ns(), draining=False)
             self.edge.flush()
@@ -199,7 +255,6 @@ class ClusterMember:
     async def figures(self) -> dict[str, float]:
         """Counters and gauges, by the names in ``dpu_agent.metrics.cluster_catalogue``."""
         node, now = self.node, time.monotonic_ns()
-        is_behind = self.own.has_changed or self._publishing.locked()
         return {
             **dict.fromkeys(FIGURES, 0),
             **(node.mail.counts + self._want_counts()),
@@ -209,10 +264,12 @@ class ClusterMember:
             "directory_entries": len(node.directory.table),
             "directory_bytes": node.directory.table.nbytes + node.publisher.held.nbytes,
             "directory_replicas": node.around().placement.replicas,
-            "lag_seconds": max(
-                node.publisher.lag_ns(now), now - self._looked_at if is_behind else 0
-            )
-            / SECOND,
+            "lag_seconds": self._announcer.lag_ns(now) / SECOND,
+            "lacking_copies": node.repairs.lacking,
+            "repairing": int(self._copies.is_repairing),
+            "noted_deletions": len(node.journal),
+            "withholding": int(node.roster.me.member.withholds),
+            "recommended_members": self.advisor.advice.members,
             "keys": len(node.mail.ring),
             "key_epoch": node.mail.ring.epoch,
             "settings_revision": self._settings.revision,
@@ -228,6 +285,8 @@ class ClusterMember:
         return Counter(
             wants_total=int(board["sent_wants"]),
             fetched_blocks_total=int(board["fetched_blocks"]),
+            hits_total=int(board["hits"]),
+            misses_total=int(board["misses"]),
             sent_blocks_total=self._sender.wanted_blocks,
         )
 
@@ -261,32 +320,36 @@ class ClusterMember:
         if not (away := self.node.roster.away()):
             return {}
         named = ", ".join(away[:_MOST_NAMED]) + ", ..." * (len(away) > _MOST_NAMED)
-        return {"member_away": f"{named} may return with blocks, so each DELETE answers ABORTED"}
+        effect = "deletions are noted for that"
+        if not self.node.confirms_deletions():
+            effect = "each DELETE answers ABORTED"
+        return {"member_away": f"{named} may return with blocks, so {effect}"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
         self._known.changed.set()
+        self.deletions.changed.set()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
             self._checkup.doubt(new.address)
-        is_new = (old is None or old.boot != new.boot) and new.state < DEAD
+        has_changed = old is None or (old.boot, old.state) != (new.boot, new.state)
+        if new.state < DEAD and (has_changed or (old is not None and old.member.withholds)):
+            self._conversations.uncompared.add(new.address)
+        is_new = old is None or old.boot != new.boot or old.member.withholds
+        is_new &= new.state < DEAD and not new.member.withholds
         if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
             self._handover.welcome(new)
 
-    async def _keep_publishing(self) -> None:
-        while True:
-            begin_s = self._loop.time()
-            await self._publish()
-            rest_s = min(_REST_FACTOR * (self._loop.time() - begin_s), 1.0)
-            await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
+    async def _apply(self, deletion: Deletion) -> None:
+        """Carry out a deletion that this member has missed."""
+        if deletion.keys and _ABORTED in await self._holder.delete(rows_of(deletion.keys)):
+            raise StorageError("the files take no deletion; see the conditions")
+        await self._conversations.copies.remove(deletion.conversations)
 
-    async def _publish(self) -> None:
-        async with self._publishing:
-            self._looked_at = time.monotonic_ns()
-            for changes in await self.own.changes():
-                stored, removed = changes.stored.view(np.uint8), changes.removed.view(np.uint8)
-                for start in range(0, max(len(stored), len(removed)), _PUBLISHED_AT_ONCE):
-                    part = slice(start, start + _PUBLISHED_AT_ONCE)
-                    self.node.publish(stored[part], removed[part], time.monotonic_ns())
-                    self.edge.flush()
-                    await asyncio.sleep(0)
+    async def _drop_all(self) -> int:
+        count = await self.own.delete_all()  # first, since conversations collect theirs
+        await self._conversations.copies.remove_all()
+        return count
+
+    async def _kept_bytes(self) -> int:
+        return await self.own.persistent_bytes() + self._keeper.ledger.holds.nbytes

@@ -15,8 +15,12 @@ from dpu_agent.tiers.access import NOT_FOUND as NOT_FOUND
 from dpu_agent.tiers.access import OK as OK
 from dpu_agent.tiers.access import TierAccess
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.lower_tiers import LowerTiers
-from kvlane.capsule import KeyArray
+from dpu_agent.tiers.lower_tiers import LowerTiers, published_keys
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.errors import StorageError
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+
+_MOST_PERSISTENT = 0.9
 
 
 class OwnBlocks(TierAccess):
@@ -36,6 +40,31 @@ class OwnBlocks(TierAccess):
         lowest = self.stores[-1]
         held_back = lowest.shape.capacity_bytes // 2 if self._files else 0
         return min(max(0, lowest.free_bytes - held_back) // self.usual_bytes, lowest.free_slots)
+
+    async def persistent_bytes(self) -> int:
+        """The bytes of the persistent blocks."""
+        return await asyncio.to_thread(self._files.persistent_bytes) if self._files else 0
+
+    async def spare_persistent_blocks(self) -> int:
+        """The number of further persistent blocks that displace none of the present ones."""
+        room = int(_MOST_PERSISTENT * self._files.usable_bytes()) if self._files else 0
+        return max(0, room - await self.persistent_bytes()) // self.usual_bytes
+
+    def keeps(self, keys: KeyArray) -> Mask:
+        """True for each block that the files have as persistent, and can read."""
+        return self.may_be_persistent(keys) & self.is_in_files(keys)
+
+    async def delete_all(self) -> int:
+        """Delete and count all blocks, or raise ``StorageError``."""
+        count = 0
+        for store in self.stores:
+            keys = published_keys(store)
+            for first in range(0, len(keys), MAX_KEYS_PER_CAPSULE):
+                statuses = await self.delete(keys[first : first + MAX_KEYS_PER_CAPSULE])
+                if (statuses == KeyStatus.ABORTED).any():
+                    raise StorageError("the files take no deletion; see the conditions")
+                count += int(np.count_nonzero(statuses == OK))
+        return count
 
     @property
     def usual_bytes(self) -> int:

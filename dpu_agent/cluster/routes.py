@@ -2,45 +2,47 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import numpy as np
 
 from dpu_agent.data._want_kernels import use_directory
 from dpu_agent.data.wants import WantBoard
-from kvlane.cluster.limits import FETCH_BYTES, MS, WANT_KEYS
+from kvlane.cluster.limits import MS
 from kvlane.cluster.node import Node
 
-_REFRESH_S = 0.1
+_REFRESH_NS = 100 * MS
+_ROUNDS_IN_MEMORY = 4
 
 
 class Routes:
-    """The board's updater, on the member's loop. A stale board costs a want in vain."""
+    """The board's updater. Distances may be stale for a moment, and the holders never."""
 
-    def __init__(self, node: Node, board: WantBoard) -> None:
+    def __init__(self, node: Node, board: WantBoard, capacity_bytes: int) -> None:
+        """``capacity_bytes`` is that of the top tier."""
         self._node, self.board = node, board
-        block_bytes = node.roster.me.member.block_bytes
-        board.record["most_keys"] = min(WANT_KEYS, max(FETCH_BYTES // block_bytes, 1))
+        board.record["round_bytes"] = capacity_bytes // _ROUNDS_IN_MEMORY
+        board.record["block_bytes"] = node.roster.me.member.block_bytes
         self.open: set[tuple[int, int]] = set()
         """The holder's boot number and the owner of each route that the fetcher has opened."""
-        node.has_route = lambda boot, owner: (boot, owner) in self.open
-        node.directory.table.on_rebuild = self.refresh
+        self._due_at = 0
+        node.on_placement = node.directory.on_holders = self._outdate
+        node.directory.table.on_rebuild = self._outdate
 
-    async def follow(self) -> None:
-        """Refresh the board while any route is open."""
-        while True:
-            await asyncio.sleep(_REFRESH_S)
-            if self.open or self.board.directory is not None:
-                self.refresh()
+    def _outdate(self) -> None:
+        self._due_at = 0
 
-    def refresh(self) -> None:
-        """Show lanes the present table, holders and time limits."""
+    def follow(self, now: int) -> None:
+        """Show lanes the present table, holders and limits; call this before the node sends."""
+        if now < self._due_at:
+            return
         node, board, around = self._node, self.board, self._node.around()
-        table = node.directory.table
-        words = table.words if around.is_mirror and self.open else None
+        self._due_at, table = now + _REFRESH_NS, node.directory.table
+        words = table.words if around.is_mirror else None
         if words is not None:
             boots, costs = node.directory.costs(node.roster.me, around.distance)
             board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
+            present = node.roster.by_boot.values()
+            board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
+        board.record["copies"] = node.settings.copies
         board.record["stall_ns"] = node.answer_timeout_ns
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
         if words is not board.directory:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +26,7 @@ from dpu_agent.interface import RemoteRegion
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
 from kvlane.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
+from kvlane.limits import KEY_BYTES
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import AccessFlags, WcStatus
@@ -38,6 +40,8 @@ assert MOST_SESSIONS <= 1 << INDEX_BITS
 
 Done = Callable[[NDArray[np.uint8] | None], None]
 """Receives a STORE's statuses, or None when its session has ended."""
+Promote = Callable[[KeyArray, Callable[[], None]], None]
+"""Promotes blocks, and calls a function in the sender's thread while they are in the top tier."""
 
 
 @dataclass(slots=True)
@@ -46,6 +50,7 @@ class _Session:
     index: int
     """The position of its PEER record."""
     qp: QueuePair
+    capsules: NDArray[np.uint8]
     receives: NDArray[np.uint8]
     pins: NDArray[np.int64]
     resources: ExitStack
@@ -59,6 +64,7 @@ class Sender:
         self.overdue_ns = NEVER
         """A session is closed when the other agent takes longer than this to read a want."""
         self.on_closed: Callable[[int], object] = lambda _number: None
+        self._promote: Promote = lambda _keys, answer: answer()
         self._options = QpOptions(_SENDS, RECEIVES, protected=protects)
         self._device, self._arena = device, blocks.pool.arena.buffer
         # Hardware pins every page at each registration, which takes too long for each session.
@@ -81,6 +87,10 @@ class Sender:
         """The number of blocks that other agents have read for wants; any thread may ask."""
         return int(self._record["sent_blocks"][0])
 
+    def promote_by(self, promote: Promote) -> None:
+        """Serve wants from the lower tiers too; call this before the first session."""
+        self._promote, self._record["has_tiers"] = promote, 1
+
     def _register_slots(self) -> MemoryRegion:
         return self._device.register(self._arena, AccessFlags.REMOTE_READ)
 
@@ -98,8 +108,9 @@ class Sender:
             undo.callback(region.close)
             qp = self._device.create_qp(self._cq, self._options)
             undo.callback(qp.close)
-            receives = memory[kernels.RECEIVES_AT :].reshape(RECEIVES, RESPONSE_BYTES)
-            self._sessions[number] = _Session(number, index, qp, receives, pins, undo.pop_all())
+            capsules, receives = np.split(memory, [kernels.RECEIVES_AT])
+            buffers = capsules.reshape(CAPSULES, -1), receives.reshape(RECEIVES, RESPONSE_BYTES)
+            self._sessions[number] = _Session(number, index, qp, *buffers, pins, undo.pop_all())
         peer = self._peers[index]
         peer["qp"], peer["pins"] = qp.handle, pins.ctypes.data
         peer["buffers"], peer["lkey"] = region.addr, region.lkey
@@ -160,8 +171,26 @@ class Sender:
                 self.close(number)
             elif number in self._sessions:
                 self._take_response(self._sessions[number], row, int(completion["byte_len"]))
+        if self._record["has_cold_wants"][0]:
+            self._promote_wanted()
         if self._sessions:
             self._close_overdue()
+
+    def _promote_wanted(self) -> None:
+        self._record["has_cold_wants"], counts = 0, self._peers["cold_keys"]
+        for index, row in np.argwhere(counts).tolist():
+            if (session := self._sessions.get(int(self._peers["number"][index]))) is not None:
+                wanted = session.capsules[SEARCH_FETCHES + row, : counts[index, row] * KEY_BYTES]
+                keys, counts[index, row] = wanted.reshape(-1, KEY_BYTES).copy(), 0
+                self._promote(keys, partial(self._answer_want, session, row, keys))
+
+    def _answer_want(self, session: _Session, row: int, keys: KeyArray) -> None:
+        if session.number in self._sessions:
+            with self._device.hold():
+                want = session.index, row, key_words(keys.copy()), time.monotonic_ns()
+                is_posted = kernels.answer_want(self._sending, *want)
+            if not is_posted:
+                self.close(session.number)
 
     def _close_overdue(self) -> None:
         wanted_at = self._peers["wanted_at"]

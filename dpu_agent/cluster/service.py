@@ -21,7 +21,7 @@ from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
-from kvlane.errors import TransferError
+from kvlane.errors import KvlaneError, TransferError
 from kvlane.limits import KEY_BYTES
 from kvlane.settings.config import render
 
@@ -30,8 +30,17 @@ def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentServ
     """Serve a member's API beside the agent's, and return the service's name."""
     service = ClusterService(member, agent.drain)
     agent.on_cancelled_drain = service.cancel_handovers
+    agent.await_admission = member.deletions.await_admission
+    if not member.deletions.serves.is_set():
+        member.edge.spawn(_withhold(member, agent))
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     return str(messages.DESCRIPTOR.services_by_name["ClusterService"].full_name)
+
+
+async def _withhold(member: ClusterMember, agent: AgentService) -> None:
+    await agent.withhold(True)
+    await member.deletions.serves.wait()
+    await agent.withhold(False)
 
 
 class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
@@ -56,7 +65,33 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             members=[each.member for _, each in sorted(self._node.roster.members.items())],
             figures=await self._member.figures(),
             settings=json.dumps(yaml.safe_load(render(self._node.settings))),
+            name=self._node.mail.cluster,
+            advice=self._member.advisor.advice.reason,
         )
+
+    async def ListMembers(
+        self, request: messages.ListMembersRequest, context: Context
+    ) -> messages.ListMembersResponse:
+        """The members that take sessions."""
+        return self._member.advisor.contacts()
+
+    async def Admit(
+        self, request: messages.AdmitRequest, context: Context
+    ) -> messages.AdmitResponse:
+        """Keep or drop the withheld blocks; that goes on when the caller goes away."""
+        member = self._member
+
+        async def admit() -> int | KvlaneError:
+            try:
+                return await member.deletions.admit(drops=request.drops)
+            except KvlaneError as error:
+                return error
+
+        async with errors_as_status(context):
+            if isinstance(dropped := await asyncio.shield(member.edge.spawn(admit())), KvlaneError):
+                raise dropped
+        await member.deletions.serves.wait()
+        return messages.AdmitResponse(blocks=dropped or member.own.stores[-1].stats().blocks)
 
     async def Locate(
         self, request: messages.LocateRequest, context: Context
@@ -96,7 +131,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         async with errors_as_status(context):
             self._member.require_heir()
             await self._drain()
-            self._handovers.add(handover := self._member.edge.spawn(self._member.hand_over()))
+            handing = self._member.hand_over(leaves=request.leaves)
+            self._handovers.add(handover := self._member.edge.spawn(handing))
             handover.add_done_callback(self._handovers.discard)
             await asyncio.wait([handover])
             if handover.cancelled():
@@ -107,4 +143,6 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             left_blocks=counts.left,
             left_persistent_blocks=counts.left_persistent,
             sessions=await self._drain(),
+            handed_conversations=counts.conversations,
+            left_conversations=counts.left_conversations,
         )

@@ -12,6 +12,7 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data import _fetch_kernels as fetches
 from dpu_agent.data import _pin_kernels as pins
 from dpu_agent.data import _terms_kernels as terms
 from dpu_agent.data import _tier_kernels as tiers
@@ -26,6 +27,7 @@ from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.wants import board_at
 from kvlane.capsule import HEARTBEAT_KEY, CommandFlags, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.rawmem import bytes_at, copy_elements, words_at
@@ -67,18 +69,18 @@ def _act(  # noqa: PLR0915 - one branch for each action
     """Run one action; return the next input or ``NOTHING``."""
     server, event = server_at(serving.server, 0), NOTHING
     if action == Action.CHECK.value:
-        event = _check(serving, connection, command, now)
+        event = _check(serving, connection, command)
     elif action == Action.ASK_QUOTA.value:
         terms.hold_back(server, connection, command)
     elif action == Action.START.value:
-        event = _start(serving, connection, command, now)
+        event = _start(serving, command)
     elif action == Action.REFUSE.value:
         command.status = CommandStatus.OVER_QUOTA.value
     elif action == Action.DISPATCH.value:
         event = _KINDS[command.opcode]
     elif action == Action.ASK_CLUSTER.value:
         tiers.hand_over(server, connection, command)
-    elif action == Action.ASK_TIERS.value:
+    elif action in (Action.ASK_TIERS.value, Action.ASK_COPIES.value):
         command.waited_for = tiers.awaited_depth(server, command)
         tiers.hand_over(server, connection, command)
     elif action == Action.RESERVE.value:
@@ -96,13 +98,15 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.UNPIN.value:
         pins.unpin(serving.store, connection, command)
     elif action == Action.PERSIST.value:
-        may_wait = server.has_tiers != 0 and command.command_flags & _PERSISTENT != 0
-        event = _outcome(may_wait and capsules.count_succeeded(command) > 0)
+        event = _persist(server, command)
+    elif action == Action.MARK_UNCOPIED.value:
+        transfers.mark_uncopied(command, reported)
     elif action == Action.MARK_VOLATILE.value:
-        if command.command_flags & _PERSISTENT:
-            transfers.mark_volatile(serving, command)
+        _mark_volatile(serving, command)
+    elif action == Action.LOOK_UP.value and command.opcode == Opcode.MATCH.value:
+        _match(serving, connection, command, reported, now)
     elif action == Action.LOOK_UP.value:
-        _look_up(serving, connection, command, reported, now)
+        _exist(serving, connection, command, reported)
     elif action == Action.DELETE.value:
         event = _outcome(_delete(serving, command, reported))
     elif action == Action.MARK_DELETED.value:
@@ -138,11 +142,10 @@ def _pin(
         event = Input.NEEDS_CLUSTER.value if has_more else Input.COMPLETE.value
     elif action == Action.AWAIT_ALL.value:
         transfers.mark_all(connection, command, tiers.WANTED)
-    elif action == Action.WANT_NAMED.value:
-        holder = server_at(serving.server, 0).named_holder
-        command.want = _want_missing(serving, connection, command, holder, now)
+    elif action == Action.WANT_MISSING.value:
+        fetches.want_missing(serving, connection, command, now)
     elif action == Action.PIN_ARRIVED.value:
-        event = _pin_arrived(serving, connection, command, now)
+        event = fetches.pin_arrived(serving, connection, command, now)
     elif action == Action.PIN_SEARCHED.value:
         event = _outcome(pins.pin_searched(serving, connection, command, reported, now))
     return event
@@ -177,7 +180,7 @@ def _is_check(command: Any) -> bool:
 
 
 @kernel
-def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
+def _check(serving: Serving, connection: Any, command: Any) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
@@ -202,11 +205,11 @@ def _check(serving: Serving, connection: Any, command: Any, now: int) -> int:
         isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
-    return _start(serving, connection, command, now)
+    return _start(serving, command)
 
 
 @kernel
-def _start(serving: Serving, connection: Any, command: Any, now: int) -> int:
+def _start(serving: Serving, command: Any) -> int:
     server = server_at(serving.server, 0)
     words_at(server.executed, 256)[command.opcode] += 1
     may_purge = server.purges != 0 and command.opcode == Opcode.STORE.value
@@ -215,44 +218,51 @@ def _start(serving: Serving, connection: Any, command: Any, now: int) -> int:
     if server.defers and command.opcode not in (Opcode.STORE.value, Opcode.OFFLOAD.value):
         if command.opcode == Opcode.DELETE.value:
             return Input.NEEDS_CLUSTER.value
+        is_answered = _board_answers(server, command.opcode)
+        if is_answered and command.opcode != Opcode.RETRIEVE.value:
+            return Input.LOOKUP.value
         depths = tiers.depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
         if tiers.found_prefix(depths) < command.key_count:
-            if command.opcode == Opcode.RETRIEVE.value and server.board != 0:
-                command.want = _want_missing(serving, connection, command, np.int64(0), now)
-            return Input.WANTED.value if command.want != 0 else Input.NEEDS_CLUSTER.value
+            return Input.WANTED.value if is_answered else Input.NEEDS_CLUSTER.value
     return int(_KINDS[command.opcode])
 
 
 @kernel
-def _want_missing(serving: Serving, connection: Any, command: Any, holder: Any, now: int) -> int:
-    """Return a want for the keys that no tier has; 0 if there is none, or a promotion is needed."""
-    keys, count = capsules.keys_of(command), 0
-    depths = tiers.depths_of(serving, keys, Depth.HOT.value)
-    missing = np.empty((len(keys), capsules.KEY_WORDS), np.int64)
-    for i in range(len(keys)):
-        if depths[i] == NOWHERE:
-            copy_elements(missing[count], keys[i])
-            count += 1
-        elif depths[i] != Depth.HOT.value:
-            return 0
-    return wants.make_want(
-        server_at(serving.server, 0), holder, connection.owner, missing[:count], now
-    )
+def _board_answers(server: Any, opcode: int) -> bool:
+    """Return whether this lane can look the keys of such a command up in the directory."""
+    if server.board == 0:
+        return False
+    board = board_at(server.board, 0)
+    is_believed = opcode == Opcode.RETRIEVE.value or board.answers_lookups != 0
+    return bool(board.directory_words != 0 and is_believed)
 
 
 @kernel
-def _pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> int:
-    server = server_at(serving.server, 0)
-    # The want is looked at before the store, so that no block can come unseen.
-    is_over = command.want == 0 or wants.is_over(server, command, now)
-    found, missing = pins.pin_arrived(serving, connection, command, now)
-    if missing > 0 and found > 0:
-        return Input.PARTLY_PINNED.value
-    if missing > 0 and not is_over:
-        return Input.WANTED.value
-    if command.want != 0:
-        wants.give_up_want(server, command)
-    return Input.NEEDS_CLUSTER.value if missing > 0 else Input.COMPLETE.value
+def _persist(server: Any, command: Any) -> int:
+    if command.command_flags & _PERSISTENT == 0 or capsules.count_succeeded(command) == 0:
+        return Input.COMPLETE.value
+    if server.board != 0 and board_at(server.board, 0).copies > 1:
+        return Input.NEEDS_CLUSTER.value
+    return _outcome(server.has_tiers != 0)
+
+
+@kernel
+def _mark_volatile(serving: Serving, command: Any) -> None:
+    if command.command_flags & _PERSISTENT:
+        transfers.mark_volatile(serving, command)
+
+
+@kernel
+def _elsewhere(server: Any, keys: Any, first: int, reported: int) -> Any:
+    """Return each key's status on other members, from a search or from the directory."""
+    statuses = np.full(len(keys), _NOT_FOUND, np.uint8)
+    if reported != 0:
+        copy_elements(statuses, bytes_at(reported, len(keys)))
+    elif server.board != 0 and first < len(keys):
+        holders = wants.nearest_holders(server.board, keys[first:])
+        for i in range(len(holders)):
+            statuses[first + i] = _OK if holders[i] != 0 else _NOT_FOUND
+    return statuses
 
 
 @kernel
@@ -266,33 +276,40 @@ def _merge(command: Any, reported: int) -> None:
 
 
 @kernel
-def _look_up(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> None:
-    keys = capsules.keys_of(command)
-    if command.opcode == Opcode.MATCH.value:
-        end = here = tiers.match(serving, connection, keys, now)
-        if reported != 0:
-            depths = tiers.depths_of(serving, keys, Depth.HOT.value)
-            theirs = bytes_at(reported, len(keys))
-            while end < len(keys) and (depths[end] != NOWHERE or theirs[end] == _OK):
-                end += 1
-        command.matched = end
-        count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
-        count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)
-        return
-    depths = tiers.depths_of(serving, keys, Depth.HOT.value)
-    if not command.is_check:
-        tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
-    statuses = capsules.statuses_of(command)
+def _match(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> None:
+    server, keys = server_at(serving.server, 0), capsules.keys_of(command)
+    end = here = np.int64(tiers.match(serving, connection, keys, now))
+    if server.defers and here < len(keys):
+        theirs = _elsewhere(server, keys, here, reported)
+        depths = tiers.depths_of(serving, keys[here:], Depth.HOT.value)
+        while end < len(keys) and (depths[end - here] != NOWHERE or theirs[end] == _OK):
+            end += 1
+        if reported == 0 and server.board != 0:
+            wants.count_lookups(server.board, end - here, len(keys) - end)
+    command.matched = end
+    count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
+    count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)
+
+
+@kernel
+def _exist(serving: Serving, connection: Any, command: Any, reported: int) -> None:
+    server, keys = server_at(serving.server, 0), capsules.keys_of(command)
+    depths, statuses = (
+        tiers.depths_of(serving, keys, Depth.HOT.value),
+        capsules.statuses_of(command),
+    )
+    here = np.int64(tiers.found_prefix(depths))
+    theirs, elsewhere, nowhere = _elsewhere(server, keys, here, reported), np.int64(0), np.int64(0)
     for i in range(len(keys)):
-        statuses[i] = _OK if depths[i] != NOWHERE else _NOT_FOUND
-    _merge(command, reported)
-    elsewhere = nowhere = 0
-    for i in range(len(keys)):
+        statuses[i] = _OK if depths[i] != NOWHERE else theirs[i]
         elsewhere += statuses[i] == _OK and depths[i] == NOWHERE
         nowhere += statuses[i] != _OK
     if not command.is_check:
+        tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
         count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)
         count_for_tenant(connection, TenantWord.EXIST_KEYS.value + NOWHERE, nowhere)
+        if reported == 0 and server.board != 0 and here < len(keys):
+            wants.count_lookups(server.board, elsewhere, nowhere)
 
 
 @kernel

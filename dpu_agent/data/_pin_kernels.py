@@ -41,7 +41,8 @@ def _is_use(command: Any) -> bool:
 
 
 @kernel
-def _count_keys(connection: Any, command: Any, depth: int, count: int) -> None:
+def count_keys(connection: Any, command: Any, depth: int, count: int) -> None:
+    """Count the keys that a RETRIEVE has found in a tier, or ``NOWHERE``."""
     if _is_use(command):
         count_for_tenant(connection, TenantWord.RETRIEVE_KEYS.value + depth, count)
 
@@ -118,7 +119,7 @@ def _with_room(connection: Any, command: Any, positions: Words, searched: Any) -
     for i in range(len(positions)):
         if searched[i] in (tiers.PUT_OFF, NO_SPACE):
             results[positions[i]]["status"] = searched[i]
-            _count_keys(connection, command, NOWHERE, int(searched[i] == NO_SPACE))
+            count_keys(connection, command, NOWHERE, int(searched[i] == NO_SPACE))
         else:
             positions[count] = positions[i]
             count += 1
@@ -146,23 +147,25 @@ def take_refusals(connection: Any, command: Any, reported: int) -> None:
         if refusals[i] != _OK:
             results[awaited[i]]["status"] = refusals[i]
             if command.opcode == Opcode.RETRIEVE.value:
-                _count_keys(connection, command, NOWHERE, 1)
+                count_keys(connection, command, NOWHERE, 1)
 
 
 @kernel
 def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tuple[int, int]:
     """Pin the WANTED blocks that the store has; return their number, and that of the others."""
     wanted, count = positions_with(command, tiers.WANTED, tiers.WANTED), 0
+    results = results_of(command)
     statuses = store_kernels.exist(serving.store, keys_at(command, wanted))
     for i in range(len(wanted)):
         if statuses[i] == _OK:
-            wanted[count] = wanted[i]
+            wanted[count], results[wanted[i]]["generation"] = wanted[i], 0
             count += 1
     mark(command, wanted[:count], _OK)
     found = _pin(serving, command, wanted[:count], now)
-    if found < count:  # evicted in between
-        mark(command, positions_with(command, _NOT_FOUND, _NOT_FOUND), tiers.WANTED)
-    _count_keys(connection, command, Depth.HOT.value, found)
+    for position in wanted[:count]:
+        if results[position]["status"] == _NOT_FOUND:  # evicted in between
+            results[position]["status"] = tiers.WANTED
+    count_keys(connection, command, Depth.HOT.value, found)
     return found, len(wanted) - found
 
 
@@ -177,8 +180,8 @@ def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words
                 warm = depths[i] == Depth.WARM.value
                 results[missing[i]]["status"] = tiers.AWAITED_WARM if warm else tiers.AWAITED_COLD
                 lower += 1
-    _count_keys(connection, command, Depth.HOT.value, found)
-    _count_keys(connection, command, NOWHERE, len(inside) - found - lower)
+    count_keys(connection, command, Depth.HOT.value, found)
+    count_keys(connection, command, NOWHERE, len(inside) - found - lower)
     watch_room(serving)
     return lower > 0
 
@@ -196,7 +199,7 @@ def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> b
             count += 1
         elif depths[i] == NOWHERE:
             results[awaited[i]]["status"] = _NOT_FOUND
-            _count_keys(connection, command, NOWHERE, 1)
+            count_keys(connection, command, NOWHERE, 1)
     mark(command, come[:count], _OK)
     _pin(serving, command, come[:count], now)
     for i in range(count):
@@ -204,7 +207,7 @@ def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> b
             results[come[i]]["status"] = sources[i]
         else:
             is_cold = sources[i] == tiers.AWAITED_COLD
-            _count_keys(connection, command, Depth.COLD.value if is_cold else Depth.WARM.value, 1)
+            count_keys(connection, command, Depth.COLD.value if is_cold else Depth.WARM.value, 1)
     return len(positions_with(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)) > 0
 
 

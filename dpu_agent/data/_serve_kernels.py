@@ -311,12 +311,14 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
     server = server_at(serving.server, 0)
     start = now = monotonic_ns(server.clock)
     idle_since, patience_ns = now, spin_ns
+    server.busy_ns += now - server.left_at if server.left_at != 0 else 0
     while now - start < limit_ns:
         worked = verbs.progress(serving.calls, now)
         served = serve(serving, now)
         if worked == FAULT or served == FAULT:
             return FAULT
-        now = monotonic_ns(server.clock)
+        before, now = now, monotonic_ns(server.clock)
+        server.busy_ns += now - before if worked != 0 or served != 0 else 0
         count_answers(server, now)
         if _must_return(serving):
             break
@@ -329,4 +331,5 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
         else:
             idle_since = now = monotonic_ns(server.clock)
             patience_ns = 0 if 0 < server.retry_at <= now else spin_ns * _SPIN_AFTER_WAKE
+    server.left_at = now
     return 0

@@ -43,6 +43,7 @@ _ALL_KEYS_WAIT = (
     CommandState.AWAITING_DELETION.value,
     CommandState.AWAITING_PURGE.value,
 )
+_STORED_KEYS_WAIT = (CommandState.AWAITING_PERSISTENCE.value, CommandState.AWAITING_COPIES.value)
 
 
 @kernel
@@ -215,7 +216,7 @@ def _waits_for(command: Any, position: int) -> bool:
     if command.state in _ALL_KEYS_WAIT:
         return True
     status = results_of(command)[position]["status"]
-    if command.state == CommandState.AWAITING_PERSISTENCE.value:
+    if command.state in _STORED_KEYS_WAIT:
         return status in SUCCEEDED
     return is_awaited(status)
 

@@ -18,7 +18,7 @@ from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._region_kernels import is_inside
-from dpu_agent.data._want_kernels import answers_want, close_route, give_up_want, note_blocks
+from dpu_agent.data._want_kernels import answers_want, close_route, give_up_wants, note_blocks
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
@@ -27,7 +27,7 @@ from dpu_agent.fairness._quota_kernels import quota_at, settle
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call
-from kvlane.native.rawmem import crc32
+from kvlane.native.rawmem import bytes_at, crc32
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
@@ -276,13 +276,24 @@ def mark_volatile(serving: Serving, command: Any) -> None:
 
 
 @kernel
+def mark_uncopied(command: Any, reported: int) -> None:
+    """Mark the stored keys that too few members have synced as NOT_PERSISTENT."""
+    results, stored = results_of(command), 0
+    for i in range(len(results)):
+        if results[i]["status"] in capsules.SUCCEEDED:
+            if reported == 0 or bytes_at(reported, len(results))[stored] != _OK:
+                results[i]["status"] = KeyStatus.NOT_PERSISTENT.value
+            stored += 1
+
+
+@kernel
 def give_up_transfers(serving: Serving, connection: Any) -> None:
     """Release the quotas, wants and slots of a session whose queue pair is closed."""
     server = server_at(serving.server, 0)
     for row in range(connection.row_count):
         command = command_at(connection.commands, row)
         if command.want != 0:
-            give_up_want(server, command)
+            give_up_wants(server, command)
         if command.quota != 0:
             settle(quota_at(command.quota, 0), np.int64(0), command.arrived_at)
             command.quota = 0

@@ -22,7 +22,7 @@ from dpu_agent.data.wants import (
 )
 from kvlane.cluster._placement_kernels import fingerprint_of
 from kvlane.cluster._table_kernels import find
-from kvlane.cluster.limits import WANTS
+from kvlane.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
 from kvlane.native._eventfd_kernels import ring
@@ -31,6 +31,8 @@ from kvlane.native.atomics import full_fence, load_acquire, store_release
 from kvlane.native.rawmem import copy, stack_words, words_at
 
 NO_ROW = -1
+RUNNING, ENDED, STALLED = range(3)
+"""The progress of a command's wants."""
 _IDLE, _DUE, _SENT = map(int, WantStage)
 _ROUTE_BYTES, _WANT_RECORD_BYTES = ROUTE.itemsize, WANT.itemsize
 
@@ -97,91 +99,152 @@ def _ring_all(route: Any) -> None:
 
 
 @kernel
-def _common_holder(board: Any, keys: Any) -> int:
-    """Return the boot number of the member that is the nearest holder of every key, or 0.
+def nearest_holders(board_addr: int, keys: Any) -> Any:
+    """Return the boot number of each key's nearest holder, or 0; none without the whole directory.
 
     The member's loop changes the table meanwhile, which can only make this hint wrong.
     """
-    if board.directory_words == 0:
-        return 0
-    table, costs = (
-        words_at(board.directory, board.directory_words),
-        words_at(board.costs, HOLDER_NUMBERS),
-    )
+    board = board_at(board_addr, 0)
     fingerprints, found = np.empty(len(keys), np.int64), np.zeros((len(keys), 1), np.int64)
     for i in range(len(keys)):
         fingerprints[i] = fingerprint_of(keys[i])
-    find(table, board.secret, fingerprints, costs, found)
-    for i in range(len(keys)):
-        if found[i, 0] != found[0, 0]:
-            return 0
-    return int(words_at(board.boots, HOLDER_NUMBERS)[found[0, 0]])
-
-
-@kernel
-def _free_want(board: Any, boot: int, owner: int) -> tuple[int, int]:
-    """Return the address and the row of a free want on the route to a holder, or ``NO_ROW``."""
-    for index in range(board.route_count if boot != 0 else 0):
-        route = route_at(board.routes, index)
-        if route.boot == boot and route.owner == owner:
-            for row in range(WANTS):
-                want = want_at(route.wants, row)
-                if want.stage == _IDLE and want.bell == 0:
-                    return int(route.wants + row * _WANT_RECORD_BYTES), row
-    return 0, NO_ROW
-
-
-@kernel
-def make_want(server: Any, holder: int, owner: int, keys: Any, now: int) -> int:
-    """Ask for blocks; return the want's address, or 0 if no route leads to all of them.
-
-    ``holder`` is a boot number, or 0 to ask the directory.
-    """
-    board, fetching_bell = board_at(server.board, 0), 0
-    if not 0 < len(keys) <= board.most_keys:
-        return 0
     enter(board.gate)
-    address, row = _free_want(board, holder if holder != 0 else _common_holder(board, keys), owner)
-    if row != NO_ROW:
+    count = len(keys) if board.directory_words != 0 else 0
+    if count != 0:
+        table = words_at(board.directory, board.directory_words)
+        find(table, board.secret, fingerprints, words_at(board.costs, HOLDER_NUMBERS), found)
+    leave(board.gate)
+    holders, boots = fingerprints[:count], words_at(board.boots, HOLDER_NUMBERS)
+    for i in range(count):
+        holders[i] = boots[found[i, 0]]
+    return holders
+
+
+@kernel
+def count_lookups(board_addr: int, hits: int, misses: int) -> None:
+    """Count the keys that a lane has looked up in the directory."""
+    board = board_at(board_addr, 0)
+    enter(board.gate)
+    board.hits += hits
+    board.misses += misses
+    leave(board.gate)
+
+
+@kernel
+def routes_to(board_addr: int, owner: int, holders: Any) -> Any:
+    """Return the route to each holder, counted from 1, or 0. It may close at any time."""
+    board, routes = board_at(board_addr, 0), np.zeros(len(holders), np.int64)
+    for i in range(len(holders)):
+        if i > 0 and holders[i] == holders[i - 1]:
+            routes[i] = routes[i - 1]
+            continue
+        for index in range(board.route_count if holders[i] != 0 else 0):
+            route = route_at(board.routes, index)
+            if route.boot == holders[i] and route.owner == owner:
+                routes[i] = index + 1
+                break
+    return routes
+
+
+@kernel
+def _want_on(route_addr: int, first: int) -> int:
+    """Return the want of a list that passes this route, or else a free one of the route, or 0."""
+    while first != 0:
+        if want_at(first, 0).route == route_addr:
+            return first
+        first = want_at(first, 0).next
+    wants = route_at(route_addr, 0).wants
+    for row in range(WANTS):
+        if want_at(wants, row).stage == _IDLE and want_at(wants, row).bell == 0:
+            return int(wants + row * _WANT_RECORD_BYTES)
+    return 0
+
+
+@kernel
+def _add_key(address: int, key: Any, nbytes: int) -> bool:
+    """Add a key to a want; return False if the want is full."""
+    want = want_at(address, 0)
+    route, count = route_at(want.route, 0), (want.message_bytes - WANT_HEADER_BYTES) // KEY_BYTES
+    if count == WANT_KEYS or (count > 0 and want.block_bytes + nbytes > FETCH_BYTES):
+        return False
+    row = (address - route.wants) // _WANT_RECORD_BYTES
+    message = route.messages + row * WANT_BYTES
+    words_at(message, 1)[0] = WANT_MAGIC | row << 32 | (count + 1) << 48
+    copy(message + want.message_bytes, key.ctypes.data, KEY_BYTES)
+    want.message_bytes += KEY_BYTES
+    want.block_bytes += nbytes
+    return True
+
+
+@kernel
+def make_wants(
+    board_addr: int, bell: int, owner: int, keys: Any, lengths: Any, routes: Any, now: int
+) -> int:
+    """Ask for one round of blocks, and clear their ``routes``; return the list of wants, or 0."""
+    board, first, fetching_bell = board_at(board_addr, 0), np.int64(0), np.int64(0)
+    left = board.round_bytes
+    enter(board.gate)
+    for i in range(len(keys)):
+        if routes[i] == 0 or (first != 0 and lengths[i] > left):
+            continue
+        route_addr = board.routes + (routes[i] - 1) * _ROUTE_BYTES
+        route = route_at(route_addr, 0)
+        address = _want_on(route_addr, first) if route.boot != 0 and route.owner == owner else 0
+        if address == 0:
+            continue
         want = want_at(address, 0)
-        route, nbytes = route_at(want.route, 0), len(keys) * KEY_BYTES
-        message, fetching_bell = route.messages + row * WANT_BYTES, route.bell
-        words_at(message, 1)[0] = WANT_MAGIC | row << 32 | len(keys) << 48
-        copy(message + WANT_HEADER_BYTES, keys.ctypes.data, nbytes)
-        board.sent_wants += 1
-        want.stage, want.bell, want.number = _DUE, server.bell, board.sent_wants
-        want.made_at, want.message_bytes = now, WANT_HEADER_BYTES + nbytes
-        server.wanting += 1
+        if want.bell == 0:
+            board.sent_wants += 1
+            want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
+            want.message_bytes, want.block_bytes, want.next = WANT_HEADER_BYTES, 0, first
+            first, fetching_bell = np.int64(address), route.bell
+        if _add_key(address, keys[i], lengths[i]):
+            routes[i] = 0
+            left -= lengths[i]
     leave(board.gate)
     _ring(fetching_bell)
-    return address
+    return int(first)
 
 
 @kernel
-def is_over(server: Any, command: Any, now: int) -> bool:
-    """Return whether a command's want brings no more blocks, or takes too long.
+def progress_of(board_addr: int, first: int, since: int, now: int) -> int:
+    """Return whether a list of wants may bring more blocks, has ended, or takes too long.
 
-    An older want of the route counts too, because it may be writing the same blocks.
+    An older want of the same route counts too, because it may be writing the same blocks.
     """
-    board, want = board_at(server.board, 0), want_at(command.want, 0)
-    route, is_running = route_at(want.route, 0), False
+    board, moves, stalls = board_at(board_addr, 0), False, False
     enter(board.gate)
-    for row in range(WANTS):
-        other = want_at(route.wants, row)
-        is_running |= other.stage != _IDLE and other.number <= want.number
-    is_stalled = now - max(want.made_at, route.moved_at) > board.stall_ns
+    while first != 0:
+        want = want_at(first, 0)
+        route, is_running = route_at(want.route, 0), False
+        for row in range(WANTS):
+            other = want_at(route.wants, row)
+            is_running |= other.stage != _IDLE and other.number <= want.number
+        is_late = now - max(want.made_at, route.moved_at) > board.stall_ns
+        is_late |= now - since > board.patience_ns
+        moves |= is_running and not is_late
+        stalls |= is_running and is_late
+        first = want.next
     leave(board.gate)
-    is_late = now - max(command.arrived_at, command.admitted_at) > board.patience_ns
-    return bool(not is_running or is_stalled or is_late)
+    return RUNNING if moves else STALLED if stalls else ENDED
 
 
 @kernel
-def give_up_want(server: Any, command: Any) -> None:
-    """End a command's wait. The want is free again once the fetching lane has ended it too."""
-    gate = board_at(server.board, 0).gate
+def leave_wants(board_addr: int, first: int) -> None:
+    """End the wait for a list. A want is free again once the fetching lane has ended it too."""
+    gate = board_at(board_addr, 0).gate
     enter(gate)
-    want_at(command.want, 0).bell = command.want = 0
+    while first != 0:
+        want_at(first, 0).bell = 0
+        first = want_at(first, 0).next
     leave(gate)
+
+
+@kernel
+def give_up_wants(server: Any, command: Any) -> None:
+    """End a command's wait for its wants."""
+    leave_wants(server.board, command.want)
+    command.want = 0
     server.wanting -= 1
 
 

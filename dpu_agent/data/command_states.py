@@ -30,16 +30,17 @@ class CommandState(IntEnum):
     WRITING = auto()  # RDMA WRITEs send the last blocks of a RETRIEVE.
     WRITING_AND_WAITING = auto()  # WRITEs run, and other blocks are being promoted.
     WRITING_PROMOTED = auto()  # WRITEs run, and the promotion has ended.
-    WRITING_AND_WANTING = auto()  # WRITEs run, and a want fetches other blocks.
+    WRITING_AND_WANTING = auto()  # WRITEs run, and wants fetch other blocks.
     UNPINNING = auto()  # A RETRIEVE has sent its blocks, or those of one piece.
     DELETING = auto()  # A DELETE removes blocks from the top tier.
     OFFLOADING = auto()  # The offload server runs a job.
     AWAITING_QUOTA = auto()  # The command waits, unexecuted, for its tenant's quotas.
     AWAITING_CLUSTER = auto()  # The command waits, unexecuted, for a search of the cluster.
-    AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its want.
-    AWAITING_SEARCH = auto()  # A RETRIEVE waits for a search, since its want has not sufficed.
+    AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its wants.
+    AWAITING_SEARCH = auto()  # A RETRIEVE waits for a search, since its wants have not sufficed.
     AWAITING_SLOTS = auto()  # A STORE waits until demotions free slots.
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
+    AWAITING_COPIES = auto()  # A persistent STORE waits until enough members have synced it.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
     AWAITING_DELETION = auto()  # A DELETE waits until the lower tiers have removed its blocks.
     AWAITING_PURGE = auto()  # A STORE waits, unexecuted, while frames of destroyed keys go.
@@ -55,7 +56,7 @@ class CommandInput(IntEnum):
     TIERS_DONE = auto()  # The lower tiers have done what the command asked for.
     TIERS_FAILED = auto()  # The lower tiers have failed, or the wait has timed out.
     CLUSTER_DONE = auto()  # The search of the cluster has ended.
-    HOLDER_FOUND = auto()  # The search has found one holder from which to want all missing keys.
+    HOLDER_FOUND = auto()  # The homes have named the holders from which to want the missing keys.
     WANT_NEWS = auto()  # A want may have brought blocks, ended or become overdue.
     ADMITTED = auto()  # The tenant's quotas let the command start.
     OVER_QUOTA = auto()  # The wait for a quota cannot help, or has lasted too long.
@@ -63,8 +64,9 @@ class CommandInput(IntEnum):
     HEARTBEAT = auto()  # The command only asks for a sign of life, which needs no permission.
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
     NEEDS_CLUSTER = auto()  # Other members may change the answer.
-    WANTED = auto()  # A want is on its way for the keys that are missing.
-    PARTLY_PINNED = auto()  # Some blocks are pinned, and the want is to bring others.
+    WANTED = auto()  # The keys that are missing are to come by wants.
+    PARTLY_PINNED = auto()  # Some blocks are pinned, and others are still missing.
+    ALL_HERE = auto()  # The tiers have all keys that are still awaited.
     STORE = auto()  # The command is a STORE.
     RETRIEVE = auto()  # The command is a RETRIEVE.
     LOOKUP = auto()  # The command is a MATCH or an EXIST.
@@ -83,6 +85,7 @@ class CommandAction(IntEnum):
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
     ASK_CLUSTER = auto()  # Hand the keys to the cluster member.
+    ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
     ASK_TIERS = auto()  # Hand the awaited keys to the lower tiers.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.
     RESERVE_FREED = auto()  # Reserve slots for the awaited keys. Returns COMPLETE or NEEDS_TIERS.
@@ -92,15 +95,16 @@ class CommandAction(IntEnum):
     TAKE_REFUSALS = auto()  # End the awaited keys that were unreadable, or found no room in time.
     NEXT_PIECE = auto()  # Await the keys that were put off. Returns COMPLETE or NEEDS_CLUSTER.
     AWAIT_ALL = auto()  # Check regions, and mark each key with a valid range as awaited.
-    WANT_NAMED = auto()  # Try to make a want to the holder that the search has found.
-    PIN_ARRIVED = auto()  # Pin the awaited blocks that are here. Returns the want's progress.
+    WANT_MISSING = auto()  # Make wants to the nearest holders; a key without one is NOT_FOUND.
+    PIN_ARRIVED = auto()  # Pin the blocks that have come, and want more. Returns the progress.
     PIN_SEARCHED = auto()  # Pin the awaited blocks as PIN does. Returns COMPLETE or NEEDS_TIERS.
     CHECK_REGIONS = auto()  # Mark the buffers of a job that lie in no region.
     MOVE = auto()  # Queue READs or WRITEs, or call the offload server. May return MOVED.
     PUBLISH = auto()  # Compare checksums if the host asked, and publish the blocks.
     UNPIN = auto()  # Unpin the blocks; a block whose slot was reused is ABORTED.
-    PERSIST = auto()  # Decide whether to wait for files. Returns COMPLETE or NEEDS_TIERS.
+    PERSIST = auto()  # Decide whether to wait. Returns COMPLETE, NEEDS_TIERS or NEEDS_CLUSTER.
     MARK_VOLATILE = auto()  # In a persistent STORE, mark keys that no file has NOT_PERSISTENT.
+    MARK_UNCOPIED = auto()  # Mark the keys that too few members have synced NOT_PERSISTENT.
     LOOK_UP = auto()  # Find the keys in all tiers, and add the cluster's answer.
     DELETE = auto()  # Delete from the top tier. Returns COMPLETE or NEEDS_TIERS.
     MARK_DELETED = auto()  # Mark the keys that the lower tiers have removed as OK.
@@ -123,7 +127,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.NEEDS_QUOTA: (_S.AWAITING_QUOTA, [_A.ASK_QUOTA]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_CLUSTER, [_A.ASK_CLUSTER]),
         _I.NEEDS_TIERS: (_S.AWAITING_PURGE, [_A.ASK_TIERS]),
-        _I.WANTED: (_S.PINNING, [_A.AWAIT_ALL, _A.PIN_ARRIVED]),
+        _I.WANTED: (_S.PINNING, [_A.AWAIT_ALL, _A.WANT_MISSING, _A.PIN_ARRIVED]),
         _I.STORE: (_S.RESERVING, [_A.RESERVE]),
         _I.RETRIEVE: (_S.PINNING, [_A.PIN]),
         _I.LOOKUP: (_S.RESPONDING, [_A.LOOK_UP, _A.RESPOND]),
@@ -141,7 +145,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     },
     _S.AWAITING_CLUSTER: {
         _I.CLUSTER_DONE: (_S.CHECKING, [_A.DISPATCH]),
-        _I.HOLDER_FOUND: (_S.PINNING, [_A.AWAIT_ALL, _A.WANT_NAMED, _A.PIN_ARRIVED]),
+        _I.HOLDER_FOUND: (_S.PINNING, [_A.AWAIT_ALL, _A.WANT_MISSING, _A.PIN_ARRIVED]),
     },
     _S.RESERVING: {
         _I.COMPLETE: (_S.READING, [_A.MOVE]),
@@ -162,7 +166,9 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     _S.PUBLISHING: {
         _I.COMPLETE: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),
         _I.NEEDS_TIERS: (_S.AWAITING_PERSISTENCE, [_A.ASK_TIERS]),
+        _I.NEEDS_CLUSTER: (_S.AWAITING_COPIES, [_A.ASK_COPIES]),
     },
+    _S.AWAITING_COPIES: {_I.CLUSTER_DONE: (_S.RESPONDING, [_A.MARK_UNCOPIED, _A.RESPOND])},
     _S.AWAITING_PERSISTENCE: {
         _I.TIERS_DONE: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),
         _I.TIERS_FAILED: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),
@@ -172,13 +178,14 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.NEEDS_TIERS: (_S.WRITING_AND_WAITING, [_A.ASK_TIERS, _A.MOVE]),
         _I.PARTLY_PINNED: (_S.WRITING_AND_WANTING, [_A.MOVE]),
         _I.WANTED: (_S.AWAITING_WANT, []),
+        _I.ALL_HERE: (_S.PINNING, [_A.PIN_SEARCHED]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_SEARCH, [_A.ASK_CLUSTER]),
     },
     _S.WRITING_AND_WANTING: {_I.MOVED: (_S.PINNING, [_A.UNPIN, _A.PIN_ARRIVED])},
     _S.AWAITING_WANT: {_I.WANT_NEWS: (_S.PINNING, [_A.PIN_ARRIVED])},
     _S.AWAITING_SEARCH: {
         _I.CLUSTER_DONE: (_S.PINNING, [_A.PIN_SEARCHED]),
-        _I.HOLDER_FOUND: (_S.PINNING, [_A.PIN_SEARCHED]),  # a RETRIEVE gets no second want
+        _I.HOLDER_FOUND: (_S.PINNING, [_A.PIN_SEARCHED]),  # a RETRIEVE looks its holders up once
     },
     _S.WRITING: {_I.MOVED: (_S.UNPINNING, [_A.UNPIN, _A.NEXT_PIECE])},
     _S.UNPINNING: {

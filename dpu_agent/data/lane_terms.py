@@ -24,6 +24,16 @@ _OUTCOMES = {BAD_REGION: "bad_region"} | {each.value: each.name.lower() for each
 _log = logging.getLogger(__name__)
 
 
+def isolation_of(terms: SessionTerms, fairness: FairnessConfig) -> tuple[bool, int, int]:
+    """Return whether a session's keys are rewritten, and the two words of their digest."""
+    tenant = tenant_of(terms.tenant, fairness.tenants)
+    is_tallied = tenant in fairness.tenants and fairness.tenants[tenant].stored_bytes > 0
+    # A tally knows its tenant by the low word. Under a policy, the high one parts namespaces.
+    low = tenant_digest(tenant if is_tallied else terms.tenant)[0]
+    high = tenant_digest(terms.tenant if terms.isolates_keys else tenant)[1]
+    return terms.isolates_keys or is_tallied, low, high
+
+
 class LaneTerms:
     """The terms of one lane's sessions, by their index."""
 
@@ -42,12 +52,10 @@ class LaneTerms:
             self._connections[index],
             tenant_of(terms.tenant, self.fairness.config.tenants),
         )
-        is_tallied = self.fairness.limits_of(tenant).stored_bytes > 0
         record["denied"] = sum(1 << bit for bit, op in enumerate(Opcode) if not terms.allows(op))
-        record["isolates_keys"] = terms.isolates_keys or is_tallied
-        # A tally knows its tenant by the low word. Under a policy, the high one parts namespaces.
-        record["digest_low"] = tenant_digest(tenant if is_tallied else terms.tenant)[0]
-        record["digest_high"] = tenant_digest(terms.tenant if terms.isolates_keys else tenant)[1]
+        record["isolates_keys"], record["digest_low"], record["digest_high"] = isolation_of(
+            terms, self.fairness.config
+        )
         record["audit_every"] = terms.audit_every
         record["quota"] = self.fairness.quota_of(tenant)
         self.sessions[index] = replace(terms, tenant=tenant)

@@ -24,7 +24,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.command_states import CommandInput, CommandState
 from dpu_agent.data.connection import Connection, completions_max
 from dpu_agent.data.counting import OTHER_TENANTS, LaneCounts
-from dpu_agent.data.deferred import DeferredCommand
+from dpu_agent.data.deferred import DeferredCommand, Holders
 from dpu_agent.data.failures import explain
 from dpu_agent.data.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.offloaded import Offloader
@@ -47,7 +47,11 @@ from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
-_AWAITING_MEMBERS = (CommandState.AWAITING_CLUSTER, CommandState.AWAITING_SEARCH)
+_AWAITING_MEMBERS = (
+    CommandState.AWAITING_CLUSTER,
+    CommandState.AWAITING_SEARCH,
+    CommandState.AWAITING_COPIES,
+)
 _OVERLAP = 2
 """A new session may open before its predecessor's flushed completions are polled."""
 _log = logging.getLogger(__name__)
@@ -157,6 +161,11 @@ class CapsuleServer:
     def in_flight(self) -> int:
         """The number of commands that move blocks or wait; any thread may ask."""
         return int(self._connections["in_flight"][self._connections["in_use"] != 0].sum())
+
+    @property
+    def busy_ns(self) -> int:
+        """The time in which ``run`` and its caller have worked; any thread may ask."""
+        return int(self._record["busy_ns"])
 
     @property
     def unread(self) -> int:
@@ -328,12 +337,19 @@ class CapsuleServer:
                     offloader.take(command)
 
     def execute(
-        self, command: DeferredCommand, elsewhere: NDArray[np.uint8], now: int, holder: int = 0
+        self,
+        command: DeferredCommand,
+        elsewhere: NDArray[np.uint8],
+        now: int,
+        holders: Holders | None = None,
     ) -> None:
         """Execute a deferred command; see ``Execute``."""
-        self._record["named_holder"] = np.uint64(holder).view(np.int64)
-        event = CommandInput.HOLDER_FOUND if holder else CommandInput.CLUSTER_DONE
-        self._end_wait(command.which, event, elsewhere, now)
+        self._record["named_holders"] = 0 if holders is None else holders.ctypes.data
+        event = CommandInput.CLUSTER_DONE if holders is None else CommandInput.HOLDER_FOUND
+        try:
+            self._end_wait(command.which, event, elsewhere, now)
+        finally:
+            self._record["named_holders"] = 0
 
     def interrupt(self, wanted: bool) -> None:
         """Set or clear the flag that makes ``run`` return. Any thread may call."""

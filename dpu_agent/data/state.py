@@ -95,7 +95,9 @@ SERVER = int_record(
     "bell",  # address of this lane's BELL on the board
     "wanting",  # number of commands that have a want
     "wants_checked_at",
-    "named_holder",  # the boot number that comes with the input HOLDER_FOUND
+    "named_holders",  # with the input HOLDER_FOUND: address of a boot number for each key, or of 0
+    "busy_ns",  # time in which the lane has worked, in this loop or in Python
+    "left_at",  # time at which the loop last returned to Python
     "offloads",  # 1 = the lane has an offload server
     "has_moved",  # 1 = some connection has has_moved set
     "transferred",  # one bit for each offload workspace whose requests have completed
@@ -196,14 +198,14 @@ COMMAND = int_record(
     "has_moved",  # 1 = the offload server has moved the bytes, and the input MOVED is due
     "has_frames",  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
-    "want",  # address of the WANT that fetches this RETRIEVE's missing blocks, or 0
+    "want",  # address of the first WANT that fetches this RETRIEVE's missing blocks, or 0
     "is_heartbeat",
     "is_check",  # 1 = an EXIST whose keys do not count as lookups
     "matched",  # length of the prefix that a MATCH found
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",
     "quota",  # address of the QUOTA in which the command is in flight, or 0
-    "admitted_at",  # end of the row's latest wait for a quota or piece; may be an earlier command's
+    "admitted_at",  # end of the row's latest wait for a quota, piece or round; may be stale
     "asked_bytes",  # payload that the quota is charged at the start
     "trace_high",  # this and the next two words are the header's TRACE_BYTES
     "trace_low",

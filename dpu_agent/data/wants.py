@@ -1,8 +1,8 @@
-"""The want board, through which lanes fetch blocks from other members without Python.
+"""The want board, through which lanes read the directory and fetch blocks without Python.
 
-A host's lane writes a RETRIEVE's missing keys into a want. The fetching lane sends the want to the
-holder, which answers with a STORE, or with an EXIST if it cannot send all blocks at once. A want is
-only a short cut: the cluster is searched for each block that it does not bring.
+A host's lane writes a RETRIEVE's missing keys into wants, one for each holder and round. The
+fetching lane sends each to its holder, which answers with a STORE of the blocks that it has, or
+with an EXIST. The cluster is searched for each block that the wants do not bring.
 """
 
 from __future__ import annotations
@@ -42,15 +42,20 @@ BOARD = int_record(
     "directory",  # address of the words of the directory's EntryTable
     "directory_words",  # 0 = this member does not have the whole directory
     "secret",
+    "answers_lookups",  # 1 = MATCH and EXIST believe the directory
+    "copies",  # as SharedSettings.copies
     "costs",  # address of a word for each holder's number, as for EntryTable.find
     "boots",  # address of each holder's boot number
     "routes",  # address of one ROUTE for each connection of the fetching lane
     "route_count",
-    "most_keys",
+    "round_bytes",  # one round of a command's wants asks for no more than this
+    "block_bytes",  # the length assumed for a block of which only a part is read
     "stall_ns",  # a want is given up when its route brings nothing for so long
     "patience_ns",  # a want is also given up when its command has waited so long
     "sent_wants",
     "fetched_blocks",
+    "hits",  # keys that lanes have found in the directory for MATCH and EXIST
+    "misses",
 )
 ROUTE = int_record(
     "boot",  # the holder's boot number; 0 = the route is closed
@@ -68,6 +73,8 @@ WANT = int_record(
     "number",  # counts the wants of the board
     "made_at",
     "message_bytes",
+    "block_bytes",  # the bytes that its blocks may have together
+    "next",  # address of the same command's next want, or 0
 )
 BELL = int_record("rung", "fd")
 
@@ -89,27 +96,26 @@ class WantBoard:
         self.directory: Any = None
         """The array to which the record points."""
         self._gate = np.zeros(GATE_WORDS, np.int64)
-        self._routes = new_records(ROUTE, route_count)
-        self._wants = new_records(WANT, route_count * WANTS)
+        self.routes: Any = np.asarray(new_records(ROUTE, route_count))
+        self.wants: Any = np.asarray(new_records(WANT, route_count * WANTS))
         self._bells: list[Any] = []
         record, places = self.record, np.arange(route_count)
         record["gate"], record["costs"] = self._gate.ctypes.data, self.costs.ctypes.data
-        record["boots"], record["routes"] = self.boots.ctypes.data, self._routes.ctypes.data
+        record["boots"], record["routes"] = self.boots.ctypes.data, self.routes.ctypes.data
         record["route_count"] = route_count
-        self._routes["wants"] = self._wants.ctypes.data + places * WANTS * WANT.itemsize
-        self._wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
+        self.routes["wants"] = self.wants.ctypes.data + places * WANTS * WANT.itemsize
+        self.wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
 
     def last_want_at(self, boot: int, owner: int) -> int:
         """Return the time of the last want on the route to a holder, or 0."""
-        routes = np.asarray(self._routes)
-        chosen = (routes["boot"].view(np.uint64) == boot) & (routes["owner"] == owner)
-        return int(np.asarray(self._wants)["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
+        chosen = (self.routes["boot"].view(np.uint64) == boot) & (self.routes["owner"] == owner)
+        return int(self.wants["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
 
     def add_bell(self, wake_fd: int) -> int:
-        """Return the address of a new BELL for the lane that sleeps on ``wake_fd``."""
-        # Other lanes may still ring after this lane has closed its own descriptor.
-        fd = os.dup(wake_fd)
-        weakref.finalize(self, os.close, fd).atexit = False
+        """Return the address of a new BELL for the lane that sleeps on ``wake_fd``, or on -1."""
+        if (fd := wake_fd) >= 0:  # others may still ring after this lane has closed its descriptor
+            fd = os.dup(wake_fd)
+            weakref.finalize(self, os.close, fd).atexit = False
         self._bells.append(bell := new_records(BELL, 1))
         bell["fd"] = fd
         return int(bell.ctypes.data)

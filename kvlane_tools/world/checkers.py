@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
+from itertools import compress
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import MS
-from kvlane.cluster.node import WAYS
+from kvlane.cluster.copies import keeps_copies
+from kvlane.cluster.limits import MS, NEVER, SECOND
 from kvlane.cluster.placement import fingerprints_of
 from kvlane.cluster.roster import ALIVE
-from kvlane.cluster.search import Search
 from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World
+
+_DELETE_LASTS_NS = 100 * SECOND
+"""A frozen machine may carry a removal out so long after it was sent."""
 
 
 def block_of(key: bytes) -> bytes:
@@ -57,34 +61,67 @@ class Hosts:
         self._world = world
         self._stored: dict[bytes, int] = {}
         """The time at which each key was last stored."""
+        self._deleting: dict[bytes, int] = {}
+        """The time at which each key's last DELETE began."""
+        self.promised: set[bytes] = set()
+        """The keys that were acknowledged as persistent, and that no DELETE has named since."""
+        self.deleted: set[bytes] = set()
+        """The keys whose DELETE was confirmed, and that were not stored since."""
+        self.destroyed: list[Machine] = []
         self.faults: list[str] = []
         self.calls = self.remote_hits = 0
 
-    def store(self, machine: Machine, keys: Sequence[bytes]) -> None:
+    def store(self, machine: Machine, keys: Sequence[bytes], *, persistent: bool = False) -> None:
         """Store the right bytes of some keys."""
-        self._stored |= dict.fromkeys(keys, self._world.network.now)
+        began_at = self._world.network.now
+        self._stored |= dict.fromkeys(keys, began_at)
+        self.deleted.difference_update(keys)
         machine.store({key: block_of(key) for key in keys})
+
+        def done(enough: NDArray[np.bool_]) -> None:
+            for key in compress(keys, enough):
+                if self._deleting.get(key, -NEVER) < began_at - _DELETE_LASTS_NS:
+                    self.promised.add(key)
+                    if len(self.keepers(key)) < self._world.settings.copies:
+                        self.faults.append(f"{machine.address} acknowledges too few copies")
+
+        if persistent:
+            machine.keeping.keep(key_rows(keys), done)
         machine.flush()
 
+    def keepers(self, key: bytes) -> list[Machine]:
+        """The machines whose files have a block, or had it when they were destroyed."""
+        machines = [*self._world.machines.values(), *self.destroyed]
+        return [each for each in machines if each.files and key in each.files.blocks]
+
     def call(self, machine: Machine, opcode: Opcode, keys: Sequence[bytes]) -> dict[bytes, int]:
-        """Start a command. The result receives the status of each key that was searched."""
+        """Start a command. The result receives the status of each key that the machine lacks."""
+        begun_at = self._world.network.now
         if opcode is Opcode.DELETE:
             machine.remove(keys)
+            self.promised.difference_update(keys)
+            # For members that are away it takes effect at their return, however late that is.
+            is_late = bool(machine.node.roster.away())
+            self._deleting |= {
+                k: max(self._deleting.get(k, 0), NEVER * is_late, begun_at) for k in keys
+            }
         asked = [key for key in keys if key not in machine.blocks]
-        statuses: dict[bytes, int] = {}
-        begun_at = self._world.network.now
+        statuses, gone = dict[bytes, int](), self.deleted.intersection(asked)
 
-        def done(search: Search) -> None:
-            statuses.update(zip(asked, search.statuses.tolist(), strict=True))
-            for position in np.flatnonzero(search.statuses == KeyStatus.OK):
-                self._check_hit(machine, opcode, asked[position])
+        def done(answers: Sequence[int]) -> None:
+            statuses.update(zip(asked, answers, strict=True))
+            for key in (key for key in asked if statuses[key] == KeyStatus.OK):
+                self._check_hit(machine, opcode, key)
+                if opcode is not Opcode.DELETE and key in gone and key in self.deleted:
+                    self.faults.append(f"{machine.address} reports a block after its DELETE")
             if opcode is Opcode.DELETE:
                 confirmed = [key for key in asked if statuses[key] != KeyStatus.ABORTED]
                 self._check_gone(machine, confirmed, begun_at)
+                self._check_unlisted(self.deleted.intersection(confirmed))
 
         if asked:
             self.calls += 1
-            machine.node.search(WAYS[opcode], key_rows(asked), 0, done, machine.now)
+            machine.lane.call(opcode, key_rows(asked), done)
             limit_ns = int(self._world.settings.call_timeout_ms * MS / machine.clock_rate)
             network = self._world.network
             network.at(network.now + limit_ns + MS, self._check_end, machine, statuses)
@@ -98,12 +135,45 @@ class Hosts:
             self.faults.append(f"wrong bytes for {key.hex()} at {machine.address}")
 
     def _check_gone(self, asker: Machine, keys: Sequence[bytes], begun_at: int) -> None:
-        """A confirmed DELETE leaves no copy on a machine that its agent has ever heard of."""
+        """A confirmed DELETE leaves no copy on a serving machine that its agent has heard of."""
         older = {key for key in keys if self._stored.get(key, 0) < begun_at}
-        for machine in self._world.up():
-            known = asker.node.roster.members.get(machine.address)
-            if known and known.boot == machine.node.mail.boot and older & machine.blocks.keys():
+        roster, knows_all = asker.node.roster, True
+        files_ids = {each.member.files_id for each in roster.members.values()}
+        for machine in self._world.machines.values():
+            known = roster.members.get(machine.address)
+            is_known = known is not None and known.boot == machine.node.mail.boot
+            if machine.is_up and is_known and machine.serves and older & machine.blocks.keys():
                 self.faults.append(f"a confirmed DELETE has left a copy at {machine.address}")
+            if machine.is_up or machine.files:
+                knows_all &= is_known or (not machine.serves and machine.identity in files_ids)
+        if knows_all:
+            self.deleted |= older
+
+    def _check_unlisted(self, keys: set[bytes]) -> None:
+        fingerprints = fingerprints_of(key_rows(keys))
+        for machine in self._world.up() if keys else ():
+            node = machine.node
+            if machine.serves and node.directory.holders(fingerprints, node.roster.me, 1)[0]:
+                self.faults.append(f"{machine.address} lists a block after its DELETE")
+
+    def deletion_faults(self) -> Iterator[str]:
+        """No serving machine may have a block whose DELETE was confirmed."""
+        for machine in self._world.up():
+            if machine.serves and self.deleted & machine.blocks.keys():
+                yield f"a deleted block is back at {machine.address}"
+
+    def copy_faults(self) -> Iterator[str]:
+        """Each acknowledged block must be kept, by as many machines and zones as there can be."""
+        able = [each for each in self._world.up() if keeps_copies(each.node.roster.me)]
+        wanted = min(self._world.settings.copies, len(able))
+        zones = min(wanted, len({each.node.roster.me.member.zone for each in able}))
+        for key in sorted(self.promised):
+            keepers = [each for each in self.keepers(key) if each.is_up]
+            counted = [each.node.roster.me.member.zone for each in keepers if each in able]
+            if not keepers:
+                yield f"the persistent block {key.hex()} is lost"
+            elif counted and (len(counted) < wanted or len(set(counted)) < zones):
+                yield f"the persistent block {key.hex()} lacks a copy"
 
     def _check_end(self, machine: Machine, statuses: dict[bytes, int]) -> None:
         """Only the failure of a host's own agent excuses a call; the driver's deadline ends it."""

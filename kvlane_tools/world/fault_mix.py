@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import cycle
 from random import Random
 
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import MS, PROTOCOL_VERSION, SECOND
+from kvlane.cluster.limits import MS, PROTOCOL_VERSION, RESTART_GRACE_NS, SECOND
 from kvlane.cluster.node import WAYS
 from kvlane.cluster.settings import SharedSettings
 from kvlane_tools.world.checkers import Hosts, directory_faults, membership_faults
+from kvlane_tools.world.files import Files
 from kvlane_tools.world.machine import Machine
-from kvlane_tools.world.world import World
+from kvlane_tools.world.world import World, address_of
 
 _TROUBLE_NS, _SETTLING_NS = 40 * SECOND, 120 * SECOND
-_FAULTS, _CALLS, _CONVERSATIONS = 12, 60, 8
+_REPAIR_NS = RESTART_GRACE_NS + _SETTLING_NS
+_FAULTS, _CALLS, _CONVERSATIONS, _DOOMED = 12, 60, 8, 2
 _SHUNNING_OVER_NS = 8 * SECOND
 
 
@@ -53,7 +56,12 @@ def run_seed(seed: int) -> Verdict:
 class _Story:
     def __init__(self, seed: int) -> None:
         rng = Random(seed)
-        settings = SharedSettings(replicas=rng.randint(1, 3), mirror_members=rng.choice((0, 0, 5)))
+        settings = SharedSettings(
+            replicas=rng.randint(1, 3),
+            mirror_members=rng.choice((0, 0, 5, 16)),
+            copies=rng.choice((1, 2, 2, 3)),
+        )
+        self._part_with_files = rng.choice((0, 0.6, 1, 1))
         self._world = World(rng.getrandbits(64), settings=settings)
         self._rng, self._network = self._world.rng, self._world.network
         self._hosts = Hosts(self._world)
@@ -69,15 +77,22 @@ class _Story:
             network.at(network.now + rng.randrange(_TROUBLE_NS), self._fault)
         for _ in range(_CALLS):
             network.at(network.now + rng.randrange(_TROUBLE_NS), self._call)
+        for number in range(_DOOMED):
+            keys = chain_of(_CONVERSATIONS + number, 4)
+            network.at(network.now + rng.randrange(_TROUBLE_NS // 8), self._doom, keys)
         network.run(_TROUBLE_NS)
         self._make_peace()
         self._judge()
         self.verdict.calls, self.verdict.remote_hits = self._hosts.calls, self._hosts.remote_hits
 
     def _start(self, number: int) -> str:
-        rng = self._rng
+        rng, former = self._rng, self._world.machines.get(address_of(number))
+        files = former.files if former else None
+        if files is None and rng.random() < self._part_with_files:
+            files = Files(rng.randrange(1, 1 << 64))
         machine = self._world.start(
             number,
+            files=files,
             drift=rng.uniform(-0.05, 0.05),
             version=PROTOCOL_VERSION + rng.randrange(2),
             capacity_blocks=rng.choice((50, 100, 400)),
@@ -87,21 +102,56 @@ class _Story:
 
     def _call(self) -> None:
         machine = self._rng.choice(self._world.up())
-        keys = chain_of(self._rng.randrange(_CONVERSATIONS), self._rng.randint(1, 48))
+        keys = chain_of(number := self._rng.randrange(_CONVERSATIONS), self._rng.randint(1, 48))
         on_keys = [each for each in Opcode if each is not Opcode.OFFLOAD]
         opcode = self._rng.choice([Opcode.STORE, Opcode.RETRIEVE, *on_keys])
-        if self._network.now < machine.frozen_until:
+        if not self._takes_calls(machine):
             return
         if opcode is Opcode.STORE:
-            self._hosts.store(machine, keys)
+            self._hosts.store(machine, keys, persistent=self._rng.random() < 0.6)
+        elif opcode is Opcode.DELETE and number % 2:  # these blocks must stay
+            self._hosts.call(machine, Opcode.EXIST, keys)
         else:
             self._hosts.call(machine, opcode, keys)
 
-    def _fault(self) -> None:
-        kinds = (self._stop, self._restart, self._freeze, self._slow, self._drain)
-        kind = self._rng.choice((*kinds, self._cut, self._cut, self._weather))
-        told = kind(self._rng.choice(self._world.up()))
+    def _doom(self, keys: list[bytes]) -> None:
+        """Store blocks once, make trouble, and delete them until that is confirmed."""
+        rng, network, holder = self._rng, self._network, self._rng.choice(self._world.up())
+
+        def trouble() -> None:
+            if holder.is_up:
+                self._tell(rng.choice((self._stop, self._stop, self._weather))(holder))
+
+        def delete() -> None:
+            machine = rng.choice(self._world.up())
+            if self._takes_calls(machine) and keys[0] not in self._hosts.deleted:
+                self._hosts.call(machine, Opcode.DELETE, keys)
+
+        if self._takes_calls(holder):
+            self._hosts.store(holder, keys, persistent=True)
+            network.at(network.now + SECOND, trouble)
+            for seconds in (2, 10, 18, 30):
+                network.at(network.now + seconds * SECOND, delete)
+
+    def _takes_calls(self, machine: Machine) -> bool:
+        return machine.serves and self._network.now >= machine.frozen_until
+
+    def _tell(self, told: str) -> None:
         self.verdict.story.append(f"{self._network.now / SECOND:6.2f} s: {told}")
+
+    def _fault(self) -> None:
+        self.verdict.faults += self._hosts.deletion_faults()
+        kinds = (
+            self._stop,
+            self._restart,
+            self._stop,
+            self._rarely,
+            self._freeze,
+            self._slow,
+            self._drain,
+        )
+        kind = self._rng.choice((*kinds, self._cut, self._cut, self._weather))
+        self._tell(kind(self._rng.choice(self._world.up())))
 
     def _stop(self, machine: Machine) -> str:
         if len(self._world.up()) < 3:
@@ -109,8 +159,22 @@ class _Story:
         if is_orderly := self._rng.random() < 0.3:
             machine.node.membership.leave(machine.now)
             machine.flush()
-        machine.is_up = False
+        machine.is_up, machine.refuses = False, self._rng.random() < 0.7
         return f"{machine.address} {'leaves' if is_orderly else 'crashes'}"
+
+    def _rarely(self, machine: Machine) -> str:
+        """Destroy fewer files than a block has copies, or stop and start the whole cluster."""
+        may_destroy = len(self._hosts.destroyed) + 1 < self._world.settings.copies
+        if machine.files and may_destroy and len(self._world.up()) > 2:
+            self._hosts.destroyed.append(wreck := copy(machine))
+            wreck.is_up, machine.is_up, machine.files = False, False, None
+            return f"{machine.address} is destroyed with its files"
+        for each in self._world.up():
+            each.is_up, each.refuses = False, True
+        numbers = [n for n in range(self._size + 1) if address_of(n) in self._world.machines]
+        for number in self._rng.sample(numbers, self._rng.randint(1, len(numbers))):
+            self._start(number)
+        return f"all lose power, and {[each.address for each in self._world.up()]} start"
 
     def _restart(self, _: Machine) -> str:
         return self._start(self._rng.randrange(self._size + 1))
@@ -143,13 +207,15 @@ class _Story:
         return f"{network.loss:.0%} loss, {network.jitter_ns // MS} ms of jitter"
 
     def _make_peace(self) -> None:
-        """End all faults. One seed must run, or machines that never met cannot find each other."""
+        """End all faults. Files come back, and two seeds run, so that all find each other."""
         network = self._network
         network.cuts, network.loss, network.jitter_ns = [], 0, MS
         for machine in self._world.up():
             machine.slowness_ns = 0
-        if not next(iter(self._world.machines.values())).is_up:
-            self._start(0)
+        for number in range(self._size + 1):
+            former = self._world.machines.get(address_of(number))
+            if former is not None and not former.is_up and (former.files or number < 2):
+                self._start(number)
         thaw = max(machine.frozen_until for machine in self._world.up())
         network.run(max(thaw - network.now, 0) + _SHUNNING_OVER_NS)
 
@@ -159,11 +225,21 @@ class _Story:
         def unsettled() -> list[str]:
             return [*membership_faults(world)] or [*directory_faults(world)]
 
-        if not world.run_until(lambda: not unsettled(), _SETTLING_NS):
+        if not world.run_until(lambda: not [*membership_faults(world)], _SETTLING_NS):
             self.verdict.faults += unsettled()
             return
         if not world.run_until(self._write_off_the_lost, _SETTLING_NS):
-            self.verdict.faults.append("a member that was written off is still away")
+            self.verdict.faults.append("a member is still away, or withholds its blocks")
+            return
+        self.verdict.faults += self._hosts.deletion_faults()
+        if not world.run_until(lambda: not [*self._hosts.copy_faults()], _REPAIR_NS):
+            self.verdict.faults += list(self._hosts.copy_faults())[:3]
+        world.run_until(
+            lambda: not any(each.keeping.is_repairing for each in world.up()), _SETTLING_NS
+        )
+        if not world.run_until(lambda: not unsettled(), _SETTLING_NS):
+            self.verdict.faults += unsettled()
+            return
         for conversation, opcode in zip(range(_CONVERSATIONS), cycle(WAYS)):
             self._judge_call(opcode, chain_of(conversation, 48))
 
@@ -173,7 +249,7 @@ class _Story:
         if doubter := next((each for each in machines if each.node.roster.away()), None):
             doubter.node.write_off(doubter.node.roster.away()[0], doubter.now)
             doubter.flush()
-        return all(each.node.reaches_all() for each in machines)
+        return all(each.node.reaches_all() and each.serves for each in machines)
 
     def _judge_call(self, opcode: Opcode, keys: list[bytes]) -> None:
         """In peace each call has exactly one right answer."""
@@ -183,7 +259,7 @@ class _Story:
             {k for k in keys for m in some if k in m.blocks} for some in (machines, [asker])
         )
         statuses = self._hosts.call(asker, opcode, keys)
-        self._network.run(100 * MS)
+        self._network.run(1500 * MS)
         found |= {key for key in keys if statuses.get(key) == KeyStatus.OK}
         if _prefix(keys, found) != _prefix(keys, held):
             self.verdict.faults.append(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,10 @@ from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
 from kvlane.cluster.node import Node
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.requests import MemberRequest
+from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane_tools.world.files import Files, Keeping
+from kvlane_tools.world.lane import SimulatedLane
 from kvlane_tools.world.network import Network
 
 _IP_AND_UDP_BYTES = 28
@@ -33,6 +37,7 @@ class Machine:
     """One run of an agent, from its start to its crash."""
 
     node: Node
+    keeping: Keeping
 
     def __init__(self, address: str, network: Network, machines: Mapping[str, Machine]) -> None:
         self.address = address
@@ -41,20 +46,67 @@ class Machine:
         """The store, oldest block first."""
         self.arrived: dict[bytes, bytes] = {}
         """Every block that was ever in the store."""
+        self.files: Files | None = None
         self.is_up = True
+        self.refuses = False
+        """True if the agent has ended, and its machine refuses connections."""
         self.clock_offset_ns, self.clock_rate = 0, 1.0
         self.frozen_until = 0
         self.slowness_ns = 0
         """The time that each incoming message takes."""
         self.traffic_bytes = 0
         """Bytes sent and received, with IP and UDP headers."""
-        self._timer_at = NEVER
+        self._timer_at, self._seen_abandoned = NEVER, 0
+        self._fetching: dict[int, int] = {}
+        """The member of each transfer that is not settled, by its number."""
         self._backlog: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
 
     @property
     def now(self) -> int:
         """The time on this machine's clock."""
         return self.clock_offset_ns + int(self._network.now * self.clock_rate)
+
+    @property
+    def serves(self) -> bool:
+        """True if the machine runs, and takes the calls of hosts."""
+        return self.is_up and not self.node.roster.me.member.withholds
+
+    @property
+    def identity(self) -> int:
+        """The number that stands for the machine's blocks."""
+        return self.node.roster.me.identity
+
+    @cached_property
+    def lane(self) -> SimulatedLane:
+        """The lane that takes the commands of hosts."""
+        return SimulatedLane(self)
+
+    def after(self, delay_ns: int, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function later, as a timer of the agent would."""
+
+        def fire() -> None:
+            if self._network.now < self.frozen_until:
+                self._network.at(self.frozen_until, fire)
+            elif self.is_up:
+                function(*arguments)
+                self.flush()
+
+        self._network.at(self._network.now + delay_ns, fire)
+
+    def tell(self, member: Rumor, method: Callable[..., None], *arguments: Any) -> None:
+        """Call ``method(keeping, this machine, *arguments)`` for another member, over TCP."""
+        if (peer := self._machine_of(member)) is not None:
+            call = peer._run, method, peer.keeping, self, *arguments
+            self._network.message(self.address, peer.address, *call)
+
+    def fetch(self, boot: int, keys: KeyArray, done: Callable[[], None]) -> None:
+        """Copy the blocks that a member has; if it does not answer, ``done`` is never called."""
+        if (holder := self._machine_of(self.node.roster.by_boot.get(boot))) is not None:
+            self._tell(holder, "_tell", self, "_read", holder, keys, lambda _answer: done())
+
+    def _machine_of(self, member: Rumor | None) -> Machine | None:
+        machine = self._machines.get(member.address) if member else None
+        return machine if machine and member and machine.node.mail.boot == member.boot else None
 
     def exist(self, keys: KeyArray) -> NDArray[np.uint8]:
         """The status of each key in the store."""
@@ -67,18 +119,36 @@ class Machine:
         self.blocks |= new
         self.arrived |= new
         self.node.publish(key_rows(new), key_rows([]), self.now)
-        excess = len(self.blocks) - self.node.roster.me.member.capacity_blocks
+        kept = self.files.blocks if self.files else {}
+        excess = len(self.blocks) - len(kept) - self.node.roster.me.member.capacity_blocks
         if excess > 0:
-            self.remove(list(self.blocks)[:excess])
+            self.remove([key for key in self.blocks if key not in kept][:excess])
+
+    def persist(self, keys: KeyArray) -> None:
+        """Sync the present ones of these blocks to the files, if there are any."""
+        if self.files is not None:
+            self.files.blocks |= {k: self.blocks[k] for k in map(bytes, keys) if k in self.blocks}
+
+    def announce_all(self) -> None:
+        """Tell the directory of the blocks that the files have brought."""
+        self.node.publish(key_rows(self.blocks), key_rows([]), self.now)
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Delete blocks."""
         removed = [key for key in keys if self.blocks.pop(key, None) is not None]
+        kept = self.files.blocks if self.files else {}
+        for key in removed:
+            kept.pop(key, None)
         self.node.publish(key_rows([]), key_rows(removed), self.now)
 
     def flush(self) -> None:
         """Do an edge's work after a call of the node."""
         node, network = self.node, self._network
+        if "lane" in self.__dict__:
+            self.lane.routes.follow(self.now)
+            for number in node.requests.abandoned[self._seen_abandoned :]:
+                self.lane.close_route(self._fetching.pop(number, 0))
+            self._seen_abandoned = len(node.requests.abandoned)
         if node.mail.datagrams:
             for address, datagram in node.take_datagrams(self.now):
                 assert len(datagram) <= MAX_DATAGRAM_BYTES, f"a datagram of {len(datagram)} bytes"
@@ -89,7 +159,9 @@ class Machine:
             self._push(node.mail.exchanges.pop(), pull=True)
         while node.requests.transfers:
             request = node.requests.transfers.pop()
-            self._tell(self._machines[request.peer.address], "_serve", self, request)
+            self._fetching[request.packet.number] = request.peer.boot
+            if (peer := self._machine_of(request.peer)) is not None:
+                self._tell(peer, "_serve", self, request)
         due_at = math.ceil((node.due_at() - self.clock_offset_ns) / self.clock_rate) + 1
         if due_at < self._timer_at:
             self._set_timer(max(due_at, network.now))
@@ -141,10 +213,16 @@ class Machine:
         self.node.receive(datagram, self.now)
 
     def _push(self, address: str, *, pull: bool) -> None:
-        if (peer := self._machines.get(address)) is not None:
+        if (peer := self._machines.get(address)) is not None and peer.refuses:
+            self._network.message(address, self.address, self._run, self._note_refusal, peer)
+        elif peer is not None:
             sealed = self.node.mail.seal(self.node.all_members())
             self.traffic_bytes += len(sealed)
             self._tell(peer, "_merge", sealed, pull)
+
+    def _note_refusal(self, peer: Machine) -> None:
+        if self._machines[peer.address] is peer:
+            self.node.note_refusal(peer.address, self.now)
 
     def _merge(self, sealed: bytes, pull: bool) -> None:
         self.traffic_bytes += len(sealed)
@@ -155,21 +233,27 @@ class Machine:
 
     def _serve(self, asker: Machine, request: MemberRequest) -> None:
         """Answer a fetch or a removal."""
-        rows = rows_of(request.packet.fetch or request.packet.remove)
-        if request.packet.fetch:
-            self._tell(asker, "_read", self, request.packet.number, rows)
+        packet, rows = request.packet, rows_of(request.packet.fetch or request.packet.remove)
+        if packet.fetch:
+            self._tell(asker, "_read", self, rows, partial(asker._settle, packet.number))
             return
         answer = Packet(found=self.exist(rows).tobytes())
         self.remove(row.tobytes() for row in rows)
-        self._tell(asker, "_settle", request.packet.number, answer)
+        self.node.publisher.hurry(self.now)
+        if packet.HasField("deletion"):
+            packet.deletion.keys = packet.remove
+            answer.has_custody = self.keeping.note(packet.deletion)
+        self._tell(asker, "_settle", packet.number, answer)
 
-    def _read(self, holder: Machine, number: int, rows: KeyArray) -> None:
+    def _read(self, holder: Machine, rows: KeyArray, done: Callable[[Packet], None]) -> None:
         """Copy blocks in one instant, so that no send is under way when a holder deletes."""
         keys = [row.tobytes() for row in rows]
         answer = Packet(found=holder.exist(rows).tobytes())
-        if holder.is_up:
+        if holder.is_up and not holder.node.roster.me.member.withholds:
             self.store({key: holder.blocks[key] for key in keys if key in holder.blocks})
-            self._settle(number, answer)
+            self.lane.open_route(holder.node.mail.boot)
+            done(answer)
 
     def _settle(self, number: int, answer: Packet) -> None:
+        self._fetching.pop(number, None)
         self.node.requests.settle(number, answer, self.now)

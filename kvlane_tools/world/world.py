@@ -12,6 +12,7 @@ from kvlane.cluster.node import Node
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Member
+from kvlane_tools.world.files import Files, Keeping
 from kvlane_tools.world.machine import Machine
 from kvlane_tools.world.network import Network
 
@@ -43,7 +44,13 @@ class World:
         return [machine for machine in self.machines.values() if machine.is_up]
 
     def start(
-        self, number: int, *, drift: float = 0.0, version: int = PROTOCOL_VERSION, **facts: Any
+        self,
+        number: int,
+        *,
+        drift: float = 0.0,
+        version: int = PROTOCOL_VERSION,
+        files: Files | None = None,
+        **facts: Any,
     ) -> Machine:
         """Start a machine, or start it again; ``facts`` are fields of its ``Member``."""
         address, rng = address_of(number), Random(self.rng.random())
@@ -51,17 +58,21 @@ class World:
             self.machines[address].is_up = False
         machine = self.machines[address] = Machine(address, self.network, self.machines)
         machine.clock_offset_ns, machine.clock_rate = rng.randrange(3600 * SECOND), 1 + drift
+        machine.files, machine.blocks = files, dict(files.blocks if files else {})
+        facts.setdefault("files_id", files.files_id if files else 0)
         me = Member(
             address=address,
             boot=rng.randrange(1, 1 << 64),
             control=address,
             block_bytes=1 << 20,
             started_ms=_EPOCH_MS + self.network.now // MS,
-            **{"capacity_blocks": 1 << 10, "files_id": 0, **facts},
+            **{"capacity_blocks": 1 << 10, "learns_deletions": True, **facts},
         )
         ring, seeds = KeyRing(self.secrets, rng, version), list(map(address_of, range(_SEEDS)))
-        machine.node = Node(me, ring, self.timing, seeds, machine.exist, rng, machine.now)
+        parts = ring, self.timing, seeds, machine.exist, rng, machine.now
+        machine.node = Node(me, *parts, saved=files.journal if files else ())
         machine.node.configure(self.settings, machine.now)
+        machine.keeping = Keeping(machine, machine.files)
         machine.flush()
         return machine
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import host_driver
 from host_driver import KeyStatus
-from host_driver.control import ControlClient
-from kvlane.errors import AgentUnreachableError
+from kvlane.errors import AgentUnreachableError, DrainingError
 from kvlane_tools.cluster.local import LocalAgent
+from tests.support.chats import figure, host, say, stats
 from tests.support.clusters import (
     cluster_of,
     command,
@@ -20,9 +21,10 @@ from tests.support.clusters import (
     keys_of,
     restart,
     retrieved,
+    shared,
     store,
 )
-from tests.support.ports import held_address
+from tests.support.driver_calls import frozen
 from tests.support.waiting import wait_until
 
 KEYS = keys_of(1, 4)
@@ -39,7 +41,36 @@ def stop(agent: LocalAgent) -> None:
     assert agent.process.wait() == 0
 
 
-def test_a_delete_is_aborted_while_a_member_with_files_restarts(tmp_path: Path) -> None:
+def conditions(agent: LocalAgent) -> dict[str, str]:
+    return dict(stats(agent).conditions)
+
+
+def test_a_member_learns_the_deletions_of_its_absence_before_it_serves(tmp_path: Path) -> None:
+    holders, askers, kept = (
+        files_in(tmp_path / "holder"),
+        files_in(tmp_path / "asker"),
+        keys_of(2, 4),
+    )
+    with cluster_of(0) as cluster:
+        holder, asker = cluster.add(*holders), cluster.add(*askers)
+        cluster.settle()
+        with host_of(holder) as dpu:
+            store(dpu, np.concatenate([KEYS, kept]), persistent=True)
+        stop(holder)
+        wait_until(lambda: asker.figures()["left_members"] == 1)
+        assert delete_at(asker) == NOT_FOUND
+        wait_until(lambda: "deletions are noted" in conditions(asker).get("member_away", ""))
+
+        asker.kill()
+        holder = cluster.add(*holders)  # at another address, and alone
+        with pytest.raises(DrainingError, match=f"waits to hear from {asker.address}"):
+            host_of(holder)
+        cluster.add(*askers)
+        with host_of(holder) as dpu:
+            assert retrieved(dpu, np.concatenate([KEYS, kept])) == [False] * 4 + [True] * 4
+
+
+def test_a_delete_is_aborted_while_it_is_unknown_whether_a_member_runs(tmp_path: Path) -> None:
     holders, askers = files_in(tmp_path / "holder"), files_in(tmp_path / "asker")
     with cluster_of(0) as cluster:
         holder, asker = cluster.add(*holders), cluster.add(*askers)
@@ -48,36 +79,74 @@ def test_a_delete_is_aborted_while_a_member_with_files_restarts(tmp_path: Path) 
             store(dpu, KEYS, persistent=True)
         stop(holder)
         wait_until(lambda: asker.figures()["left_members"] == 1)
-        assert delete_at(asker) == ABORTED
-        control = ControlClient(asker.control)
-        wait_until(lambda: holder.address in control.stats().conditions.get("member_away", ""))
-        control.close()
-
-        asker = restart(cluster, asker, *askers)  # no running member remembers the holder
-        assert delete_at(asker) == ABORTED
+        stop(asker)
+        asker = restart(cluster, asker, *askers)  # no running member has seen the holder stop
         newcomer = cluster.add()
         cluster.settle()
-        assert delete_at(newcomer) == ABORTED
-
-        cluster.add(*holders)  # at another address
+        assert [delete_at(asker), delete_at(newcomer)] == [ABORTED, ABORTED]
+        wait_until(lambda: "answers ABORTED" in conditions(asker).get("member_away", ""))
+        with host_of(cluster.add(*holders)) as dpu:
+            assert not any(retrieved(dpu, KEYS))
         cluster.settle()
-        assert [delete_at(asker), delete_at(newcomer)] == [OK, NOT_FOUND]
+        assert delete_at(newcomer) == NOT_FOUND
+
+
+def test_a_replaced_disk_holds_no_delete_up(tmp_path: Path) -> None:
+    with cluster_of(0, "--set=cluster.network=local") as cluster:
+        stays, mended = (cluster.add(*files_in(tmp_path / name)) for name in "ab")
+        cluster.settle()
+        stop(mended)
+        restart(cluster, mended, *files_in(tmp_path / "new"))
+        cluster.settle()
+        wait_until(lambda: delete_at(stays) == NOT_FOUND)
+        wait_until(lambda: mended.address in conditions(stays).get("member_away", ""))
+
+
+def test_a_member_that_was_away_too_long_withholds_until_an_operator_decides(
+    tmp_path: Path,
+) -> None:
+    folders = [files_in(tmp_path / name) for name in ("kept", "dropped", "stays")]
+    with cluster_of(0, shared(deletions_kept_s=1)) as cluster:
+        *late, stays = cluster.add_together(folders)
+        cluster.settle()
+        for seed, agent in enumerate(late):
+            with host_of(agent) as dpu, host(agent) as talker:
+                store(dpu, keys_of(seed, 4), persistent=True)
+                say(talker.conversation(str(seed)), seed, 5)
+        for agent in late:
+            stop(agent)
+        with host_of(stays) as dpu:
+            wait_until(lambda: dpu.delete(keys_of(9, 1))[0] != KeyStatus.ABORTED)
+            wait_until(lambda: stays.figures()["noted_deletions"] == 0)
+            late = [cluster.add(*each) for each in folders[:2]]
+            for agent in late:
+                wait_until(
+                    lambda agent=agent: "for longer" in conditions(agent).get("blocks_withheld", "")
+                )
+            assert "withholding" in command(stays, "members")
+            assert not dpu.exist(keys_of(0, 4)).any()
+            assert "withholds nothing" in command(stays, "keep", exit_code=2)
+            assert command(late[0], "keep", "--json") == {"kept_blocks": 5}
+            assert command(late[1], "drop", "--json") == {"dropped_blocks": 5}
+            cluster.settle()
+            assert [all(retrieved(dpu, keys_of(seed, 4))) for seed in range(2)] == [True, False]
+            assert [figure(agent, "kept") for agent in late] == [1, 0]
 
 
 def test_an_outages_deletion_counts_as_refused_until_the_dead_holder_is_forgotten(
     tmp_path: Path,
 ) -> None:
-    with held_address() as control, cluster_of(1, "--set=cluster.network=local") as cluster:
-        other, holder = cluster.agents[0], cluster.add(f"--listen={control}", *files_in(tmp_path))
+    with cluster_of(1, "--set=cluster.network=local") as cluster:
+        other, holder = cluster.agents[0], cluster.add(*files_in(tmp_path))
         cluster.settle()
         assert "is running" in command(other, "forget", holder.address, exit_code=2)
         with host_driver.connect_sync_with_fallback(holder.control) as dpu:
             store(dpu, KEYS, persistent=True)
-            holder.kill()
-            wait_until(lambda: not dpu.health().uses_agent and other.figures()["dead_members"])
-            dpu.delete(KEYS)
-            cluster.add(f"--listen={holder.control}")  # another member takes the host
-            wait_until(lambda: dpu.health().uses_agent)
+            with frozen(other.process.pid):  # the outage lasts until the deletion is made
+                holder.kill()
+                wait_until(lambda: not dpu.health().uses_agent)
+                dpu.delete(KEYS)
+            wait_until(lambda: dpu.health().uses_agent and other.figures()["dead_members"])
             assert dpu.health().refused_changes == len(KEYS)
             command(other, "forget", holder.address)
             wait_until(lambda: set(dpu.delete(KEYS).tolist()) == NOT_FOUND)

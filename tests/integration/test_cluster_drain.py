@@ -62,6 +62,8 @@ def test_a_drain_fails_for_blocks_that_no_member_can_persist(tmp_path: Path) -> 
                 "left_blocks": len(PERSISTENT),
                 "left_persistent_blocks": len(PERSISTENT),
                 "sessions": 1,
+                "handed_conversations": 0,
+                "left_conversations": 0,
             }
         giver.kill()
         with host_of(heir) as dpu:

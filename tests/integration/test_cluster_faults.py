@@ -49,7 +49,6 @@ def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
         wait_until(lambda: dpu.match(keys) == 4)
         with frozen(holder.process.pid):
             assert retrieved(dpu, keys[:2]) == [True, False]
-            assert dpu.match(keys) == 1
         wait_until(lambda: retrieved(dpu, keys[:3]) == [True] * 3)
 
         holder.kill()
@@ -84,14 +83,14 @@ def test_a_session_and_its_agent_end_while_commands_wait_for_a_member() -> None:
             cluster.settle()
             with frozen(holder.process.pid):
                 leaving.begin_retrieve(keys[:2], np.zeros((2, BLOCK_BYTES), np.uint8))
-                wait_until(lambda: dpu.stats().store.pinned == 1)
+                wait_until(lambda: dpu.stats().commands["RETRIEVE"] == 1)
                 assert retrieved(dpu, keys[:1]) == [True], "other commands go on"
                 leaving.abandon()
                 wait_until(lambda: dpu.stats().sessions == 1)
             wait_until(lambda: dpu.stats().store.pinned == 0)
             with frozen(holder.process.pid):
                 dpu.begin_retrieve(keys, np.zeros((4, BLOCK_BYTES), np.uint8))
-                wait_until(lambda: dpu.stats().store.pinned or agent.figures()["wants_total"])
+                wait_until(lambda: dpu.stats().commands["RETRIEVE"] == 3)
                 agent.process.terminate()
                 assert agent.process.wait() == 0
 

@@ -16,6 +16,7 @@ import pytest
 from host_driver import KeyStatus, Namespace, SyncDpu
 from kvlane.cluster.limits import WANTS
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
+from kvlane_tools.replay.payload import verify
 from tests.support.clusters import (
     BLOCK_BYTES,
     SLOTS,
@@ -120,7 +121,7 @@ def test_parts_and_short_buffers_work_as_on_one_agent(cluster: LocalCluster) -> 
     assert (grown["wants_total"], grown["searches_total"]) == (2, 2 * lookups_of(agent))
 
 
-def test_blocks_of_several_holders_or_of_none_are_searched(cluster: LocalCluster) -> None:
+def test_blocks_of_several_holders_come_by_one_want_each(cluster: LocalCluster) -> None:
     keys, (agent, *holders) = keys_of(3, 6), cluster.agents
     for start, holder in enumerate(holders):
         open_route(cluster, agent, holder)
@@ -130,7 +131,37 @@ def test_blocks_of_several_holders_or_of_none_are_searched(cluster: LocalCluster
     with host_of(agent) as dpu, growth_of(agent) as grown:
         assert retrieved(dpu, keys[:2]) == [True, True]
         assert retrieved(dpu, keys[2:4]) == [False, True]
-    assert (grown["wants_total"], grown["searches_total"]) == (0, 2)
+    assert (grown["wants_total"], grown["searches_total"]) == (3, 2 * lookups_of(agent))
+
+
+def test_a_lookup_asks_no_holder_and_only_homes(cluster: LocalCluster) -> None:
+    keys, (agent, holder, _) = keys_of(14, 40), cluster.agents
+    with host_of(holder) as source, host_of(agent) as dpu:
+        store(source, keys[np.arange(40) % 3 != 0][:20])
+        store(dpu, keys[:30:3].copy())
+        cluster.settle()
+        with growth_of(agent) as grown:
+            assert (dpu.match(keys), dpu.exist(keys).tolist()) == (30, [True] * 30 + [False] * 10)
+        assert grown["hops_total"] == grown["searches_total"] == 2 * lookups_of(agent)
+        assert 40 <= grown["hits_total"] < 50  # a lane's MATCH counts its own keys after a gap too
+        assert grown["misses_total"] == 20
+        for key in np.split(keys[:30], 10):
+            assert set(source.delete(key).tolist()) == {KeyStatus.OK}
+            assert not dpu.exist(key).any()
+
+
+def test_a_retrieve_beyond_the_memory_comes_in_rounds_of_wants(cluster: LocalCluster) -> None:
+    keys, (agent, *holders) = keys_of(15, SLOTS + 100), cluster.agents
+    for holder in holders:
+        open_route(cluster, agent, holder)
+    for holder, part in zip(holders, np.split(keys, 2), strict=True):
+        with host_of(holder) as source:
+            store(source, part)
+    cluster.settle()
+    with host_of(agent) as dpu, growth_of(agent) as grown:
+        into = dpu.alloc(len(keys) * BLOCK_BYTES).reshape(len(keys), -1)
+        assert dpu.retrieve(keys, into).ok.all()
+    assert (verify(into, keys), grown["searches_total"]) == (0, lookups_of(agent))
 
 
 def test_a_gap_in_a_holders_chain_costs_only_its_block(cluster: LocalCluster) -> None:
@@ -275,7 +306,7 @@ def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path:
             assert agent.figures()["wants_total"] > 0
 
 
-def test_a_holder_with_the_blocks_in_files_leaves_them_to_a_search(tmp_path: Path) -> None:
+def test_a_want_brings_the_blocks_of_a_holders_files(tmp_path: Path) -> None:
     files = (f"--nvme={tmp_path}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
     keys = keys_of(6, 2 * SLOTS)
     with cluster_of(1) as cluster:
@@ -288,7 +319,7 @@ def test_a_holder_with_the_blocks_in_files_leaves_them_to_a_search(tmp_path: Pat
             with growth_of(agent) as grown:
                 assert all(retrieved(dpu, keys[[0, 1, -1]]))
             await_rest(source, dpu)
-    assert (grown["wants_total"], grown["searches_total"]) == (1, 1)
+    assert (grown["wants_total"], grown["searches_total"]) == (1, 0)
 
 
 @pytest.mark.parametrize("fault", ["freeze", "kill"])

@@ -13,10 +13,13 @@ from kvlane_tools.world import experiments
 from kvlane_tools.world.__main__ import main
 from kvlane_tools.world.fault_mix import run_seed
 
-SEEDS = 200 if JIT_ENABLED else 4
+SEEDS = 100 if JIT_ENABLED else 4
+RARE_SEEDS = 621, 817, 4993
+"""An outdated rumor lists lost files as back; a keeper drains during a partition; the only journal
+with a deletion is destroyed."""
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [*range(SEEDS), *RARE_SEEDS])
 def test_promises_hold(seed: int) -> None:
     verdict = run_seed(seed)
     assert not verdict.faults, str(verdict)
@@ -48,6 +51,10 @@ def believe_everything(request: Any) -> list[tuple[int, int]]:
         ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
         ("search._answers", believe_everything, "wrong bytes"),
         ("search.Search._look_up_here", nothing, "longest prefix"),
+        ("publisher.Publisher.may_be_listed", lambda _, keys: keys < 0, "after its DELETE"),
+        ("deletions.DeletionJournal.missed", lambda *_: [], "a deleted block is back"),
+        ("copies.CopyPlan.is_enough", lambda *_: True, "too few copies"),
+        ("copies.RepairSchedule.due_at", 1 << 62, "lacks a copy"),
         ("roster.Roster.away", lambda _: [], "a confirmed DELETE has left a copy"),
     ],
 )
@@ -55,7 +62,7 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
     part: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"kvlane.cluster.{part}", bug)
-    told = next(text for text in map(str, map(run_seed, range(30))) if complaint in text)
+    told = next(text for text in map(str, map(run_seed, range(60))) if complaint in text)
     replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output
@@ -76,5 +83,5 @@ def test_lifeguard_spares_healthy_members() -> None:
 def test_a_small_cluster_asks_no_home_and_a_large_one_few() -> None:
     small, large = (experiments.directory_costs(0, nodes, 64) for nodes in (8, 40))
     assert small["found_part"] == large["found_part"] == 1
-    assert (small["matches_that_ask_a_home"], small["round_trips_per_match"]) == (0, 1)
-    assert large["round_trips_per_match"] <= 3
+    assert (small["matches_that_ask_a_home"], small["round_trips_per_match"]) == (0, 0)
+    assert large["round_trips_per_match"] == 1

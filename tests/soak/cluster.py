@@ -32,7 +32,9 @@ SUBNET = "192.168.78"
 MTU = ("mtu", "4500")
 
 
-def add_agent(cluster: LocalCluster, number: int) -> LocalAgent:
+def add_agent(
+    cluster: LocalCluster, number: int, *options: str, prefix: tuple[str, ...] = ()
+) -> LocalAgent:
     """Start an agent in a new namespace on the bridge."""
     keeper = subprocess.Popen(
         ["unshare", "--net", "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE
@@ -46,14 +48,19 @@ def add_agent(cluster: LocalCluster, number: int) -> LocalAgent:
     inside = ["nsenter", "--net", f"--target={keeper.pid}"]
     steps = f"address add {host}/24 dev wire\nlink set wire up\nlink set lo up\n"
     subprocess.run([*inside, "ip", "-batch", "-"], input=steps, text=True, check=True)
-    return cluster.add(host=host, prefix=inside)
+    return cluster.add(*options, host=host, prefix=[*inside, *prefix])
 
 
-def start(undo: ExitStack, *options: str) -> LocalCluster:
-    """The bridge and all agents; the hosts sit on the bridge itself."""
+def add_bridge() -> None:
+    """The hosts sit on the bridge itself."""
     run_ip("link", "set", "lo", "up")
     run_ip("link", "add", "switch", "address", "52:54:00:78:00:01", *MTU, "up", "type", "bridge")
     run_ip("address", "add", f"{SUBNET}.1/24", "dev", "switch")
+
+
+def start(undo: ExitStack, *options: str) -> LocalCluster:
+    """The bridge and all agents."""
+    add_bridge()
     cluster = undo.enter_context(closing(LocalCluster(*options)))
     for number in range(AGENTS):
         add_agent(cluster, number)

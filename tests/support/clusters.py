@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -19,6 +20,7 @@ from kvlane.errors import AgentUnreachableError
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.command_line.main import main
 from kvlane_tools.replay.payload import fill, verify
+from tests.support.forks import QuickCluster
 
 BLOCK_BYTES, SLOTS = 16384, 256
 PATIENT = {"answer_timeout_ms": 9000, "call_timeout_ms": 20_000}
@@ -33,7 +35,7 @@ def shared(**settings: Any) -> str:
 def cluster_of(count: int, *options: str) -> Iterator[LocalCluster]:
     """Agents that know each other; none may log a traceback."""
     sizes = (f"--block-bytes={BLOCK_BYTES}", f"--capacity={SLOTS * BLOCK_BYTES}")
-    with closing(LocalCluster(*sizes, shared(), *options)) as cluster:
+    with closing(QuickCluster(*sizes, shared(), *options)) as cluster:
         try:
             for _ in range(count):
                 cluster.add()
@@ -42,7 +44,7 @@ def cluster_of(count: int, *options: str) -> Iterator[LocalCluster]:
             yield cluster
         finally:
             print(logs := "\n".join(agent.log.read_text() for agent in cluster.agents))
-        assert "Traceback" not in logs
+        assert "Traceback" not in logs, logs.partition("Traceback")[2][:4000]
 
 
 def files_in(folder: Path) -> tuple[str, ...]:
@@ -106,3 +108,15 @@ def command(agent: LocalAgent, *words: str, exit_code: int = 0) -> Any:
     result = CliRunner().invoke(main, ["cluster", *words, f"--target={agent.control}"])
     assert result.exit_code == exit_code, (result.output, result.exception)
     return json.loads(result.stdout) if "--json" in words else result.output
+
+
+def destroy(agent: LocalAgent, folder: Path) -> None:
+    """End a machine with its files."""
+    agent.kill()
+    shutil.rmtree(folder)
+
+
+def await_repair(cluster: LocalCluster) -> None:
+    """Wait until the running agents know of each loss, and none lacks a copy."""
+    cluster.settle()
+    cluster.wait_for(lambda rows: not any(e["repairing"] or e["lacking_copies"] for e in rows))

@@ -50,6 +50,8 @@ class Directory:
         self._retired: list[int] = []
         self._free: list[int] = []
         self.due_at = NEVER
+        self.on_holders: Callable[[], None] = lambda: None
+        """Is called when a holder has gained or lost its number."""
         self.handlers = {"changes": self._on_changes, "where": self._on_where}
 
     def holders(self, fingerprints: Words, asker: Rumor, most: int) -> tuple[list[int], list[int]]:
@@ -108,6 +110,7 @@ class Directory:
             self._boots[stream.number] = 0
             self._retired.append(stream.number)
             stream.number = 0
+            self.on_holders()
             self.due_at = min(self.due_at, now + _UPKEEP_NS)
 
     def _new_number(self, holder: Rumor) -> int:
@@ -119,6 +122,7 @@ class Directory:
         number, zones = self._free.pop(), self._zone_numbers
         self._boots[number] = holder.boot
         self._zones[number] = zones.setdefault(holder.member.zone, len(zones))
+        self.on_holders()
         return number
 
     def _on_changes(self, packet: Packet, now: int) -> None:

@@ -12,11 +12,13 @@ NEVER = 1 << 62
 PROTOCOL_VERSION = 1
 MAX_DATAGRAM_BYTES = 1400
 MAX_ADDRESS_BYTES = 64
+MAX_NAME_BYTES = 32
 MAX_BODY_BYTES = 1200
 """Room for rumors or records, beside seal, addresses and numbers."""
 MAX_MEMBER_BYTES = 512
 MAX_MESSAGE_BYTES = 4 << 20
 """One message over TCP; the largest lists all members."""
+CONVERSATION_PIECE_BYTES, MAX_CONVERSATION_CALL_BYTES = 1 << 20, 256 << 20
 
 FINGERPRINT_BITS = 47
 HOLDER_BITS = 16
@@ -39,6 +41,13 @@ SETTLING_NS = 30 * SECOND
 
 MAX_MIRRORED_BLOCKS = 4 << 20
 """A cluster with more slots than this never keeps the whole directory on every member."""
+
+MAX_COPIES = 4
+RESTART_GRACE_NS = 300 * SECOND
+"""A member that has stopped in order has so long to return, before its copies are made again."""
+MAX_DELETIONS, MAX_DELETED_KEYS = 1 << 16, 1 << 20
+"""A journal forgets its oldest deletions beyond either."""
+JOURNAL_PAGE_BYTES = 1 << 20
 
 assert FINGERPRINT_BITS + HOLDER_BITS < 64
 assert FINGERPRINT_BITS < 8 * RECORD_BYTES

@@ -16,15 +16,15 @@ from kvlane.errors import ProtocolError
 class Mail:
     """All parts of a node send through one of these; the edge empties its lists."""
 
-    def __init__(self, address: str, boot: int, ring: KeyRing) -> None:
-        self.address, self.boot, self.ring = address, boot, ring
+    def __init__(self, address: str, boot: int, ring: KeyRing, cluster: str = "") -> None:
+        self.address, self.boot, self.ring, self.cluster = address, boot, ring, cluster
         self.datagrams: list[tuple[str, bytes]] = []
         self.exchanges: list[str] = []
         """Addresses with which the edge is to exchange all members over TCP."""
         self.counts: Counter[str] = Counter()
         self.new_number = itertools.count(1).__next__
         # Serialised messages merge when they are joined.
-        self._letterhead = Packet(sender=address, boot=boot).SerializeToString()
+        self._letterhead = Packet(sender=address, boot=boot, cluster=cluster).SerializeToString()
 
     def seal(self, packet: Packet, copies: int = 1) -> bytes:
         """A packet from this member, as it travels."""
@@ -44,6 +44,12 @@ class Mail:
     def open(self, sealed: bytes) -> Packet:
         """The packet inside a seal; ``ProtocolError`` when no member has sent it."""
         try:
-            return Packet.FromString(self.ring.open(sealed))
+            packet = Packet.FromString(self.ring.open(sealed))
         except DecodeError:
             raise ProtocolError("the message is no packet; use agents of one release") from None
+        if self.cluster and packet.cluster not in ("", self.cluster):
+            raise ProtocolError(
+                f"the sender is in cluster {packet.cluster!r}, and this agent in {self.cluster!r}; "
+                f"check cluster.name and cluster.seeds"
+            )
+        return packet

@@ -10,7 +10,7 @@ from kvlane.cluster.limits import MAX_BODY_BYTES, NEVER
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.roster import ALIVE, DEAD, LEFT, SUSPECT, Roster, Rumor
 from kvlane.cluster.timing import Timing
-from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.cluster.v1.gossip_pb2 import Load, Packet
 from kvlane.seams import Rng
 
 _NACK_PART = 0.8
@@ -48,6 +48,10 @@ class Membership:
         self._roster, self._mail, self._timing, self._rng = roster, mail, timing, rng
         self._seeds = [seed for seed in seeds if seed != mail.address]
         self.round_trips_ns: dict[str, int] = {}
+        self.load: Load | None = None
+        """This member's load, which pings and their acks carry."""
+        self.loads: dict[int, Load] = {}
+        """The last load of each other member, by its boot number."""
         self._unprobed: list[str] = []
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
@@ -88,9 +92,11 @@ class Membership:
         if now >= self._reconnect_at:
             self._reconnect(now)
 
-    def leave(self, now: int) -> None:
+    def leave(self, now: int, *, for_good: bool = False) -> None:
         """Tell some members that this one stops; they tell the rest."""
-        self._roster.announce(now, state=LEFT)
+        files_id = self._roster.me.member.files_id
+        farewell = {"files_id": 0, "forgotten_files": files_id} if for_good else {}
+        self._roster.announce(now, state=LEFT, **farewell)
         chosen = self._some(self._roster.peers, _FAREWELLS)
         self._mail.send_to_all(chosen, Packet(rumors=[self._roster.me.raw]))
 
@@ -137,7 +143,13 @@ class Membership:
             if target is not None and target.state < DEAD:
                 indirect_at = now + self._timing.probe_timeout_ns * slowness
                 self._probe = _Probe(target, self._mail.new_number(), now, indirect_at)
-                self._send(address, ping=True, number=self._probe.number, receiver=target.boot)
+                self._send(
+                    address,
+                    ping=True,
+                    number=self._probe.number,
+                    receiver=target.boot,
+                    load=self.load,
+                )
                 return
 
     def _probe_indirectly(self, probe: _Probe, now: int) -> None:
@@ -171,7 +183,12 @@ class Membership:
         self._send(request.sender, number=request.number, receiver=request.boot, **fields)
 
     def _on_ping(self, packet: Packet, _now: int) -> None:
-        self._answer(packet, ack=True)
+        self._note_load(packet)
+        self._answer(packet, ack=True, load=self.load)
+
+    def _note_load(self, packet: Packet) -> None:
+        if packet.HasField("load") and packet.boot in self._roster.by_boot:
+            self.loads[packet.boot] = packet.load
 
     def _on_ping_request(self, packet: Packet, now: int) -> None:
         number = self._mail.new_number()
@@ -179,6 +196,7 @@ class Membership:
         self._send(packet.ping_request, ping=True, number=number)
 
     def _on_ack(self, packet: Packet, now: int) -> None:
+        self._note_load(packet)
         probe = self._probe
         if probe is not None and packet.number == probe.number:
             self._probe = None

@@ -15,6 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.cluster.copies import CopyPlan, RepairSchedule
+from kvlane.cluster.deletions import DeletionJournal, Inquiries
 from kvlane.cluster.directory import Directory
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MIRRORED_BLOCKS, MS, NEVER, SECOND, SETTLING_NS
@@ -27,13 +29,13 @@ from kvlane.cluster.roster import DEAD, SUSPECT, Roster, Rumor
 from kvlane.cluster.search import Search, Surroundings
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS, Timing
-from kvlane.cluster.v1.gossip_pb2 import Member, Packet
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import ConfigError
 from kvlane.seams import Rng
 
 Way = Callable[[Search], Rounds]
 WAYS: dict[Opcode, Way] = {
-    Opcode.MATCH: Search.match,
+    Opcode.MATCH: Search.exist,
     Opcode.EXIST: Search.exist,
     Opcode.RETRIEVE: Search.retrieve,
     Opcode.DELETE: Search.delete,
@@ -45,7 +47,7 @@ _OTHER_ZONE, _SUSPECTED = 100, 1000
 class Node:
     """Membership, directory and searches of one agent."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the last two are optional keywords
         self,
         me: Member,
         ring: KeyRing,
@@ -54,17 +56,26 @@ class Node:
         exist: Callable[[KeyArray], NDArray[np.uint8]],
         rng: Rng,
         now: int,
+        *,
+        cluster: str = "",
+        saved: Sequence[Journal] = (),
     ) -> None:
-        """``exist(keys)`` gives the ``KeyStatus`` of each key in the agent's own tiers."""
-        self.settings = SharedSettings()
-        self.mail = Mail(me.address, me.boot, ring)
+        """``exist(keys)`` gives the ``KeyStatus`` of each key in the agent's own tiers. ``cluster``
+        is the cluster's name, and ``saved`` the journal of deletions as the files have it."""
+        self.settings, self._rng = SharedSettings(), rng
+        self.mail = Mail(me.address, me.boot, ring, cluster)
+        self.journal, self.repairs = DeletionJournal(me, saved, now), RepairSchedule(now)
+        me.withholds = not self.journal.is_current
         self.roster = Roster(me, timing)
+        self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)
         self.publisher = Publisher(self.roster, self.mail, lambda: self.around().placement, rng)
         self.requests = Requests(self.mail)
         self.on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None
-        self.has_route: Callable[[int, int], bool] = lambda _boot, _owner: False
+        self.on_placement: Callable[[], None] = lambda: None
+        self.keeps: Callable[[KeyArray], NDArray[np.bool_]] | None = None
+        """Says which blocks the agent's files have as persistent."""
         self.may_return: Callable[[KeyArray], NDArray[np.bool_]] | None = None
         """Says which blocks the agent's files would have after a crash."""
         self._exist = exist
@@ -133,6 +144,8 @@ class Node:
 
     def configure(self, settings: SharedSettings, now: int) -> None:
         """Use other cluster-wide settings."""
+        if settings.copies != self.settings.copies:
+            self.repairs.ask(now)
         self.settings = settings
         self._note_placement(now)
 
@@ -151,12 +164,56 @@ class Node:
         files_id = roster.members[address].member.files_id
         for each in list(roster.gone):  # its files may still be listed at an earlier address
             if each == address or (files_id and roster.members[each].member.files_id == files_id):
-                roster.write_off(each, now)
+                roster.write_off(each, now, for_good=True)
         self._take_changes(now)
 
-    def reaches_all(self) -> bool:
-        """False while a member may have blocks that a DELETE from here would miss."""
-        return not (self._awaits_seed and not self.roster.peers) and not self.roster.away()
+    def note_refusal(self, address: str, now: int) -> None:
+        """Take in that a connection to this address was refused."""
+        self.roster.note_refusal(address, now)
+        self._take_changes(now)
+
+    def reaches_all(self, noted: int = 0) -> bool:
+        """False while a member may serve blocks that a DELETE from here would miss.
+
+        ``noted`` is the XOR of the members for which the DELETE is noted. That suffices only for
+        those that have stopped, and will ask for it before they serve again.
+        """
+        away = [self.roster.members[address] for address in self.roster.away()]
+        if not all(each.has_stopped and each.member.learns_deletions for each in away):
+            return False
+        is_noted = reduce(xor, {each.identity for each in away}, 0) == noted
+        return is_noted and not (self._awaits_seed and not self.roster.peers)
+
+    def confirms_deletions(self) -> bool:
+        """Return whether a DELETE from here can be confirmed, as far as this member knows."""
+        away, present = self.new_deletion().away, self.roster.by_boot.values()
+        may_note = all(each.member.learns_deletions for each in present)
+        keepers = [each for each in present if each.member.files_id and not each.member.withholds]
+        may_note &= len(keepers) >= self.settings.copies
+        return self.reaches_all(reduce(xor, away, 0) * may_note)
+
+    def new_deletion(self) -> Deletion:
+        """The note of a deletion for the members that are away, which may be none."""
+        away = sorted({self.roster.members[address].identity for address in self.roster.away()})
+        return Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
+
+    def follow_journal(self, now: int) -> None:
+        """Bring the journal's clock and standing up to date."""
+        self.journal.follow(self.roster)
+        self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
+
+    def serve(self, now: int) -> None:
+        """Tell the cluster that this member serves its blocks."""
+        if self.roster.me.member.withholds:
+            self.roster.announce(now, withholds=False)
+            self._take_changes(now)
+
+    def copy_takers(self, fingerprint: int) -> list[int]:
+        """The others in the order in which they are offered a batch; doubtful ones come last."""
+        ranked = self.around().copies.ranked(fingerprint)
+        distances = {boot: self._distance(boot) for boot in ranked if boot != self.mail.boot}
+        doubtful = {boot for boot, far in distances.items() if far is None or far >= _SUSPECTED}
+        return sorted(distances, key=doubtful.__contains__)
 
     def publish(self, stored: KeyArray, removed: KeyArray, now: int) -> None:
         """Tell the directory that the agent has gained and lost blocks."""
@@ -179,10 +236,11 @@ class Node:
         )
 
         def end() -> None:
-            counts["searches_total"] += 1
-            counts["remote_lookups_total"] += search.has_asked_homes
-            if way not in (Search.delete, Search.locate) and not search.want_from:
-                is_fetch = way in (Search.retrieve, Search.retrieve_or_want)
+            if way != Search.count_keepers:
+                counts["searches_total"] += 1
+                counts["remote_lookups_total"] += search.has_asked_homes
+            if way in (Search.exist, Search.retrieve):
+                is_fetch = way == Search.retrieve
                 found = int(np.count_nonzero(search.statuses == int(KeyStatus.OK)))
                 new = max(found - search.unmoved, 0)
                 counts["fetched_blocks_total" if is_fetch else "hits_total"] += new
@@ -213,8 +271,9 @@ class Node:
                 placement,
                 is_mirror,
                 self._distance,
-                self.has_route,
                 reduce(xor, self.roster.by_boot),
+                CopyPlan(present, self.settings.copies),
+                self.new_deletion,
             )
         return self._around
 
@@ -236,19 +295,33 @@ class Node:
                 if old is not None:
                     self.requests.forget(old.boot)
                     self.membership.round_trips_ns.pop(old.address, None)
+                    self.membership.loads.pop(old.boot, None)
+            elif old.member.withholds != new.member.withholds:
+                self._around = None
+            self.journal.note_farewell(new)
+            self.inquiries.note_member(old, new)
+            self.repairs.note_member(old, new, now)
             self.on_change(old, new)
 
     def _note_placement(self, now: int) -> None:
         self._around, self._settled_at = None, now + SETTLING_NS
         self.publisher.note_placement(now)
+        self.on_placement()
 
     def _on_holds(self, packet: Packet, _now: int) -> None:
         found = self._exist(keys := rows_of(packet.holds))
         if packet.HasField("asked_members"):
             if self.may_return is not None:
                 found[self.may_return(keys)] = KeyStatus.OK
-            if packet.asked_members != self.around().members_digest or not self.reaches_all():
+            knows_others = packet.asked_members != self.around().members_digest
+            if knows_others or not self.reaches_all(packet.noted_members):
                 found[found != KeyStatus.OK] = KeyStatus.ABORTED
+            else:  # lookups believe the directory, so its entries must be gone too
+                found[self.publisher.may_be_listed(fingerprints_of(keys))] = KeyStatus.OK
+        elif self.roster.me.member.withholds or (packet.asks_kept and self.keeps is None):
+            found[:] = KeyStatus.NOT_FOUND
+        elif packet.asks_kept and self.keeps is not None:
+            found[~self.keeps(keys)] = KeyStatus.NOT_FOUND
         answer = Packet(receiver=packet.boot, number=packet.number, found=found.tobytes())
         self.mail.send(packet.sender, answer)
 

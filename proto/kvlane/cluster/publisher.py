@@ -10,11 +10,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.cluster._table_kernels import REMOVAL
 from kvlane.cluster.limits import MS, NEVER, RECORD_BYTES
 from kvlane.cluster.mail import Mail
-from kvlane.cluster.placement import KeyPlacement, Words, pack
+from kvlane.cluster.placement import KeyPlacement, Words, pack, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.stream import Outbox
 from kvlane.cluster.table import EntryTable
@@ -28,6 +29,7 @@ _SWEPT_PER_STEP = 4096
 _DRAWS_PER_STEP = 1 << 20
 """A key costs one draw for each member, so a large cluster sweeps fewer keys in a step."""
 _SPARE_RECORDS = 1 << 16
+_ANY_LAYOUT = np.zeros(3, np.int64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,20 @@ class Publisher:
             self._queue(gone | REMOVAL, layout.runs_of(gone), now)
         new = stored[self.held.apply(stored, self._layout.number)]
         self._queue(new, self._layout.runs_of(new), now)
+
+    def may_be_listed(self, fingerprints: Words) -> NDArray[np.bool_]:
+        """True for each fingerprint that some home may list for this member, now or later."""
+        outboxes = self._busy.values()
+        if any(each.replaces_run and not each.acknowledged for each in outboxes):
+            return np.ones(len(fingerprints), np.bool_)
+        listed: NDArray[np.bool_] = self.held.find(fingerprints, _ANY_LAYOUT, 1)[:, 0] != 0
+        if records := b"".join(each.unacknowledged for each in outboxes):
+            listed |= np.isin(fingerprints, unpack(records) & REMOVAL - 1)
+        return listed
+
+    def hurry(self, now: int) -> None:
+        """Take the next step at once, because a DELETE waits for it."""
+        self._step_at = min(self._step_at, now)
 
     def note_placement(self, now: int) -> None:
         """Sweep soon, because homes have changed."""
@@ -160,6 +176,7 @@ class Publisher:
         if (home := self._homes.get(run)) is not None:
             if run not in self._outboxes:
                 self._outboxes[run] = Outbox(home, run, self._mail)
+                self._outboxes[run].replaces_run = home.address in self._told
                 self._told.add(home.address)
             self._busy.setdefault(run, self._outboxes[run]).add(records, now)
 

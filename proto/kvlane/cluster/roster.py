@@ -42,10 +42,20 @@ class Rumor:
     def is_away(self) -> bool:
         """True for a member that is gone, and may return with blocks.
 
-        A dead one may only be cut off. One that has left has lost its memory, and kept its files.
+        A dead one may only be cut off. One that has stopped has lost its memory, not its files.
         """
         has_no_files = self.member.HasField("files_id") and not self.member.files_id
-        return self.state == DEAD or (self.state == LEFT and not has_no_files)
+        return self.state >= DEAD and not (has_no_files and self.has_stopped)
+
+    @property
+    def has_stopped(self) -> bool:
+        """True for a member that is known not to run."""
+        return self.state == LEFT or (self.state == DEAD and self.member.has_stopped)
+
+    @property
+    def identity(self) -> int:
+        """The number that stands for the member's blocks."""
+        return self.member.files_id or self.boot
 
     def but(self, **fields: Any) -> Rumor:
         """The same with other values; fields of a later version stay."""
@@ -180,6 +190,7 @@ class Roster:
         if files_id and new.member.HasField("files_id") and new.member.files_id != files_id:
             name = f"{old.address}/{old.boot:016x}"
             files = Member(address=name, boot=files_id, state=LEFT, files_id=files_id)
+            files.learns_deletions = old.member.learns_deletions
             self.apply(rumor_of(files), now)
 
     def _confirm(self, rumor: Rumor) -> None:
@@ -207,10 +218,23 @@ class Roster:
         back = {each.member.files_id for each in self.by_boot.values()} - {0} if rumors else set()
         return sorted(each.address for each in rumors if each.member.files_id not in back)
 
-    def write_off(self, address: str, now: int) -> None:
-        """Tell the cluster that a member which is gone has no blocks any more."""
+    def write_off(self, address: str, now: int, *, for_good: bool = False) -> None:
+        """Tell the cluster that a member which is gone has no blocks any more.
+
+        Unless it is ``for_good``, its files are back at another address.
+        """
+        files_id = self.members[address].member.files_id
+        self._amend(address, now, state=LEFT, files_id=0, forgotten_files=files_id * for_good)
+
+    def note_refusal(self, address: str, now: int) -> None:
+        """Tell the cluster that a dead member does not run, since its machine says so."""
+        known = self.members.get(address)
+        if known is not None and known.state == DEAD and not known.has_stopped:
+            self._amend(address, now, has_stopped=True)
+
+    def _amend(self, address: str, now: int, **fields: Any) -> None:
         known = self.members[address]
-        self.apply(known.but(incarnation=known.member.incarnation + 1, state=LEFT, files_id=0), now)
+        self.apply(known.but(incarnation=known.member.incarnation + 1, **fields), now)
 
     def forget(self, now: int) -> None:
         """Remove the members that have had no blocks for a day."""
@@ -218,8 +242,10 @@ class Roster:
         for address, since in list(self.gone.items()):
             if address in away:
                 continue
-            if self.members[address].is_away:
-                self.write_off(address, now)
+            if (known := self.members[address]).is_away:
+                # Others may only believe by an outdated rumor that these files are back.
+                if known.member.files_id == self.me.member.files_id:
+                    self.write_off(address, now)
             elif now - since > FORGET_NS:
                 del self.gone[address], self.members[address]
 

@@ -1,9 +1,9 @@
-"""One command's way through the cluster: homes name holders, and holders decide."""
+"""One command's way through the cluster: homes name holders, and holders send or delete."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import reduce
 from itertools import islice
@@ -14,18 +14,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.copies import CopyPlan
 from kvlane.cluster.directory import Directory, most_holders
 from kvlane.cluster.limits import FETCH_BYTES, KEYS_PER_QUESTION
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of, pack
 from kvlane.cluster.requests import MemberRequest, Rounds
 from kvlane.cluster.roster import Roster
-from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 _OK, _NOT_FOUND, _ABORTED = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND), int(KeyStatus.ABORTED)
 _QUESTIONS_AT_ONCE = 256
-_SAMPLES = 4
-"""A chain's holders are looked up by so many of its keys, since a holder has runs of it."""
 
 Statuses = NDArray[np.uint8]
 Groups = dict[int, list[int]]
@@ -43,10 +42,11 @@ class Surroundings:
     """True when this node is a home of every key."""
     distance: Callable[[int], int | None]
     """A member's distance by its boot number; None for one that is gone or shunned."""
-    has_route: Callable[[int, int], bool]
-    """True for a holder's boot number and an owner whose blocks a want can fetch."""
-    members_digest: int = 0
+    members_digest: int
     """The XOR of the present members' boot numbers."""
+    copies: CopyPlan
+    new_deletion: Callable[[], Deletion]
+    """Gives the note of a deletion for the members that are away now."""
 
 
 class Search:
@@ -80,30 +80,24 @@ class Search:
         """The number of found blocks that this member had, or was writing, when they were sent."""
         self.without_room: set[int] = set()
         """The positions of blocks that exist, but have found no slot at their holder or here."""
-        self._may_want, self.want_from = False, 0
-        """The boot number of the holder to which ``retrieve_or_want`` leaves all keys, or 0."""
-
-    def match(self) -> Rounds:
-        """Find the keys up to the first one that no member holds."""
-        yield from self._follow_chain(fetch=False)
 
     def exist(self) -> Rounds:
-        """Find every key."""
+        """Find every key in the directory. Only holders of earlier releases are asked too."""
         yield from self._find_all(fetch=False)
 
     def retrieve(self) -> Rounds:
         """Have every block stored into this member by its nearest holder."""
         yield from self._find_all(fetch=True)
 
-    def retrieve_or_want(self) -> Rounds:
-        """Do as ``retrieve``, but only name the holder if a want can fetch all blocks from it."""
-        self._may_want = True
-        yield from self.retrieve()
+    def name_holders(self) -> Rounds:
+        """Put each key's nearest holder into ``holders``, without asking it."""
+        yield from self._look_up(everything := list(range(len(self._keys))))
+        self.holders = self._nearest_holders(everything)
 
     def locate(self) -> Rounds:
         """Find every holder. ABORTED marks a key that an unreachable member may hold."""
         everything, self._wants_all = list(range(len(self._keys))), True
-        self.statuses[:] = _ABORTED
+        self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
         # All members are asked where that is cheap, and where hints are missing or cut short.
         if not self._around.is_mirror:
             yield from self._look_up(everything)
@@ -113,36 +107,76 @@ class Search:
         for position in sure:
             for boot in self._hints[position]:
                 groups.get(boot, []).append(position)
-        final = np.full_like(self.statuses, _NOT_FOUND)
         yield from self._ask_who_holds(self._requests(groups, "holds"), self.holders, final)
         self.statuses[:] = final
+
+    def count_keepers(self) -> Rounds:
+        """Find the others that keep these blocks of this member as persistent.
+
+        ABORTED marks a key of which a holder has not answered.
+        """
+        everything, self._wants_all = list(range(len(self._keys))), True
+        self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
+        plan, me = self._around.copies, self._around.roster.me.boot
+        # A member of an earlier release would vouch for a block in its memory.
+        able = [b for b, each in plan.members.items() if each.member.learns_deletions and b != me]
+        yield from self._look_up(everything)
+        hinted = self._hinted()
+        groups = {boot: hinted[boot] for boot in able}
+        questions = self._requests(groups, "holds", asks_kept=True)
+        yield from self._ask_who_holds(questions, self.holders, final)
+        if self._around.is_mirror:  # the directory may lag, and asking all is cheap here
+            found = enumerate(self.keepers())
+            lacking = {at for at, keepers in found if not plan.is_enough({me, *keepers})}
+            groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in able}
+            questions = self._requests(groups, "holds", asks_kept=True)
+            yield from self._ask_who_holds(questions, self.holders, final)
+        self.statuses[:] = final
+
+    def keepers(self) -> list[set[int]]:
+        """The members in ``holders``, for each key."""
+        found: list[set[int]] = [set() for _ in self._keys]
+        for boot, positions in self.holders.items():
+            for position in positions:
+                found[position].add(boot)
+        return found
 
     def delete(self) -> Rounds:
         """Delete every copy. ABORTED marks a key of which one may be left.
 
         The directory lags, and a holder may pass a copy on before it deletes its own. So every
-        member is asked, this one too, and asked again until none has had a copy.
+        member is asked, this one too, and asked again until none has had a copy. If some are away,
+        all others first note the deletion for them.
         """
         left, around = list(range(len(self._keys))), self._around
         self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
-        if not around.is_mirror:  # asking all may take too long, so the known copies go first
-            self._wants_all, known = True, defaultdict(list)
+        deletion, witnesses, noted = around.new_deletion(), set(around.roster.by_boot), 0
+        if deletion.away:
+            if (yield from self._remove(dict.fromkeys(witnesses, left), final, deletion)):
+                noted = reduce(xor, deletion.away)
+        elif not around.is_mirror:  # asking all may take too long, so the known copies go first
+            self._wants_all = True
             yield from self._look_up(left)
-            for position, boots in self._hints.items():
-                for boot in boots:
-                    known[boot].append(position)
-            yield from self._remove(known, final)
+            yield from self._remove(self._hinted(), final)
         while left:
             # This member answers last, and so notices one that goes during the round.
             boots = sorted(around.roster.by_boot, key=around.roster.me.boot.__eq__)
             holders: Groups = defaultdict(list)
-            everybody = dict.fromkeys(boots, left)
-            questions = self._requests(everybody, "holds", asked_members=reduce(xor, boots))
+            facts = {"asked_members": reduce(xor, boots)}
+            facts["noted_members"] = noted * witnesses.issuperset(boots)
+            questions = self._requests(dict.fromkeys(boots, left), "holds", **facts)
             yield from self._ask_who_holds(questions, holders, final)
             yield from self._remove(holders, final)
             left = sorted({p for held in holders.values() for p in held if final[p] != _ABORTED})
             self.statuses[:] = final
             self.statuses[left] = _ABORTED
+
+    def _hinted(self) -> Groups:
+        groups: Groups = defaultdict(list)
+        for position, boots in self._hints.items():
+            for boot in boots:
+                groups[boot].append(position)
+        return groups
 
     def _ask_who_holds(
         self, questions: Iterator[MemberRequest], holders: Groups, final: Statuses
@@ -157,45 +191,32 @@ class Search:
                     elif status != _NOT_FOUND:
                         final[position] = _ABORTED
 
-    def _remove(self, holders: Groups, final: Statuses) -> Rounds:
-        """Have the holders delete, and note their answers in ``final``."""
-        requests = list(self._requests(holders, "remove"))
-        yield requests
-        for request in requests:
-            for position, status in _answers(request):
-                if status != _NOT_FOUND and final[position] != _ABORTED:
-                    final[position] = status
+    def _remove(
+        self, holders: Groups, final: Statuses, deletion: Deletion | None = None
+    ) -> Generator[list[MemberRequest], None, bool]:
+        """Have members delete, and note their answers; return whether enough have custody."""
+        removals, custodians = self._requests(holders, "remove", deletion=deletion), set[int]()
+        while requests := list(islice(removals, _QUESTIONS_AT_ONCE)):
+            yield requests
+            for request in requests:
+                if request.answer is not None and request.answer.has_custody:
+                    custodians.add(request.peer.boot)
+                for position, status in _answers(request):
+                    if status != _NOT_FOUND and final[position] != _ABORTED:
+                        final[position] = status
+        # A deletion must outlast the loss of as many members as a block does.
+        return len(custodians) >= self._around.copies.copies
 
     def _missing(self) -> list[int]:
         return [position for position, status in enumerate(self._statuses) if status != _OK]
 
     def _find_all(self, *, fetch: bool) -> Rounds:
-        if not self._around.is_mirror:
-            yield from self._follow_chain(fetch=fetch)
-            if self.want_from:
-                return
         yield from self._look_up(self._missing())
+        known = self._around.roster.by_boot
         while groups := self._nearest_holders(self._missing()):
+            for boot in [b for b in groups if not fetch and known[b].member.learns_deletions]:
+                self.statuses[groups.pop(boot)] = _OK
             yield from self._ask(groups, fetch=fetch)
-
-    def _follow_chain(self, *, fetch: bool) -> Rounds:
-        """Ask the holders of a few keys for the rest too, while that finds more than those keys."""
-        is_thorough = self._around.is_mirror
-        while missing := self._missing():
-            step = 1 if is_thorough else -(-len(missing) // _SAMPLES)
-            yield from self._look_up(missing[::step])
-            if not self._nearest_holders(missing[:1]):
-                return
-            groups = self._nearest_holders(missing[::step])
-            if step > 1:
-                groups = _with_followers(groups, missing, step)
-            boot, positions = next(iter(groups.items()))
-            is_whole = self._may_want and not self._tried and len(positions) == len(self._keys)
-            if is_whole and self._around.has_route(boot, self._owner):
-                self.want_from = boot
-                return
-            yield from self._ask(groups, fetch=fetch)
-            is_thorough = is_thorough or 2 * len(self._missing()) > len(missing)
 
     def _nearest_holders(self, positions: Iterable[int]) -> Groups:
         groups: Groups = defaultdict(list)
@@ -239,10 +260,16 @@ class Search:
         self._look_up_here([position for position in positions if me in homes[position]])
         asks_all = self._is_settling or self._wants_all
         for _ in range(around.placement.replicas):
+            if not (positions := [p for p in positions if asks_all or p not in self._hints]):
+                break
+            others = {boot for position in positions for boot in homes[position]} - {me}
+            reachable = {boot for boot in others if around.distance(boot) is not None}
             groups: Groups = defaultdict(list)
             for position in positions:
-                usable = [b for b in homes[position] if b != me and around.distance(b) is not None]
-                for home in usable if asks_all else usable[: position not in self._hints]:
+                usable = [boot for boot in homes[position] if boot in reachable]
+                if not asks_all:  # a home that is asked anyway saves a datagram
+                    usable = ([boot for boot in usable if boot in groups] or usable)[:1]
+                for home in usable:
                     homes[position].remove(home)
                     groups[home].append(position)
             requests = list(self._requests(groups, "where"))
@@ -285,12 +312,6 @@ class Search:
                 else:
                     setattr(packet, kind, self._keys[part].tobytes())
                 yield MemberRequest(peer, packet, part, self._owner if is_transfer else None)
-
-
-def _with_followers(groups: Groups, missing: list[int], step: int) -> Groups:
-    """Give each sample's holder the keys up to the next sample too."""
-    runs = {missing[start]: missing[start : start + step] for start in range(0, len(missing), step)}
-    return {boot: [p for sample in groups[boot] for p in runs[sample]] for boot in groups}
 
 
 def _answers(request: MemberRequest) -> Iterator[tuple[int, int]]:

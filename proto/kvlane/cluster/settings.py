@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 
+from kvlane.cluster.limits import MAX_COPIES
 from kvlane.errors import ConfigError
 from kvlane.settings.config import BYTES, setting
 
@@ -48,7 +49,7 @@ class SharedSettings:
     )
     handover_bytes_per_s: int = setting(
         256 << 20,
-        "Rate at which a member hands blocks over, when it drains or another one joins.",
+        "Rate at which a member sends blocks in a drain, a repair, or when another one joins.",
         unit=BYTES,
         minimum=1 << 10,
     )
@@ -57,6 +58,42 @@ class SharedSettings:
     )
     quotas: Mapping[str, Quota] = setting(
         {}, "Shares of tenants, by name. Agents list these tenants under tenants too."
+    )
+    copies: int = setting(
+        1,
+        "Members that sync each persistent block and each commit before it is acknowledged.",
+        rule="They need files, and lie in different zones where there are any.",
+        minimum=1,
+        maximum=MAX_COPIES,
+    )
+    deletions_kept_s: int = setting(
+        7 * 86_400,
+        "Time for which deletions are remembered for members that are away.",
+        unit="seconds",
+        rule="It passes only while members run. One that was away for longer withholds its blocks.",
+        minimum=1,
+        maximum=3650 * 86_400,
+    )
+    target_busy: float = setting(
+        0.6,
+        "More members are recommended when lanes work for more than this part of their time.",
+        minimum=0.01,
+        maximum=1.0,
+    )
+    target_evicted_age_s: int = setting(
+        300,
+        "More members are recommended when evicted blocks are younger; 0 leaves their age out.",
+        unit="seconds",
+        minimum=0,
+        maximum=3650 * 86_400,
+    )
+    scaling_window_s: int = setting(
+        300,
+        "Time for which the load must stay low before one member less is recommended.",
+        unit="seconds",
+        rule="More members are recommended after a fifth of it.",
+        minimum=5,
+        maximum=86_400,
     )
 
     def validate(self) -> None:

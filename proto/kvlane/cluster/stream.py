@@ -21,6 +21,8 @@ class Outbox:
         self.home, self.run, self._mail = home, run, mail
         self.backlog = bytearray()
         self.acknowledged = 0
+        self.replaces_run = False
+        """True if the home may have entries of a former run until it takes the first batch."""
         self._backlog_since = 0
         self._flying: deque[tuple[int, bytes]] = deque()
         """The batches under way, each with the time of its oldest change."""
@@ -34,6 +36,11 @@ class Outbox:
         if self._flying:
             return self._flying[0][0]
         return self._backlog_since if self.backlog or not self.acknowledged else None
+
+    @property
+    def unacknowledged(self) -> bytes:
+        """The records that the home may lack."""
+        return b"".join([*(records for _, records in self._flying), self.backlog])
 
     def add(self, records: bytes, now: int) -> None:
         """Queue changes."""

@@ -34,15 +34,13 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
 
     async def search(*_: object) -> Any:
         statuses = np.full(1, KeyStatus.OK, np.uint8)
-        searches.append(
-            SimpleNamespace(statuses=statuses, want_from=0, unmoved=unmoved, without_room=())
-        )
+        searches.append(SimpleNamespace(statuses=statuses, unmoved=unmoved, without_room=()))
         return searches[-1]
 
     edge, store = Mock(search=search), empty_store()
     edge.node.settings.call_timeout_ms = 100_000
     keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
-    command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), True)
-    commands.Commands(edge, Mock(kept=kept, store=store), Mock(), 1).take(command, execute)
+    command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), False)
+    commands.Commands(edge, Mock(kept=kept, store=store), Mock(), Mock()).take(command, execute)
     asyncio.run(edge.spawn.call_args.args[0])
     assert (len(searches), missing_counts, execute.call_count) == (fetches, [], 1)

@@ -23,12 +23,13 @@ from tests.support.capsule_host import ServerRig
 KINDS = {Input.STORE, Input.RETRIEVE, Input.LOOKUP, Input.DELETE}
 OUTCOMES = {Input.COMPLETE, Input.NEEDS_TIERS}
 REMOTE = {Input.WANTED, Input.NEEDS_CLUSTER}
-"""The inputs for blocks of other members. An action that returns one has pinned nothing."""
+UNPINNED = {Input.ALL_HERE, *REMOTE}
+"""An action that returns one of these has pinned nothing."""
 STARTS = {Input.OFFLOAD, Input.NEEDS_TIERS, *REMOTE, *KINDS}
 RETURNS = {
     Action.CHECK: {Input.INVALID, Input.HEARTBEAT, Input.NEEDS_QUOTA, *STARTS},
     Action.START: STARTS,
-    Action.PIN_ARRIVED: {Input.COMPLETE, Input.PARTLY_PINNED, *REMOTE},
+    Action.PIN_ARRIVED: {Input.COMPLETE, Input.PARTLY_PINNED, Input.ALL_HERE, *REMOTE},
     Action.PIN_SEARCHED: OUTCOMES,
     Action.PIN_PROMOTED: OUTCOMES,
     Action.NEXT_PIECE: {Input.COMPLETE, Input.NEEDS_CLUSTER},
@@ -36,7 +37,7 @@ RETURNS = {
     Action.RESERVE: OUTCOMES,
     Action.RESERVE_FREED: OUTCOMES,
     Action.PIN: OUTCOMES,
-    Action.PERSIST: OUTCOMES,
+    Action.PERSIST: {*OUTCOMES, Input.NEEDS_CLUSTER},
     Action.DELETE: OUTCOMES,
 }
 ENDED_BY: dict[str, set[str]] = {
@@ -52,6 +53,7 @@ ENDED_BY: dict[str, set[str]] = {
     "ASK_TIERS": {"TIERS_DONE", "TIERS_FAILED"},
     "ASK_QUOTA": {"ADMITTED", "OVER_QUOTA"},
     "ASK_CLUSTER": {"CLUSTER_DONE", "HOLDER_FOUND"},
+    "ASK_COPIES": {"CLUSTER_DONE"},
     "RESPOND": {"DELIVERED"},
 }
 """For each action or input that starts something, the actions or inputs that end it."""
@@ -88,8 +90,8 @@ def test_the_compiled_loop_changes_only_the_state_for_pairs_without_actions() ->
 
 def test_every_action_has_one_branch() -> None:
     source = "".join(inspect.getsource(plain(each)) for each in (kernels._act, kernels._pin))
-    branches = re.findall(r"action == Action\.(\w+)", source)
-    assert sorted(branches) == sorted(action.name for action in Action)
+    branches = re.findall(r"Action\.(\w+)", source)
+    assert sorted(branches) == sorted([*Action.__members__, "LOOK_UP"])  # MATCH, and EXIST
 
 
 def walk(rules: Any) -> set[tuple[State, Input]]:
@@ -113,7 +115,7 @@ def walk(rules: Any) -> set[tuple[State, Input]]:
         following = RETURNS.get(actions[-1], ends) if actions else ends
         assert following or (event, actions) == (Input.DELIVERED, [Action.RELEASE]), "it hangs"
         unpinned = started - {"PIN_ARRIVED"}
-        pending += [(after, each, unpinned if each in REMOTE else started) for each in following]
+        pending += [(after, each, unpinned if each in UNPINNED else started) for each in following]
     return {(state, event) for state, event, _ in seen}
 
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvlane.cluster.v1 import gossip_pb2 as kvlane_dot_cluster_dot_v1_dot_gossip__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/cluster/v1/cluster.proto\x12\x11kvlane.cluster.v1\x1a\x1ekvlane/cluster/v1/gossip.proto\"\x13\n\x11GetClusterRequest\"\xd8\x01\n\x12GetClusterResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12*\n\x07members\x18\x02 \x03(\x0b\x32\x19.kvlane.cluster.v1.Member\x12\x43\n\x07\x66igures\x18\x03 \x03(\x0b\x32\x32.kvlane.cluster.v1.GetClusterResponse.FiguresEntry\x12\x10\n\x08settings\x18\x04 \x01(\t\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"\x1c\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"0\n\x0eLocateResponse\x12\r\n\x05homes\x18\x01 \x03(\t\x12\x0f\n\x07holders\x18\x02 \x03(\t\"\x1c\n\x0bJoinRequest\x12\r\n\x05seeds\x18\x01 \x03(\t\"\x1f\n\x0cJoinResponse\x12\x0f\n\x07reached\x18\x01 \x03(\t\"\x11\n\x0fHandOverRequest\"p\n\x10HandOverResponse\x12\x15\n\rhanded_blocks\x18\x01 \x01(\x04\x12\x13\n\x0bleft_blocks\x18\x02 \x01(\x04\x12\x1e\n\x16left_persistent_blocks\x18\x03 \x01(\x04\x12\x10\n\x08sessions\x18\x04 \x01(\r\" \n\rForgetRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x10\n\x0e\x46orgetResponse2\xa7\x03\n\x0e\x43lusterService\x12Y\n\nGetCluster\x12$.kvlane.cluster.v1.GetClusterRequest\x1a%.kvlane.cluster.v1.GetClusterResponse\x12M\n\x06Locate\x12 .kvlane.cluster.v1.LocateRequest\x1a!.kvlane.cluster.v1.LocateResponse\x12G\n\x04Join\x12\x1e.kvlane.cluster.v1.JoinRequest\x1a\x1f.kvlane.cluster.v1.JoinResponse\x12S\n\x08HandOver\x12\".kvlane.cluster.v1.HandOverRequest\x1a#.kvlane.cluster.v1.HandOverResponse\x12M\n\x06\x46orget\x12 .kvlane.cluster.v1.ForgetRequest\x1a!.kvlane.cluster.v1.ForgetResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/cluster/v1/cluster.proto\x12\x11kvlane.cluster.v1\x1a\x1ekvlane/cluster/v1/gossip.proto\"\x13\n\x11GetClusterRequest\"\xf6\x01\n\x12GetClusterResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12*\n\x07members\x18\x02 \x03(\x0b\x32\x19.kvlane.cluster.v1.Member\x12\x43\n\x07\x66igures\x18\x03 \x03(\x0b\x32\x32.kvlane.cluster.v1.GetClusterResponse.FiguresEntry\x12\x10\n\x08settings\x18\x04 \x01(\t\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x06 \x01(\t\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"\x1c\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"0\n\x0eLocateResponse\x12\r\n\x05homes\x18\x01 \x03(\t\x12\x0f\n\x07holders\x18\x02 \x03(\t\"\x1c\n\x0bJoinRequest\x12\r\n\x05seeds\x18\x01 \x03(\t\"\x1f\n\x0cJoinResponse\x12\x0f\n\x07reached\x18\x01 \x03(\t\"!\n\x0fHandOverRequest\x12\x0e\n\x06leaves\x18\x01 \x01(\x08\"\xaa\x01\n\x10HandOverResponse\x12\x15\n\rhanded_blocks\x18\x01 \x01(\x04\x12\x13\n\x0bleft_blocks\x18\x02 \x01(\x04\x12\x1e\n\x16left_persistent_blocks\x18\x03 \x01(\x04\x12\x10\n\x08sessions\x18\x04 \x01(\r\x12\x1c\n\x14handed_conversations\x18\x05 \x01(\x04\x12\x1a\n\x12left_conversations\x18\x06 \x01(\x04\" \n\rForgetRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x10\n\x0e\x46orgetResponse\"\x14\n\x12ListMembersRequest\"O\n\x07\x43ontact\x12\x0f\n\x07\x63ontrol\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12%\n\x04load\x18\x03 \x01(\x0b\x32\x17.kvlane.cluster.v1.Load\"j\n\x13ListMembersResponse\x12\'\n\x03own\x18\x01 \x01(\x0b\x32\x1a.kvlane.cluster.v1.Contact\x12*\n\x06others\x18\x02 \x03(\x0b\x32\x1a.kvlane.cluster.v1.Contact\"\x1d\n\x0c\x41\x64mitRequest\x12\r\n\x05\x64rops\x18\x01 \x01(\x08\"\x1f\n\rAdmitResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x32\xd1\x04\n\x0e\x43lusterService\x12Y\n\nGetCluster\x12$.kvlane.cluster.v1.GetClusterRequest\x1a%.kvlane.cluster.v1.GetClusterResponse\x12M\n\x06Locate\x12 .kvlane.cluster.v1.LocateRequest\x1a!.kvlane.cluster.v1.LocateResponse\x12G\n\x04Join\x12\x1e.kvlane.cluster.v1.JoinRequest\x1a\x1f.kvlane.cluster.v1.JoinResponse\x12S\n\x08HandOver\x12\".kvlane.cluster.v1.HandOverRequest\x1a#.kvlane.cluster.v1.HandOverResponse\x12M\n\x06\x46orget\x12 .kvlane.cluster.v1.ForgetRequest\x1a!.kvlane.cluster.v1.ForgetResponse\x12\\\n\x0bListMembers\x12%.kvlane.cluster.v1.ListMembersRequest\x1a&.kvlane.cluster.v1.ListMembersResponse\x12J\n\x05\x41\x64mit\x12\x1f.kvlane.cluster.v1.AdmitRequest\x1a .kvlane.cluster.v1.AdmitResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,25 +37,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETCLUSTERREQUEST']._serialized_start=86
   _globals['_GETCLUSTERREQUEST']._serialized_end=105
   _globals['_GETCLUSTERRESPONSE']._serialized_start=108
-  _globals['_GETCLUSTERRESPONSE']._serialized_end=324
-  _globals['_GETCLUSTERRESPONSE_FIGURESENTRY']._serialized_start=278
-  _globals['_GETCLUSTERRESPONSE_FIGURESENTRY']._serialized_end=324
-  _globals['_LOCATEREQUEST']._serialized_start=326
-  _globals['_LOCATEREQUEST']._serialized_end=354
-  _globals['_LOCATERESPONSE']._serialized_start=356
-  _globals['_LOCATERESPONSE']._serialized_end=404
-  _globals['_JOINREQUEST']._serialized_start=406
-  _globals['_JOINREQUEST']._serialized_end=434
-  _globals['_JOINRESPONSE']._serialized_start=436
-  _globals['_JOINRESPONSE']._serialized_end=467
-  _globals['_HANDOVERREQUEST']._serialized_start=469
-  _globals['_HANDOVERREQUEST']._serialized_end=486
-  _globals['_HANDOVERRESPONSE']._serialized_start=488
-  _globals['_HANDOVERRESPONSE']._serialized_end=600
-  _globals['_FORGETREQUEST']._serialized_start=602
-  _globals['_FORGETREQUEST']._serialized_end=634
-  _globals['_FORGETRESPONSE']._serialized_start=636
-  _globals['_FORGETRESPONSE']._serialized_end=652
-  _globals['_CLUSTERSERVICE']._serialized_start=655
-  _globals['_CLUSTERSERVICE']._serialized_end=1078
+  _globals['_GETCLUSTERRESPONSE']._serialized_end=354
+  _globals['_GETCLUSTERRESPONSE_FIGURESENTRY']._serialized_start=308
+  _globals['_GETCLUSTERRESPONSE_FIGURESENTRY']._serialized_end=354
+  _globals['_LOCATEREQUEST']._serialized_start=356
+  _globals['_LOCATEREQUEST']._serialized_end=384
+  _globals['_LOCATERESPONSE']._serialized_start=386
+  _globals['_LOCATERESPONSE']._serialized_end=434
+  _globals['_JOINREQUEST']._serialized_start=436
+  _globals['_JOINREQUEST']._serialized_end=464
+  _globals['_JOINRESPONSE']._serialized_start=466
+  _globals['_JOINRESPONSE']._serialized_end=497
+  _globals['_HANDOVERREQUEST']._serialized_start=499
+  _globals['_HANDOVERREQUEST']._serialized_end=532
+  _globals['_HANDOVERRESPONSE']._serialized_start=535
+  _globals['_HANDOVERRESPONSE']._serialized_end=705
+  _globals['_FORGETREQUEST']._serialized_start=707
+  _globals['_FORGETREQUEST']._serialized_end=739
+  _globals['_FORGETRESPONSE']._serialized_start=741
+  _globals['_FORGETRESPONSE']._serialized_end=757
+  _globals['_LISTMEMBERSREQUEST']._serialized_start=759
+  _globals['_LISTMEMBERSREQUEST']._serialized_end=779
+  _globals['_CONTACT']._serialized_start=781
+  _globals['_CONTACT']._serialized_end=860
+  _globals['_LISTMEMBERSRESPONSE']._serialized_start=862
+  _globals['_LISTMEMBERSRESPONSE']._serialized_end=968
+  _globals['_ADMITREQUEST']._serialized_start=970
+  _globals['_ADMITREQUEST']._serialized_end=999
+  _globals['_ADMITRESPONSE']._serialized_start=1001
+  _globals['_ADMITRESPONSE']._serialized_end=1032
+  _globals['_CLUSTERSERVICE']._serialized_start=1035
+  _globals['_CLUSTERSERVICE']._serialized_end=1628
 # @@protoc_insertion_point(module_scope)

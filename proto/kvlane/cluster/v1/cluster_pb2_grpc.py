@@ -60,6 +60,16 @@ class ClusterServiceStub(object):
                 request_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.SerializeToString,
                 response_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.FromString,
                 _registered_method=True)
+        self.ListMembers = channel.unary_unary(
+                '/kvlane.cluster.v1.ClusterService/ListMembers',
+                request_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersRequest.SerializeToString,
+                response_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersResponse.FromString,
+                _registered_method=True)
+        self.Admit = channel.unary_unary(
+                '/kvlane.cluster.v1.ClusterService/Admit',
+                request_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitRequest.SerializeToString,
+                response_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServiceServicer(object):
@@ -101,6 +111,20 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListMembers(self, request, context):
+        """The members that take sessions. Every host may call this.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Admit(self, request, context):
+        """Have an agent that withholds its blocks keep or drop them, and serve again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -128,6 +152,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.Forget,
                     request_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.FromString,
                     response_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.SerializeToString,
+            ),
+            'ListMembers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListMembers,
+                    request_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersRequest.FromString,
+                    response_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersResponse.SerializeToString,
+            ),
+            'Admit': grpc.unary_unary_rpc_method_handler(
+                    servicer.Admit,
+                    request_deserializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitRequest.FromString,
+                    response_serializer=kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -266,6 +300,60 @@ class ClusterService(object):
             '/kvlane.cluster.v1.ClusterService/Forget',
             kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetRequest.SerializeToString,
             kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ForgetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListMembers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.cluster.v1.ClusterService/ListMembers',
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersRequest.SerializeToString,
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.ListMembersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Admit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.cluster.v1.ClusterService/Admit',
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitRequest.SerializeToString,
+            kvlane_dot_cluster_dot_v1_dot_cluster__pb2.AdmitResponse.FromString,
             options,
             channel_credentials,
             insecure,

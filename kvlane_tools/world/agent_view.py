@@ -1,0 +1,45 @@
+"""The part of a simulated machine that its lane and its files use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane.capsule import KeyArray
+from kvlane.cluster.node import Node
+from kvlane.cluster.roster import Rumor
+
+
+class SimulatedAgent(Protocol):
+    """``Machine`` has the implementation."""
+
+    address: str
+    node: Node
+
+    @property
+    def now(self) -> int:
+        """The time on this machine's clock."""
+
+    def after(self, delay_ns: int, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function later."""
+
+    def tell(self, member: Rumor, method: Callable[..., None], *arguments: Any) -> None:
+        """Call a method for another member."""
+
+    def fetch(self, boot: int, keys: KeyArray, done: Callable[[], None]) -> None:
+        """Copy the blocks that a member has."""
+
+    def exist(self, keys: KeyArray) -> NDArray[np.uint8]:
+        """The status of each key in the store."""
+
+    def persist(self, keys: KeyArray) -> None:
+        """Sync blocks to the files."""
+
+    def announce_all(self) -> None:
+        """Tell the directory of all blocks."""
+
+    def remove(self, keys: Iterable[bytes]) -> None:
+        """Delete blocks."""

@@ -1,0 +1,156 @@
+"""Copies of persistent blocks and conversations: how many are enough, who gets them, and when."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane.cluster.limits import RESTART_GRACE_NS, SECOND
+from kvlane.cluster.placement import KeyPlacement
+from kvlane.cluster.roster import DEAD, LEFT, Rumor
+
+_SPARE_OFFERS = 3
+"""A block is offered to so many more members than it needs, if some refuse."""
+_SOON_NS, _FIRST_RETRY_NS, _LAST_RETRY_NS = 2 * SECOND, 4 * SECOND, 600 * SECOND
+_ROUTINE_NS = 3600 * SECOND
+
+
+def keeps_copies(rumor: Rumor) -> bool:
+    """Return whether a member's copies count, and it takes new ones."""
+    member = rumor.member
+    return (
+        rumor.state < DEAD and bool(member.files_id) and not (member.draining or member.withholds)
+    )
+
+
+class CopyPlan:
+    """The members that keep copies. Each block needs ``copies`` of them, in most zones possible."""
+
+    def __init__(self, present: Iterable[Rumor], copies: int) -> None:
+        self.copies = copies
+        self.members = {each.boot: each for each in present if keeps_copies(each)}
+        self._zones = min(copies, len(self._zones_of(self.members)))
+        self._placement: KeyPlacement | None = None
+
+    def _zones_of(self, boots: Iterable[int]) -> set[str]:
+        return {self.members[boot].member.zone for boot in boots}
+
+    def is_enough(self, keepers: Iterable[int]) -> bool:
+        """Return whether the copies of these members fulfil the plan."""
+        counted = self.members.keys() & keepers
+        return len(counted) >= self.copies and len(self._zones_of(counted)) >= self._zones
+
+    def ranked(self, fingerprint: int) -> list[int]:
+        """All members in the order in which they get a batch, by weighted rendezvous."""
+        placement = self._placement or KeyPlacement(list(self.members.values()), len(self.members))
+        self._placement, (places,) = placement, placement.homes(np.array([fingerprint], np.int64))
+        return [placement.members[place].boot for place in places.tolist()]
+
+    def takers(self, keepers: Iterable[int], candidates: Sequence[int]) -> list[int]:
+        """The first candidates that fill what the keepers lack: new zones, and then the count."""
+        counted = self.members.keys() & keepers
+        zones, chosen = self._zones_of(counted), []
+        for boot in candidates:
+            if len(zones) < self._zones and (zone := self.members[boot].member.zone) not in zones:
+                zones.add(zone)
+                chosen.append(boot)
+        rest = [boot for boot in candidates if boot not in chosen and boot not in counted]
+        return chosen + rest[: max(0, self.copies - len(counted) - len(chosen))]
+
+
+class Copying:
+    """One batch on its way to enough members. The edge makes ``offers`` until there are none."""
+
+    def __init__(
+        self, plan: CopyPlan, candidates: Sequence[int], keepers: Sequence[Collection[int]]
+    ) -> None:
+        """``keepers`` has the members that have synced each block; ``candidates`` are in order."""
+        self._plan, self._candidates = plan, list(candidates)
+        self.keepers = list(map(frozenset, keepers))
+        self._tried = [frozenset[int]()] * len(keepers)
+
+    def offers(self) -> dict[int, list[int]]:
+        """The positions to offer next, by the taker's boot number; ``note`` must follow."""
+        groups, offers = defaultdict(list), defaultdict[int, list[int]](list)
+        for position, state in enumerate(zip(self.keepers, self._tried, strict=True)):
+            groups[state].append(position)
+        for (keepers, tried), positions in groups.items():
+            if len(tried) < self._plan.copies + _SPARE_OFFERS:
+                untried = [boot for boot in self._candidates if boot not in tried]
+                for boot in self._plan.takers(keepers, untried):
+                    offers[boot] += positions
+        return offers
+
+    def note(self, boot: int, positions: Sequence[int], synced: Iterable[object] | None) -> None:
+        """Count a member's answer for each position; None stands for no answer."""
+        if synced is None:
+            self._candidates = [each for each in self._candidates if each != boot]
+            synced = [False] * len(positions)
+        only = frozenset([boot])
+        for position, is_synced in zip(positions, synced, strict=True):
+            self._tried[position] |= only
+            if is_synced:
+                self.keepers[position] |= only
+            else:
+                self.keepers[position] -= only
+
+    def are_enough(self) -> NDArray[np.bool_]:
+        """True for each block that has its copies."""
+        judged = {each: self._plan.is_enough(each) for each in set(self.keepers)}
+        return np.array([judged[each] for each in self.keepers], np.bool_)
+
+
+class RepairSchedule:
+    """Says when a member counts the copies of all that it keeps, and makes the missing ones."""
+
+    def __init__(self, now: int) -> None:
+        self.lacking = 0
+        """The blocks and conversations that lacked a copy after the last repair."""
+        self.is_patient = True
+        """True while a block is left to the first of its keepers, so that it gets no more copies
+        than it needs."""
+        self._wanted_at, self._retry_ns = now + _FIRST_RETRY_NS, _FIRST_RETRY_NS
+        self._is_urgent = False
+        self._restarting: dict[int, int] = {}
+        """The end of the grace of each member that restarts or drains, by its files."""
+
+    @property
+    def due_at(self) -> int:
+        """The time of the next repair. Only a loss does not wait for the members that restart."""
+        return max([self._wanted_at, *(() if self._is_urgent else self._restarting.values())])
+
+    def ask(self, now: int) -> None:
+        """Repair soon, because a copy may be missing."""
+        self._wanted_at = min(self._wanted_at, now + _SOON_NS)
+
+    def note_member(self, old: Rumor | None, new: Rumor, now: int) -> None:
+        """Follow a change of the membership."""
+        files_id, was_keeper = new.member.files_id, old is not None and keeps_copies(old)
+        was_here = old is not None and old.state < DEAD
+        is_withholding = new.member.withholds
+        if new.member.forgotten_files or (files_id and new.state == DEAD and was_here):
+            self._restarting.pop(files_id or new.member.forgotten_files, None)
+            self._wanted_at, self._is_urgent, self.is_patient = now, True, True
+        elif keeps_copies(new):
+            self._restarting.pop(files_id, None)
+            if not was_keeper or (old is not None and old.boot != new.boot):
+                self.ask(now)
+        elif was_keeper or (files_id and ((new.state == LEFT and was_here) or is_withholding)):
+            self._restarting.setdefault(files_id, now + RESTART_GRACE_NS)
+            self.ask(now)
+
+    def begin(self, now: int) -> None:
+        """Note that a repair begins; changes from now on need another."""
+        self._wanted_at, self._is_urgent = now + _ROUTINE_NS, False
+        self._restarting = {each: end for each, end in self._restarting.items() if end > now}
+
+    def end(self, lacking: int, now: int) -> None:
+        """Note a repair's result, and try again later if copies are still missing."""
+        is_stuck = 0 < self.lacking <= lacking
+        self.lacking, self.is_patient = lacking, not is_stuck
+        self._retry_ns = min(2 * self._retry_ns, _LAST_RETRY_NS) if is_stuck else _FIRST_RETRY_NS
+        if lacking:
+            self._wanted_at = min(self._wanted_at, now + self._retry_ns)

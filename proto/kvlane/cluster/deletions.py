@@ -1,0 +1,300 @@
+"""The journal of the deletions that members have missed, and the rule for a member's return.
+
+While a member is away, all others note each deletion. A journal that has all deletions for some
+files has **custody** of them, and their member **awaits** it: after a restart it serves once it has
+heard a current journal with its custody, or all that it awaits, and all that these await.
+Time is the cluster's own clock, which stands still while no member runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+
+from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
+from kvlane.cluster.roster import DEAD, Roster, Rumor
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member
+from kvlane.limits import KEY_BYTES
+from kvlane.seams import Rng
+
+_GIVEN_UP = -1
+_SAVE_EVERY_MS = 60_000
+_ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
+_ASKERS, _MOST_AT_ONCE = 8, 32
+
+
+class Standing(Enum):
+    """Whether a member may serve its blocks."""
+
+    CURRENT = auto()
+    WAITING = auto()
+    """It has not heard yet all journals that may have deletions for it."""
+    OUTDATED = auto()
+    """Its deletions are forgotten, or it was given up; only an operator can decide."""
+    LEFT = auto()
+    """It had handed everything over, so it drops its blocks."""
+
+
+class DeletionJournal:
+    """The edge applies deletions before it records them, and saves before it answers."""
+
+    def __init__(self, me: Member, saved: Sequence[Journal], now: int) -> None:
+        """``saved`` has the parts that ``take_unsaved`` gave, in any order."""
+        self._files_id, self._names = me.files_id, {me.files_id or me.boot}
+        state = max(saved, key=lambda each: each.serial, default=Journal())
+        self._serial, self._advanced_at = state.serial, now
+        self.clock_ms, self._horizon_ms = state.clock_ms, state.horizon_ms
+        self._current_until_ms = state.current_until_ms
+        self.custody, self.awaited = set(state.custody), set(state.awaited)
+        self.has_left = state.has_left
+        self.standing = Standing.WAITING if saved else Standing.CURRENT
+        self._deletions: dict[int, Deletion] = {}
+        self.nbytes = 0
+        self._unsaved: list[Deletion] = []
+        for each in sorted((d for part in saved for d in part.deletions), key=_time_of):
+            self._add(each)
+        self._unsaved, self._saved = [], self.state() if saved else None
+        self._heard: dict[int, set[int]] = {}
+        """The files that each journal awaits, as it has said since this member's start."""
+        self._is_vouched_for = self._is_draining = False
+
+    def __len__(self) -> int:
+        return len(self._deletions)
+
+    @property
+    def is_current(self) -> bool:
+        """True if the member has missed no confirmed deletion."""
+        return self.standing is Standing.CURRENT
+
+    def state(self) -> Journal:
+        """All but the deletions."""
+        return Journal(
+            clock_ms=self.clock_ms,
+            horizon_ms=self._horizon_ms,
+            current_until_ms=self._current_until_ms,
+            custody=sorted(self.custody),
+            awaited=sorted(self.awaited),
+            is_current=self.is_current,
+            has_left=self.has_left,
+        )
+
+    # Saving
+
+    def take_unsaved(self, kept_ms: int, *, whole: bool = False) -> Journal | None:
+        """The state with the new deletions, or with all; None if only a little time has passed."""
+        state, saved = self.state(), self._saved
+        if saved is not None and not (whole or self._unsaved):
+            is_recent = state.clock_ms - saved.clock_ms < min(_SAVE_EVERY_MS, kept_ms // 8)
+            if is_recent and _facts_of(state) == _facts_of(saved):
+                return None
+        self._saved, self._serial = self.state(), self._serial + 1
+        state.serial = self._serial
+        state.deletions.extend(self._deletions.values() if whole else self._unsaved)
+        self._unsaved = []
+        return state
+
+    # Deletions
+
+    def record(self, deletion: Deletion) -> None:
+        """Note a deletion that this member has applied, or that concerns only others."""
+        if deletion.id in self._deletions:
+            return
+        own = Deletion()
+        own.CopyFrom(deletion)
+        self._add(own)
+        if own.is_farewell:
+            self.awaited.difference_update(own.away)
+            self.custody.difference_update(own.away)
+            if not self.is_current and self._names.intersection(own.away):
+                self._current_until_ms = _GIVEN_UP
+
+    def note(self, deletion: Deletion) -> bool:
+        """Record a deletion that is under way; return whether its members will ask for it here."""
+        deletion.clock_ms = max(deletion.clock_ms, self.clock_ms)
+        self.record(deletion)
+        return self.is_current and self.custody.issuperset(deletion.away)
+
+    def note_farewell(self, member: Rumor) -> None:
+        """Record that no more deletions are noted for a member's files, if its rumor says so."""
+        if files_id := member.member.forgotten_files:
+            self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
+
+    def _add(self, deletion: Deletion) -> None:
+        if deletion.id not in self._deletions and deletion.clock_ms >= self._horizon_ms:
+            self._deletions[deletion.id] = deletion
+            self._unsaved.append(deletion)
+            self.nbytes += deletion.ByteSize()
+
+    def advance(self, now: int, kept_ms: int) -> None:
+        """Let the clock run, and forget the deletions that are too old or too many."""
+        passed_ms = (now - self._advanced_at) // MS
+        self._advanced_at += passed_ms * MS
+        if self.is_current:
+            self.clock_ms += passed_ms
+            self._horizon_ms = max(self._horizon_ms, self.clock_ms - kept_ms)
+        while oldest := next(iter(self._deletions.values()), None):
+            is_full = len(self) > MAX_DELETIONS or self.nbytes > MAX_DELETED_KEYS * KEY_BYTES
+            if oldest.clock_ms >= self._horizon_ms and not is_full:
+                break
+            self._horizon_ms = max(self._horizon_ms, oldest.clock_ms + 1)
+            self.nbytes -= self._deletions.pop(oldest.id).ByteSize()
+        if self.is_current:
+            self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
+
+    # Between members
+
+    def question(self) -> Journal:
+        """The question for another member's deletions."""
+        return Journal(known=list(self._deletions))
+
+    def answer(self, asker: Rumor, question: Journal) -> Journal:
+        """One page of the deletions that a member lacks; it may take custody of this one."""
+        if self.is_current and self._files_id and asker.member.files_id:
+            self.awaited.add(asker.member.files_id)
+        answer, known, room = self.state(), set(question.known), JOURNAL_PAGE_BYTES
+        answer.custody.extend([self._files_id] if self._files_id else [])
+        for deletion in self._deletions.values():
+            if deletion.id not in known and deletion.clock_ms >= self._horizon_ms:
+                if room < 0:
+                    answer.has_more = True
+                    break
+                answer.deletions.append(deletion)
+                room -= deletion.ByteSize()
+        return answer
+
+    def missed(self, answer: Journal) -> list[Deletion]:
+        """The deletions of an answer that this member has to apply."""
+        new = (each for each in answer.deletions if each.id not in self._deletions)
+        fresh = (each for each in new if each.clock_ms >= self._horizon_ms)
+        return [each for each in fresh if self._names.intersection(each.away)]
+
+    def merge(self, peer: Rumor, answer: Journal) -> None:
+        """Take in an answer whose ``missed`` deletions are applied."""
+        if self._files_id and not self.custody:  # a newcomer has noted them by a clock that lags
+            for each in self._deletions.values():
+                self.nbytes -= each.ByteSize()
+                each.clock_ms = max(each.clock_ms, answer.clock_ms)
+                self.nbytes += each.ByteSize()
+        for deletion in answer.deletions:
+            self.record(deletion)
+        self.clock_ms = max(self.clock_ms, answer.clock_ms)
+        self._horizon_ms = max(self._horizon_ms, answer.horizon_ms)
+        if self.is_current:
+            self._current_until_ms = self.clock_ms
+        if answer.has_more or not (self._files_id and peer.member.files_id):
+            return
+        self._heard[peer.member.files_id] = set(answer.awaited)
+        if answer.is_current:
+            self._is_vouched_for |= self._files_id in answer.custody
+            self.custody |= set() if self._is_draining else set(answer.custody) - self._names
+
+    # The member's own standing
+
+    def unheard(self, roster: Roster) -> set[int]:
+        """The files whose journals this member still needs, unless another vouches for it."""
+        present = (each.member for each in roster.by_boot.values())
+        without_journal = {each.files_id for each in present if not each.learns_deletions}
+        needed, seen = set(self.awaited), self._names | without_journal
+        while heard := (needed - seen) & self._heard.keys():
+            seen = seen | heard
+            needed = needed.union(*(self._heard[each] for each in heard))
+        return needed - seen
+
+    def follow(self, roster: Roster) -> None:
+        """Bring the standing up to date, and for a current member the files that it awaits.
+
+        A member that drains may never return, so it gives up its custody, and none awaits it.
+        """
+        self._is_draining = roster.me.member.draining
+        if self._is_draining:
+            self.custody = set()
+        if self.is_current:
+            if self._files_id:
+                gone = [roster.members[address] for address in roster.gone]
+                stopped = _files_of(each for each in gone if each.has_stopped) & self.custody
+                awaited = self.awaited - stopped | _files_of(roster.by_boot.values())
+                draining = (each for each in roster.by_boot.values() if each.member.draining)
+                self.awaited = awaited - _files_of(draining) - self._names
+        elif self.has_left:
+            self.standing = Standing.LEFT
+        elif self._current_until_ms < self._horizon_ms:
+            self.standing = Standing.OUTDATED
+        elif self._is_vouched_for or not self.unheard(roster):
+            self.standing = Standing.CURRENT
+
+    def admit(self) -> None:
+        """Serve with whatever blocks there are. The journal may have gaps, so it has no custody."""
+        self.standing, self.has_left = Standing.CURRENT, False
+        self.custody, self.awaited = set(), set()
+        self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
+
+
+class Inquiries:
+    """Chooses the members whose journals to ask for: those that come or return, and now and then
+    any. In a large cluster only a few ask each newcomer."""
+
+    def __init__(self, roster: Roster, journal: DeletionJournal, rng: Rng, now: int) -> None:
+        self._roster, self._journal, self._rng = roster, journal, rng
+        self._due: dict[int, None] = {}
+        self._repeated: set[int] = set()
+        self._retry_at, self._routine_at = now, now + _ROUTINE_NS
+
+    @property
+    def is_urgent(self) -> bool:
+        """True while a member that has come or returned is still to be asked."""
+        return bool(self._due)
+
+    def note_member(self, old: Rumor | None, new: Rumor) -> None:
+        """Follow a change of the membership."""
+        roster = self._roster
+        if new is roster.me:  # it has refuted its death, or has ended a drain
+            if old is not None and old.but(incarnation=new.rank[0], draining=False).raw == new.raw:
+                self.ask_some()
+        elif new.state < DEAD and (old is None or _run_of(old) != _run_of(new)):
+            is_chosen = self._rng.random() * len(roster.peers) < _ASKERS
+            self._due.update({new.boot: None} if is_chosen else {})
+
+    def ask_some(self, count: int = _ASKERS) -> None:
+        """Ask so many random members soon."""
+        peers = self._roster.peers
+        for _ in range(min(count, len(peers))):
+            self._due[self._roster.members[peers[self._rng.randrange(0, len(peers))]].boot] = None
+
+    def repeat(self, boot: int) -> None:
+        """Ask a member again in a moment, since it has not answered."""
+        self._repeated.add(boot)
+
+    def take(self, now: int) -> list[Rumor]:
+        """The members to ask now."""
+        present = self._roster.by_boot
+        if now >= self._routine_at:
+            self._routine_at = now + _ROUTINE_NS
+            self.ask_some(1)
+        if now >= self._retry_at:
+            self._retry_at = now + _RETRY_NS
+            self._due |= dict.fromkeys(self._repeated)
+            self._repeated.clear()
+            if self._journal.standing is Standing.WAITING:
+                unheard = self._journal.unheard(self._roster)
+                needed = [boot for boot, each in present.items() if each.member.files_id in unheard]
+                self._due |= dict.fromkeys(needed[:_MOST_AT_ONCE])
+                self.ask_some()
+        due, self._due = [present[boot] for boot in self._due if boot in present], {}
+        return [e for e in due if e.member.learns_deletions and e is not self._roster.me]
+
+
+def _run_of(member: Rumor) -> tuple[int, bool, bool]:
+    return member.boot, member.state >= DEAD, member.member.withholds
+
+
+def _time_of(deletion: Deletion) -> int:
+    return deletion.clock_ms
+
+
+def _facts_of(state: Journal) -> tuple[object, ...]:
+    is_given_up = state.current_until_ms == _GIVEN_UP
+    return list(state.custody), list(state.awaited), state.has_left, is_given_up
+
+
+def _files_of(members: Iterable[Rumor]) -> set[int]:
+    return {each.member.files_id for each in members} - {0}

@@ -1,0 +1,149 @@
+"""With copies, persistent blocks and commits outlive the loss of machines with their files."""
+
+import numpy as np
+import pytest
+
+from host_driver import KeyStatus, Namespace, errors
+from host_driver.cluster import ClusterClient
+from tests.support.chats import figure, heard, host, say, stats
+from tests.support.clusters import (
+    BLOCK_BYTES,
+    SLOTS,
+    await_repair,
+    cluster_of,
+    command,
+    destroy,
+    files_in,
+    host_of,
+    keys_of,
+    retrieved,
+    shared,
+    store,
+)
+from tests.support.pipelines import AES, KeyPlace, tensors
+from tests.support.waiting import wait_until
+
+TWO_COPIES = shared(copies=2), "--set=cluster.network=local"
+ENGINE = Namespace(name="team-a/vllm Qwen/Qwen3-8B rank 0")
+
+
+def holders(agent, key):
+    return set(ClusterClient(agent.control).locate(bytes(key)).holders)
+
+
+def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
+    secret = *KeyPlace(tmp_path).agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"
+    keys, plain, blocks = keys_of(1, 2 * SLOTS), keys_of(2, 4), tensors(2 * SLOTS, BLOCK_BYTES // 2)
+    with cluster_of(0, *TWO_COPIES, *secret) as cluster:
+        zones = [
+            (*files_in(tmp_path / str(n)), f"--set=cluster.zone={z}") for n, z in enumerate("aabb")
+        ]
+        first, near, *far = cluster.add_together(zones)
+        cluster.settle()
+        with (
+            host_of(first, namespace=ENGINE) as dpu,
+            host_of(first) as other,
+            host(first, "team-a") as talker,
+        ):
+            assert dpu.store(keys, blocks, persistent=True).ok.all()
+            store(other, plain)
+            assert KeyStatus.ABORTED not in dpu.delete(keys[:3])
+            said = say(chat := talker.conversation("a"), 0, 21) + say(chat, 1, 300)
+            chat.hold(600)
+            chat.fork("b", 1)
+            chat.fork("dropped").drop()
+            said += say(chat, 2, 5)
+        (keeper,) = (each for each in far if each.address in holders(first, keys[9]))
+        assert holders(first, keys[9]) == {first.address, keeper.address}
+        assert holders(first, plain[0]) == {first.address}
+        assert [figure(each, "kept") for each in cluster.agents] == [2, 0, 0, 0]
+        assert sum(figure(each, "copies") for each in far) == 2
+
+        for lost in (first, keeper):
+            destroy(lost, tmp_path / str(cluster.agents.index(lost)))
+            await_repair(cluster)
+        with host_of(near, namespace=ENGINE) as dpu, host(near, "team-a") as talker:
+            came = dpu.retrieve(keys, into := np.zeros_like(blocks)).ok
+            assert (came.tolist(), np.array_equal(into[3:], blocks[3:])) == (
+                [False] * 3 + [True] * (len(keys) - 3),
+                True,
+            )
+            chat = talker.conversation("a")
+            assert heard(chat) == said
+            assert heard(chat, 1) == heard(talker.conversation("b")) == said[:21]
+            assert talker.conversation("dropped").version == 0
+            assert said + say(chat, 3, 9) == heard(chat)
+        assert all(figure(each, "held_bytes") for each in cluster.running())
+
+
+def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_path):
+    keys = keys_of(3, 8)
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        alone = cluster.add(*files_in(tmp_path / "alone"))
+        with host_of(alone) as dpu, host(alone) as talker:
+            stored = dpu.store(keys, np.ones((8, BLOCK_BYTES), np.uint8), persistent=True)
+            assert set(stored.statuses.tolist()) == {KeyStatus.NOT_PERSISTENT}
+            chat = talker.conversation("a")
+            with pytest.raises(errors.ConversationUnavailableError, match="nothing is committed"):
+                say(chat, 0, 21)
+            wait_until(
+                lambda: "only 1 members" in stats(alone).conditions.get("copies_missing", "")
+            )
+            newcomer = cluster.add(*files_in(tmp_path / "newcomer"))
+            wait_until(lambda: alone.figures()["repaired_blocks_total"] == 8)
+            wait_until(lambda: "copies_missing" not in stats(alone).conditions)
+            assert (chat.commit(), figure(newcomer, "copies")) == (1, 1)
+
+
+def test_a_conversation_goes_on_while_its_member_restarts_and_is_dropped_for_good(tmp_path):
+    folders = [files_in(tmp_path / name) for name in "abc"]
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        one, two, _ = cluster.add_together(folders)
+        cluster.settle()
+        with host(one) as dpu:
+            said = say(dpu.conversation("a"), 0, 21)
+            say(dpu.conversation("dropped"), 1, 21)
+        one.process.terminate()
+        assert one.process.wait() == 0
+        cluster.settle()
+        with host(two) as dpu:
+            said += say(chat := dpu.conversation("a"), 2, 40)
+            dpu.conversation("dropped").drop()
+            with host(one := cluster.add(*folders[0])) as returned:
+                there = returned.conversation("a")
+                assert heard(there) == said
+                assert returned.conversation("dropped").version == 0
+                said += say(there, 3, 5)
+            chat.read()
+            assert said + say(chat, 4, 5) == heard(chat)
+        cluster.wait_for(
+            lambda _: (
+                [sum(figure(e, n) for e in cluster.running()) for n in ("kept", "copies", "forked")]
+                == [1, 1, 0]
+            )
+        )
+
+
+def test_a_member_that_leaves_hands_its_copies_over_and_returns_empty(tmp_path):
+    folders, keys = [files_in(tmp_path / name) for name in "abc"], keys_of(4, 40)
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        stays, leaves = cluster.add_together(folders[:2])
+        cluster.settle()
+        with host_of(stays) as dpu, host(stays) as talker:
+            store(dpu, keys, persistent=True)
+            said = say(talker.conversation("a"), 0, 21)
+        assert command(leaves, "leave", "--if-surplus", "--json")["state"] == "staying"
+        heir = cluster.add(*folders[2])
+        cluster.settle()
+        assert command(leaves, "leave", "--json")["left_persistent_blocks"] == 0
+        leaves.process.terminate()
+        assert leaves.process.wait() == 0
+        destroy(stays, tmp_path / "a")  # before any repair
+        cluster.settle()
+        command(heir, "forget", stays.address)
+        with host_of(heir) as dpu, host(heir) as talker:
+            assert all(retrieved(dpu, keys))
+            assert heard(talker.conversation("a")) == said
+            assert set(dpu.delete(keys).tolist()) == {KeyStatus.OK}
+        with host_of(cluster.add(*folders[1])) as dpu:
+            assert not any(retrieved(dpu, keys))
