@@ -49,9 +49,14 @@ class ClusterClient:
         """Declare that a member which is away never returns with its blocks."""
         self._call("Forget", messages.ForgetRequest(address=address))
 
-    def drain(self) -> messages.HandOverResponse:
-        """Drain the agent, and wait for its handover."""
-        request = messages.HandOverRequest()
+    def admit(self, *, drops: bool) -> int:
+        """Have an agent keep or drop the blocks that it withholds, and return their number."""
+        request = messages.AdmitRequest(drops=drops)
+        return int(self._call("Admit", request, _HANDOVER_TIMEOUT_MS).blocks)
+
+    def drain(self, *, leaves: bool = False) -> messages.HandOverResponse:
+        """Drain the agent, and wait for its handover. With ``leaves`` it is gone for good."""
+        request = messages.HandOverRequest(leaves=leaves)
         answer: messages.HandOverResponse = self._call("HandOver", request, _HANDOVER_TIMEOUT_MS)
         return answer
 
@@ -68,7 +73,8 @@ class ClusterClient:
                 return getattr(stub, method)(request, timeout=timeout_ms / 1000)
         except grpc.RpcError as error:
             if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                old = ", or upgrade it" * (method == "Admit")
                 raise ConfigError(
-                    f"the agent at {self.target} is in no cluster; set its cluster.listen"
+                    f"the agent at {self.target} is in no cluster; set its cluster.listen{old}"
                 ) from None
             raise error_of(error, self.target, timeout_ms) from None

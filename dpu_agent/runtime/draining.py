@@ -44,7 +44,7 @@ async def drain(
     await control.drain()
     await agent.await_quiet(0 if hurries else config.control.drain_ms)
     await agent.end_sessions("the agent is stopping")
-    if hurries or member is None or not _handover_ms(config):
+    if hurries or member is None or not _handover_ms(config) or member.node.journal.has_left:
         return
     try:
         # Copies that evicted would cost the other members their persistent blocks.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import numpy as np
@@ -71,6 +73,7 @@ class Switch:
         self.wake = threading.Event()
         """Ends the supervisor's present wait."""
         self.why_closed = ""
+        self.ties: weakref.WeakSet[SessionTie] = weakref.WeakSet()
 
     @classmethod
     def over(cls, session: Session) -> Switch:
@@ -136,3 +139,42 @@ class Switch:
 
     def _outage(self) -> errors.KvlaneError:
         return errors.AgentUnreachableError(f"the agent is away ({self.health.reason}); try later")
+
+
+class SessionTie:
+    """Keeps a conversation on its session while the connection moves to another member.
+
+    A draft lives in its session, so the supervisor leaves that open while it ``is_needed``.
+    """
+
+    def __init__(self, switch: Switch) -> None:
+        self._switch, self._calls = switch, 0
+        self.session: Session | None = None
+        self.has_draft = False
+        with switch.lock:
+            switch.ties.add(self)
+
+    @property
+    def is_needed(self) -> bool:
+        """True during a call, and between the calls of a draft."""
+        return bool(self._calls or self.has_draft)
+
+    def needed_session(self) -> Session:
+        """Return the tied session while it is needed and works, and else the connection's."""
+        session = self.session
+        if not (session and self.is_needed and session.is_left and session.why_ended() is None):
+            session = self._switch.needed_session()
+            self.session = session if self.is_needed else None
+        return session
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Make all calls inside on one session, unless that fails."""
+        with self._switch.lock:
+            self._calls += 1
+        try:
+            yield
+        finally:
+            with self._switch.lock:
+                self._calls -= 1
+                self.session = self.session if self.is_needed else None

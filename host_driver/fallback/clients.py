@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from host_driver.client import Dpu
@@ -35,8 +37,8 @@ class FallbackClient(Client):
         """Return the connection's state and counters."""
         switch = self._switch
         with switch.lock:
-            blocks = len(switch.pool or ())
-            return replace(switch.health, uses_agent=bool(switch.session), pool_blocks=blocks)
+            blocks, agent = len(switch.pool or ()), switch.session.address if switch.session else ""
+            return replace(switch.health, uses_agent=bool(agent), agent=agent, pool_blocks=blocks)
 
 
 class SyncFallbackDpu(FallbackClient, SyncDpu):
@@ -73,7 +75,23 @@ async def connect_with_fallback(
 ) -> FallbackDpu:
     """Connect as ``connect`` does, but go on by ``fallback`` while the agent is away."""
     asked = read_arguments(target, namespace, salt, config)
-    opening = asyncio.get_running_loop().run_in_executor(None, _supervised, asked, fallback)
+    return await opened(partial(_supervised, asked, fallback))
+
+
+def following(asked: Attachment) -> Supervisor:
+    """Open a plain connection to ``cluster://``. Its calls fail while no member serves it."""
+    on_pcie = asked.config.device_options.get("link") == "pcie"
+    memory = LastingMemory(asked.config.staging_bytes if on_pcie else None)
+    fallback, timeout_ms = (
+        FallbackConfig(policy="fail", good_beats=1),
+        asked.config.operation_timeout_ms,
+    )
+    return Supervisor(asked, fallback, memory, timeout_ms, may_pass=lambda _error: False)
+
+
+async def opened(supervise: Callable[[], Supervisor]) -> FallbackDpu:
+    """Start a supervisor without blocking the loop."""
+    opening = asyncio.get_running_loop().run_in_executor(None, supervise)
     try:
         return FallbackDpu(await asyncio.shield(opening))
     except asyncio.CancelledError:

@@ -53,3 +53,7 @@ class FallbackHealth:
     handed_blocks: int = 0
     refused_changes: int = 0
     """Blocks and deletions that the agent has refused in a handover."""
+    moves: int = 0
+    """Changes to another member of a cluster without an outage."""
+    agent: str = ""
+    """``host:port`` of the agent in use."""

@@ -27,19 +27,24 @@ class LastingMemory:
     def __init__(self, only_staging_bytes: int | None) -> None:
         self._only_staging_bytes = only_staging_bytes
         self._views: dict[int, NDArray[Any]] = {}
-        self._session: Session | None = None
+        self._sessions: list[Session] = []
+        """The present session, and those that the connection has left but not closed yet."""
         self._lock = threading.Lock()
 
-    def attach(self, session: Session | None) -> None:
-        """Register all memory with a new session; None follows the close of a session."""
+    def attach(self, session: Session) -> None:
+        """Register all memory with a new session."""
         with self._lock:
-            self._session = None
-            if session is not None and self._only_staging_bytes is not None:
+            if self._only_staging_bytes is not None:
                 session.require_reachable = self.require_reachable
-            elif session is not None:
+            else:
                 for view in self._views.values():
                     session.memory.register(view)
-                self._session = session
+                self._sessions.append(session)
+
+    def detach(self, session: Session) -> None:
+        """Forget a session that is closed."""
+        with self._lock:
+            self._sessions = [each for each in self._sessions if each is not session]
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Return zeroed memory that stays registered through all outages."""
@@ -55,11 +60,11 @@ class LastingMemory:
                 raise ConfigError("memory is empty or registered already; register each byte once")
             if len(self._views) >= CALLER_REGIONS:
                 raise CapacityError("too many regions are registered; register a few large ones")
-            if self._session is not None:
+            for session in self._sessions:
                 try:
-                    self._session.memory.register(view)
+                    session.memory.register(view)
                 except LOSSES:
-                    if self._session.why_ended() is None:
+                    if session.why_ended() is None:
                         raise
             self._views[view.ctypes.data] = view
 
@@ -68,23 +73,24 @@ class LastingMemory:
         with self._lock:
             self._views.clear()
 
-    def forget(self, memory: Any) -> tuple[Session, Region] | None:
+    def forget(self, memory: Any) -> list[tuple[Session, Region]]:
         """Remove memory; ``release`` must follow."""
         with self._lock:
             if self._views.pop(view_of(memory, "memory", writable=True).ctypes.data, None) is None:
                 raise ConfigError(
                     "this memory is not registered; pass the array of alloc or register"
                 )
-            with suppress(ConfigError):  # the session has closed its regions itself
-                if (session := self._session) is not None:
-                    return session, session.memory.forget(memory)
-        return None
+            regions = []
+            for session in self._sessions:
+                with suppress(ConfigError):  # the session has closed its regions itself
+                    regions.append((session, session.memory.forget(memory)))
+        return regions
 
-    def release(self, region: tuple[Session, Region] | None) -> None:
+    def release(self, region: list[tuple[Session, Region]]) -> None:
         """Deregister forgotten memory; no transfer touches it afterwards."""
-        if region is not None:
+        for session, its_region in region:
             with suppress(*LOSSES):
-                region[0].memory.release(region[1])
+                session.memory.release(its_region)
 
     def require_reachable(self, blocks: BlockList) -> None:
         """Refuse a buffer that a session would register because it exceeds the staging."""

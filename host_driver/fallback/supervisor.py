@@ -1,4 +1,4 @@
-"""The thread that sends heartbeats, gives a lost session up, and opens the next one."""
+"""The thread that sends heartbeats, gives a lost session up, and opens the next or a better one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -19,6 +20,7 @@ from host_driver.fallback.breaker import CircuitBreaker
 from host_driver.fallback.config import FallbackConfig
 from host_driver.fallback.handover import hand_over
 from host_driver.fallback.memory import LastingMemory
+from host_driver.fallback.moves import MemberMoves
 from host_driver.fallback.pool import HostPool
 from host_driver.offload.capabilities import pipeline_root
 from host_driver.operations.base import ExistOperation, Operation, TimedKeys
@@ -29,6 +31,8 @@ from kvlane.capsule import HEARTBEAT_KEY
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, TransferError
 
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
+_LONGEST_LOOK_MS = 2000
+"""The time that another member has to answer, before this host moves there."""
 _HEARTBEAT = TimedKeys(key_array([HEARTBEAT_KEY]), 1 << 62)
 """A heartbeat has no deadline, because the breaker judges it."""
 _logger = logging.getLogger(__name__)
@@ -56,7 +60,7 @@ class Supervisor:
         The agent gets ``timeout_ms`` for each call. ``accept`` may refuse a new session by raising.
         """
         self._asked, self._memory, self._accept = asked, memory, accept
-        self._target, self._beat_s = asked.target, config.heartbeat_ms / 1000
+        self._beat_s = config.heartbeat_ms / 1000
         control_ms = min(asked.config.control_timeout_ms, timeout_ms)
         self._driver = replace(
             asked.config, operation_timeout_ms=timeout_ms, control_timeout_ms=control_ms
@@ -73,6 +77,10 @@ class Supervisor:
             switch.pool = HostPool(config.pool_bytes * (config.policy == "pool"), asked.namespace)
             switch.pool.quantised_type = quantised_type(asked.namespace, switch.pipeline)
             switch.pool.require_reachable = memory.require_reachable
+        self._moves = None
+        if not is_emulated(asked.target):
+            looking = replace(self._driver, control_timeout_ms=min(control_ms, _LONGEST_LOOK_MS))
+            self._moves = MemberMoves(asked.target, looking, switch)
         belongs_to_this_process(switch)
         try:
             switch.use(self._open())
@@ -101,7 +109,15 @@ class Supervisor:
         self._thread.join()
 
     def _open(self) -> Session:
-        session = open_session(self._target, self._asked.namespace, self._driver)
+        session = self._attach(self._moves.target() if self._moves else self._asked.target)
+        self._session = self.switch.candidate = session
+        self._was_trusted = False
+        if self._moves is not None:
+            self._moves.learn(session)
+        return session
+
+    def _attach(self, target: str) -> Session:
+        session = open_session(target, self._asked.namespace, self._driver)
         try:
             self._accept(session)
             root_key = pipeline_root(self._asked.root, session.pipeline)
@@ -115,9 +131,35 @@ class Supervisor:
         except BaseException:
             session.close(tell_agent=False)
             raise
-        self._session = self.switch.candidate = session
-        self._was_trusted = False
         return session
+
+    def _move(self, former: Session, moves: MemberMoves, target: str) -> bool:
+        """Open a session elsewhere, and send new calls there once it has answered one."""
+        try:
+            session = self._attach(target)
+        except KvlaneError as error:
+            _logger.info("kvlane: staying with %s: %s", former.address, error)
+            moves.doubt(target.partition(",")[0])
+            return False
+        answered, switch = threading.Event(), self.switch
+        with suppress(KvlaneError):
+            (heartbeat := ExistOperation(_HEARTBEAT)).when_ended(answered.set)
+            session.start(heartbeat, traced=False)
+            answered.wait(_LONGEST_LOOK_MS / 1000)
+        with switch.lock:
+            if is_sound := answered.is_set() and not (heartbeat.error or switch.why_closed):
+                self._session = switch.candidate = session
+                former.is_left, switch.health.moves = True, switch.health.moves + 1
+                if switch.session is former:  # else an outage has begun, and its pool goes first
+                    switch.use(session)
+        if not is_sound:
+            moves.doubt(session.address)
+            self._close(session)
+            return False
+        moves.leave(former)
+        self._breaker.note_end(was_planned=True)
+        _logger.info("kvlane: moved from %s to %s", former.address, session.address)
+        return True
 
     def _run(self) -> None:
         switch = self.switch
@@ -136,16 +178,27 @@ class Supervisor:
                 if not (self._was_trusted or switch.session or switch.why_closed):
                     self._causes.tell(error)  # the outage goes on, so the switch logs nothing
                 switch.give_up(session, error)
-            self._end(session)
+            if self._session is session:
+                self._end(session)
+        if self._moves is not None:
+            self._moves.end_left(self._close)
 
     def _follow(self, session: Session) -> None:
-        """Count beats until the session is lost. A heartbeat takes the way that calls take."""
-        switch = self.switch
+        """Count beats until the session is lost or left. A heartbeat goes the way of calls."""
+        switch, moves, has_answered = self.switch, self._moves, True
         heartbeat: Operation[Any] | None = None
         session.on_news = switch.wake.set
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
                 raise error
+            may_move = has_answered and switch.session is session
+            if (
+                moves
+                and may_move
+                and (to := moves.look(session))
+                and self._move(session, moves, to)
+            ):
+                return
             if session.draining or self._breaker.has_tripped:
                 raise TransferError("the agent drains" if session.draining else "the agent is slow")
             if switch.session is None and self._breaker.trusts:
@@ -156,10 +209,12 @@ class Supervisor:
                 session.start(heartbeat := ExistOperation(_HEARTBEAT), traced=False)
             if self._rest():
                 # Other answers count too, since a heartbeat may wait behind large transfers.
-                self._breaker.note_beat(session.poller.answered_commands > answered)
+                self._breaker.note_beat(has_answered := session.poller.answered_commands > answered)
 
     def _rest(self) -> bool:
         """Wait for one beat; return False if news has ended the wait."""
+        if self._moves is not None:
+            self._moves.end_left(self._close)
         if not self.switch.why_closed and not self.switch.wake.wait(self._beat_s):
             return True
         self.switch.wake.clear()
@@ -173,22 +228,18 @@ class Supervisor:
         self._breaker.note_end(was_planned=session.draining)
         if self._was_trusted:
             self._causes.forget()
-        else:
-            # An agent whose data path is broken may take every session, and hide the others.
-            self._target = _with_last(self._target, session.address)
+        # An agent whose data path is broken may take every session, and hide the others.
+        if self._moves is not None and not self._was_trusted:
+            self._moves.doubt(session.address)
+        self._close(session)
+        self._session = None
+        if not session.draining:
+            self._rest()
+
+    def _close(self, session: Session) -> None:
         try:
             session.poller.fail(TransferError("the session is given up"))
             session.close(tell_agent=False)
         except Exception:
             _logger.exception("kvlane: a lost session could not be closed")
-        self._memory.attach(None)
-        self._session = None
-        if not session.draining:
-            self._rest()
-
-
-def _with_last(target: str, address: str) -> str:
-    """Move an address to the end of a target that lists agents."""
-    if is_emulated(target):
-        return target
-    return ",".join(sorted(target.split(","), key=lambda each: each.strip() == address))
+        self._memory.detach(session)

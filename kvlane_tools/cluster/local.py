@@ -119,13 +119,14 @@ class LocalCluster:
             time.sleep(_LOOK_EVERY_S)
 
     def settle(self) -> None:
-        """Wait until all running agents know each other, and the directory lists all blocks."""
+        """Wait until all running agents know each other and serve, and all blocks are listed."""
 
         def is_settled(figures: list[dict[str, float]]) -> bool:
             states = {(e["alive_members"], e["suspect_members"], e["lag_seconds"]) for e in figures}
             wanted = sum(each["held_blocks"] * each["directory_replicas"] for each in figures)
             listed = sum(each["directory_entries"] for each in figures)
-            return states == {(len(figures), 0, 0)} and listed == wanted
+            serve = not any(each.get("withholding") for each in figures)
+            return states == {(len(figures), 0, 0)} and listed == wanted and serve
 
         self.wait_for(is_settled)
 

@@ -14,7 +14,8 @@ from rich.table import Table
 
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.cluster.roster import STATE_NAMES
+from kvlane.cluster.roster import DEAD, STATE_NAMES
+from kvlane.cluster.v1.cluster_pb2 import HandOverResponse
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.limits import KEY_BYTES
@@ -32,11 +33,21 @@ _STATUS = {
     "lag {lag_seconds:.2f} s",
     "searches": "{searches_total:,} with {hops_total:,} hops; {hits_total:,} hits, "
     "{misses_total:,} misses; {wants_total:,} direct fetches",
+    "copies": "{copied_blocks_total:,} made for stores, {repaired_blocks_total:,} in repairs; "
+    "{lacking_copies:,} lacking; deletions remembered: {noted_deletions:,}",
     "trouble": "{unanswered_total:,} requests unanswered, {refused_messages_total:,} messages "
     "refused, awareness {awareness}",
 }
+_NEWER_FIGURES = (
+    "wants_total",
+    "copied_blocks_total",
+    "repaired_blocks_total",
+    "lacking_copies",
+    "noted_deletions",
+)
+"""Older agents lack these."""
 _COLUMNS = ("address", "state", "control", "zone", "capacity_blocks")
-_INNER_FIELDS = ("accuser", "shared_sums")
+_INNER_FIELDS = ("accuser", "shared_sums", "forgotten_files")
 
 
 @click.group()
@@ -61,23 +72,31 @@ def _show(facts: Mapping[str, Any], as_json: bool, rows: Iterable[Iterable[objec
 
 @_command
 def status(target: str, tls_directory: str, as_json: bool) -> None:
-    """Show members, directory and remote hits as one agent sees them."""
+    """Show members, directory, copies and the recommended size as one agent sees them."""
     view = ClusterClient(target, tls_directory=tls_directory).view()
     figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
-    figures.setdefault("wants_total", 0)  # older agents lack it
+    figures = dict(sorted((dict.fromkeys(_NEWER_FIGURES, 0) | figures).items()))
     source = "the agent's file"
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
         conditions = dict(sorted(client.stats().conditions.items()))
+    drains = any(each.draining for each in view.members if each.address == view.address)
     rows = [
-        ("agent", view.address),
+        (
+            "agent",
+            view.address + f" in cluster {view.name}" * bool(view.name) + ", draining" * drains,
+        ),
         *(("condition", f"{name}: {text}") for name, text in conditions.items()),
         *((name, line.format(**figures)) for name, line in _STATUS.items()),
+        *[("advice", f"{figures.get('recommended_members')} members: {view.advice}")][
+            : bool(view.advice)
+        ],
         ("settings", f"from {source}"),
         ("keys", f"{figures['keys']}, sealing with epoch {figures['key_epoch']}"),
     ]
     facts = {"address": view.address, **figures, "settings": json.loads(view.settings)}
+    facts |= {"name": view.name, "advice": view.advice}
     _show(facts | {"conditions": conditions}, as_json, rows)
 
 
@@ -88,7 +107,10 @@ def members(target: str, tls_directory: str, as_json: bool) -> None:
         _facts_of(member)
         for member in ClusterClient(target, tls_directory=tls_directory).view().members
     ]
-    shown = [each | {"state": each["state"] + ", draining" * each["draining"]} for each in listed]
+    marks = [", draining" * e["draining"] + ", withholding" * e["withholds"] for e in listed]
+    shown = [
+        each | {"state": each["state"] + mark} for each, mark in zip(listed, marks, strict=True)
+    ]
     _show({"members": listed}, as_json, [_COLUMNS, *([e[c] for c in _COLUMNS] for e in shown)])
 
 
@@ -118,8 +140,8 @@ def join(seeds: tuple[str, ...], target: str, tls_directory: str, as_json: bool)
         parse_endpoint(seed)
     if not (reached := ClusterClient(target, tls_directory=tls_directory).join(seeds)):
         raise AgentUnreachableError(
-            "no seed has answered; name the cluster.listen of another agent with the same keys, "
-            "and see the conditions in kvlane status"
+            "no seed has answered; name the cluster.listen of another agent with the same keys "
+            "and cluster.name, and see the conditions in kvlane status"
         )
     _show({"reached": reached}, as_json)
 
@@ -127,10 +149,10 @@ def join(seeds: tuple[str, ...], target: str, tls_directory: str, as_json: bool)
 @_command
 @click.option("--cancel", is_flag=True, help="End a drain: the agent takes sessions again.")
 def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
-    """Hand an agent's blocks to the others, before you stop it; exit 1 when some are left.
+    """Hand an agent's blocks and conversations to the others; exit 1 when some are left.
 
-    The agent refuses new sessions until --cancel or a restart. Move its hosts away first: blocks
-    that they store during the handover stay behind.
+    The agent refuses new sessions until --cancel or a restart. Blocks that its hosts store during
+    the handover stay behind.
     """
     if cancel:
         with closing(ControlClient(target, tls_directory=tls_directory)) as control:
@@ -138,6 +160,44 @@ def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
         _show({"state": "serving"}, as_json)
         return
     done = ClusterClient(target, tls_directory=tls_directory).drain()
+    _tell_handover(done, as_json)
+    raise click.exceptions.Exit(1 if done.left_blocks or done.left_conversations else 0)
+
+
+@_command
+@click.option("--if-surplus", is_flag=True, help="Stay, and exit 0, unless fewer are recommended.")
+def leave(if_surplus: bool, target: str, tls_directory: str, as_json: bool) -> None:
+    """Take an agent out of its cluster for good; exit 1 if it still has what must be kept.
+
+    It lets its hosts move, and hands over conversations, persistent blocks and then the rest. Stop
+    it afterwards. If it is started again, it drops its blocks. `drain --cancel` undoes this.
+    """
+    client = ClusterClient(target, tls_directory=tls_directory)
+    if if_surplus:
+        view = client.view()
+        serving = [m for m in view.members if m.state < DEAD and not (m.draining or m.withholds)]
+        if view.figures.get("recommended_members", len(serving)) >= len(serving):
+            _show({"state": "staying", "advice": view.advice}, as_json)
+            return
+    _tell_handover(done := client.drain(leaves=True), as_json)
+    raise click.exceptions.Exit(1 if done.left_persistent_blocks or done.left_conversations else 0)
+
+
+@_command
+def keep(target: str, tls_directory: str, as_json: bool) -> None:
+    """Have an agent serve the blocks that it withholds, although some may have been deleted."""
+    kept = ClusterClient(target, tls_directory=tls_directory).admit(drops=False)
+    _show({"kept_blocks": kept}, as_json)
+
+
+@_command
+def drop(target: str, tls_directory: str, as_json: bool) -> None:
+    """Have an agent delete all blocks and conversations that it withholds, and serve again."""
+    dropped = ClusterClient(target, tls_directory=tls_directory).admit(drops=True)
+    _show({"dropped_blocks": dropped}, as_json)
+
+
+def _tell_handover(done: HandOverResponse, as_json: bool) -> None:
     _show({field.name: getattr(done, field.name) for field in done.DESCRIPTOR.fields}, as_json)
     if done.left_persistent_blocks:
         click.echo(
@@ -145,7 +205,12 @@ def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
             "keep this agent, or add a member with room in its files and drain again",
             err=True,
         )
-    raise click.exceptions.Exit(1 if done.left_blocks else 0)
+    if done.left_conversations:
+        click.echo(
+            f"{done.left_conversations:,} conversations are left; see this agent's log, add a "
+            "member with files and room for their holds, and drain again",
+            err=True,
+        )
 
 
 @_command
@@ -153,8 +218,8 @@ def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
 def forget(address: str, target: str, tls_directory: str, as_json: bool) -> None:
     """Declare that the member at ADDRESS never returns with its blocks.
 
-    While a member is away, no DELETE is confirmed. Stop it and empty its directories first: blocks
-    that were deleted meanwhile would return with it.
+    Stop it first. No more deletions are noted for it, so if it starts with the same files, it
+    withholds its blocks.
     """
     ClusterClient(target, tls_directory=tls_directory).forget(address)
     _show({"forgotten": address}, as_json)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
+from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.health import LIVENESS
@@ -19,6 +20,7 @@ from dpu_agent.runtime.draining import longest_stop_ms
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
 from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.system.release import installed_release
+from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
 from kvlane_tools.diagnosis.checkup import BESIDE_BLOCKS_BYTES
 from tests.deployment.tools import CHART, DEPLOY, arguments_of, pod_of, read, rendered, tool
@@ -45,9 +47,15 @@ VALUES = {
         "extraVolumeMounts": [{"name": "keys", "mountPath": "/keys"}],
     },
 }
+SCALED = {"enabled": True, "prometheus": "http://prometheus.example:9090"}
+A_SET = {"enabled": True, "keySecret": "123", "storage": "200Gi"}
+VALUES["StatefulSet"] = {"statefulSet": A_SET, "tlsSecret": "tls"}
+VALUES["scaled"] = {"statefulSet": A_SET | {"autoscaling": SCALED, "storageClassName": "nvme"}}
 ALERTS = DEPLOY / "prometheus/alerts.yaml"
 RULES = {rule["alert"]: rule for rule in read(ALERTS)["groups"][0]["rules"]}
 SERIES = {
+    "KvlaneParityExhausted": ("0+0x30", "1+0x30"),
+    "KvlaneBackupUnverified": ("60+0x90", "300000+0x90"),
     "KvlaneAgentDown": ("1+0x30", "0+0x30"),
     "KvlaneCertificateExpires": ("999999+0x30", "99999+0x30"),
     "KvlaneCondition": ("0+0x30", "1+0x30"),
@@ -66,7 +74,57 @@ def validate(documents: list[Any], folder: Path, *, fails: bool = False) -> None
 @pytest.mark.parametrize("name", VALUES)
 def test_the_chart_passes_lint_and_the_schema(name: str, tmp_path: Path) -> None:
     tool("helm", "lint", "--strict", CHART, "-f-", given=json.dumps(VALUES[name]))
-    validate(rendered(VALUES[name]), tmp_path)
+    validate([each for each in rendered(VALUES[name]) if each["kind"] != "ScaledObject"], tmp_path)
+
+
+def test_the_parts_of_a_scaled_cluster_name_each_other() -> None:
+    parts = {each["kind"]: each for each in rendered(VALUES["scaled"])}
+    members, service = parts["StatefulSet"], parts["Service"]
+    pod, scaled = members["spec"]["template"], parts["ScaledObject"]["spec"]
+    assert "DaemonSet" not in parts
+    assert "replicas" not in members["spec"]
+    assert scaled["scaleTargetRef"]["name"] == members["metadata"]["name"]
+    assert (service["spec"]["clusterIP"], service["metadata"]["name"]) == (
+        "None",
+        members["spec"]["serviceName"],
+    )
+    assert service["spec"]["selector"] == pod["metadata"]["labels"]
+    assert parts["PodDisruptionBudget"]["spec"]["selector"] == members["spec"]["selector"]
+    assert "--set=cluster.seeds=[kv-members.default.svc:50058]" in arguments_of(pod["spec"])
+    _, *hook = pod["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert CliRunner().invoke(main, [*hook, "--help"]).exit_code == 0
+
+
+def test_the_query_of_the_scaled_object_gives_the_highest_recommendation(tmp_path: Path) -> None:
+    (trigger,) = rendered(VALUES["scaled"])[-1]["spec"]["triggers"]
+    name = "kvlane_cluster_recommended_members"
+    assert name in {each.name for each in CATALOGUE}
+    pods = {"kv-agent-0": 3, "kv-agent-1": 4, "other-agent-0": 9}
+    series = [
+        {"series": f'{name}{{namespace="default",pod="{pod}"}}', "values": f"{count}+0x2"}
+        for pod, count in pods.items()
+    ]
+    asked = {"expr": trigger["metadata"]["query"], "eval_time": "1m", "exp_samples": [{"value": 4}]}
+    test = {"tests": [{"input_series": series, "promql_expr_test": [asked]}]}
+    (path := tmp_path / "test.yaml").write_text(json.dumps(test))
+    tool("promtool", "test", "rules", path)
+
+
+def test_the_scaled_object_passes_the_schema_of_keda(tmp_path: Path) -> None:
+    if not (path := os.environ.get("KEDA_CRD")):
+        pytest.skip("set KEDA_CRD to keda.sh_scaledobjects.yaml of your KEDA release")
+    (version,) = read(Path(path).absolute())["spec"]["versions"]
+    (schema := tmp_path / "schema.json").write_text(
+        json.dumps(version["schema"]["openAPIV3Schema"])
+    )
+    (scaled := tmp_path / "scaled.json").write_text(json.dumps(rendered(VALUES["scaled"])[-1]))
+    tool("check-jsonschema", "--schemafile", schema, scaled)
+
+
+@pytest.mark.parametrize("lacking", [{"keySecret": ""}, {"autoscaling": {"enabled": True}}])
+def test_a_stateful_set_without_keys_or_prometheus_is_refused(lacking: dict[str, Any]) -> None:
+    values = json.dumps({"statefulSet": A_SET | lacking})
+    assert " is empty; " in tool("helm", "template", "kv", CHART, "-f-", given=values, fails=True)
 
 
 def test_the_static_pod_passes_the_schema_and_a_typo_does_not(tmp_path: Path) -> None:
@@ -126,11 +184,16 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
         os.path.dirname(file.removeprefix("--config=")),
         *re.findall(r"CACHE_DIR=(\S+)", image),
     }
-    paths |= {config.nvme.directories, config.security.tls_directory}
+    paths |= {
+        config.nvme.directories,
+        config.security.tls_directory,
+        os.path.dirname(config.cluster.key_file),
+    }
     assert paths - {""} <= {each["mountPath"] for each in container["volumeMounts"]}
-    assert [each["name"] for each in container["volumeMounts"]] == [
-        each["name"] for each in pod["volumes"]
-    ]
+    claimed = ["state"] * ("statefulSet" in VALUES.get(name, {}))
+    assert sorted(each["name"] for each in container["volumeMounts"]) == sorted(
+        [*claimed, *(each["name"] for each in pod["volumes"])]
+    )
     assert f"--uid {pod['securityContext']['runAsUser']} " in image
     assert container["image"].endswith(f":{installed_release()}")
 
@@ -146,12 +209,13 @@ def test_an_alert_fires_for_the_sick_agent_alone(name: str, tmp_path: Path) -> N
         for who, v in pairs
     ]
     for other, who in product(others, ("healthy", "sick")):
-        labels = f'job="kvlane",instance="{who}",condition="certificate_expires"'
+        labels = f'job="kvlane",instance="{who}"'
+        labels += ',condition="certificate_expires"' * (other == "kvlane_condition")
         series.append({"series": f"{other}{{{labels}}}", "values": "1+0x30"})
     only = f',alertname="{name}"' if others else ""  # a condition has an alert of its own
     firing = {
         "expr": f'count by (instance, alertname) (ALERTS{{alertstate="firing"{only}}})',
-        "eval_time": "25m",
+        "eval_time": "65m" if RULES[name].get("for") == "1h" else "25m",
         "exp_samples": [{"labels": f'{{instance="sick",alertname="{name}"}}', "value": 1}],
     }
     case = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}

@@ -32,7 +32,7 @@ def read(name: str) -> Any:
 
 
 def rendered(values: dict[str, Any]) -> list[Any]:
-    """Return the chart's ConfigMap and DaemonSet."""
+    """Return the chart's objects."""
     return [
         *yaml.safe_load_all(tool("helm", "template", "kv", CHART, "-f-", given=json.dumps(values)))
     ]
@@ -42,8 +42,9 @@ def pod_of(values: dict[str, Any] | None) -> tuple[Any, str]:
     """Return a pod's spec and its agent's file; None stands for the static pod."""
     if values is None:
         return read("kubernetes/static-pod.yaml")["spec"], (DEPLOY / "agent.yaml").read_text()
-    config_map, daemon_set = rendered(values)
-    return daemon_set["spec"]["template"]["spec"], config_map["data"]["agent.yaml"]
+    parts = {each["kind"]: each for each in rendered(values)}
+    pods = parts.get("DaemonSet") or parts["StatefulSet"]
+    return pods["spec"]["template"]["spec"], parts["ConfigMap"]["data"]["agent.yaml"]
 
 
 def arguments_of(pod: Any) -> list[str]:

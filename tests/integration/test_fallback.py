@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import time
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ import pytest
 import host_driver
 from host_driver import DriverConfig, FallbackConfig, KeyStatus
 from kvlane.errors import AgentUnreachableError, ConfigError, SessionError
+from tests.support import driver_calls
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import BLOCK_BYTES, cluster_of, host_of, keys_of, retrieved, store
 from tests.support.ports import held_address
@@ -44,8 +44,7 @@ def connect(target: str, link: str = "udp", policy: str = "pool") -> host_driver
 
 
 def freeze(agent: AgentProcess) -> None:
-    agent.process.send_signal(signal.SIGSTOP)
-    os.waitpid(agent.process.pid, os.WUNTRACED)
+    driver_calls.freeze(agent.process.pid)
 
 
 @pytest.mark.parametrize("link", ["udp", "pcie"])

@@ -28,6 +28,28 @@ extraArgs: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# A cluster of its own size, in the place of one agent on each node. It uses the pods' network, and
+# the labels, annotations, nodeSelector and resources of serviceDaemonSet.
+statefulSet:
+  enabled: false
+  replicas: 3
+  # A Secret with cluster.keys, from `kvlane cluster keygen`.
+  keySecret: ""
+  # The size of each member's volume, such as 200Gi. Keep config.nvme.capacity_bytes below it.
+  storage: ""
+  storageClassName: ""
+  # The time that a leaving member gets: its blocks' bytes / cluster.shared.handover_bytes_per_s.
+  leaveSeconds: 3600
+  # KEDA follows the recommended number of members.
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 6
+    # The URL of a Prometheus that scrapes the pods' port 9464.
+    prometheus: ""
+    # The labels of their series. Empty takes the labels namespace and pod.
+    selector: ""
+
 # DPF fills this section from the DPUService.
 serviceDaemonSet:
   labels: {}

@@ -1,0 +1,138 @@
+{{- define "kvlane.labels" -}}
+{{ dict "app.kubernetes.io/name" "kvlane" "app.kubernetes.io/instance" .Release.Name | toJson }}
+{{- end }}
+
+{{/* The agent's pod, in the DaemonSet and in the StatefulSet. */}}
+{{- define "kvlane.pod" -}}
+{{- $service := .Values.serviceDaemonSet }}
+{{- $set := .Values.statefulSet }}
+{{- $labels := include "kvlane.labels" . | fromJson }}
+{{- $restart := dict "checksum/config" (toJson .Values.config | sha256sum) }}
+{{- $onHost := and .Values.hostNetwork (not $set.enabled) }}
+{{- $hasFiles := or .Values.stateHostPath (and $set.enabled $set.storage) }}
+metadata:
+  labels: {{ merge (dict) $labels $service.labels | toJson }}
+  annotations: {{ merge $restart $service.annotations | toJson }}
+spec:
+  {{- if $set.enabled }}
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: DoNotSchedule
+      labelSelector: {matchLabels: {{ toJson $labels }}}
+  {{- end }}
+  {{- with $service.nodeSelector }}
+  affinity:
+    nodeAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution: {{ toJson . }}
+  {{- end }}
+  tolerations: {{ toJson .Values.tolerations }}
+  imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+  hostNetwork: {{ $onHost }}
+  dnsPolicy: {{ ternary "ClusterFirstWithHostNet" "ClusterFirst" $onHost }}
+  automountServiceAccountToken: false
+  terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary $set.leaveSeconds 0 $set.enabled) }}
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 4791
+    runAsGroup: 4791
+    fsGroup: 4791
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: agent
+      image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+      env:
+        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+      args:
+        - agent
+        - --config=/etc/kvlane/agent.yaml
+        - --set=control.listen=0.0.0.0:50057
+        - --set=control.health_listen=0.0.0.0:50059
+        - --set=metrics.listen=0.0.0.0:9464
+        {{- if eq .Values.config.device.verbs "emulator" }}
+        - --set=device.options.listen=$(POD_IP):4791
+        {{- end }}
+        {{- if $hasFiles }}
+        - --set=nvme.directories=/var/lib/kvlane
+        {{- end }}
+        {{- if $set.enabled }}
+        - --set=cluster.listen=$(POD_IP):50058
+        - --set=cluster.seeds=[{{ .Release.Name }}-members.{{ .Release.Namespace }}.svc:50058]
+        - --set=cluster.key_file=/run/kvlane/keys/cluster.keys
+        {{- end }}
+        {{- if .Values.tlsSecret }}
+        - --set=security.tls_directory=/run/kvlane/tls
+        {{- end }}
+        {{- range .Values.extraArgs }}
+        - {{ toJson . }}
+        {{- end }}
+      ports:
+        - {name: control, containerPort: 50057}
+        - {name: health, containerPort: 50059}
+        - {name: metrics, containerPort: 9464}
+      {{- if $set.enabled }}
+      # A surplus member hands everything over before it stops. Any other only restarts.
+      lifecycle:
+        preStop:
+          exec:
+            command:
+              - kvlane
+              - cluster
+              - leave
+              - --if-surplus
+              {{- if .Values.tlsSecret }}
+              - --tls-directory=/run/kvlane/tls
+              {{- end }}
+      {{- end }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        limits: {{ toJson $service.resources }}
+      # The first start may compile kernels.
+      startupProbe:
+        grpc: {port: 50059, service: liveness}
+        periodSeconds: 5
+        failureThreshold: 180
+      readinessProbe:
+        grpc: {port: 50059}
+        periodSeconds: 5
+        timeoutSeconds: 3
+      livenessProbe:
+        grpc: {port: 50059, service: liveness}
+        timeoutSeconds: 5
+        failureThreshold: 6
+      volumeMounts:
+        - {name: config, mountPath: /etc/kvlane, readOnly: true}
+        - {name: kernels, mountPath: /var/cache/kvlane}
+        {{- if $set.enabled }}
+        - {name: keys, mountPath: /run/kvlane/keys, readOnly: true}
+        {{- end }}
+        {{- if $hasFiles }}
+        - {name: state, mountPath: /var/lib/kvlane}
+        {{- end }}
+        {{- if .Values.tlsSecret }}
+        - {name: tls, mountPath: /run/kvlane/tls, readOnly: true}
+        {{- end }}
+        {{- range .Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
+  volumes:
+    - name: config
+      configMap:
+        name: {{ .Release.Name }}-agent
+    - {name: kernels, emptyDir: {}}
+    {{- if $set.enabled }}
+    - {name: keys, secret: {secretName: {{ required "statefulSet.keySecret is empty; name a Secret with cluster.keys" $set.keySecret | toString | toJson }}, defaultMode: 288}}
+    {{- end }}
+    {{- with .Values.stateHostPath }}
+    - {name: state, hostPath: {path: {{ toJson . }}, type: Directory}}
+    {{- end }}
+    {{- with .Values.tlsSecret }}
+    - {name: tls, secret: {secretName: {{ toJson . }}, defaultMode: 288}}
+    {{- end }}
+    {{- range .Values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}

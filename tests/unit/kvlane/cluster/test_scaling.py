@@ -1,0 +1,66 @@
+"""The recommended number of members follows the load, and does not oscillate."""
+
+import itertools
+from random import Random
+
+import pytest
+
+from kvlane.cluster.limits import SECOND
+from kvlane.cluster.scaling import ScalingRule
+from kvlane.cluster.settings import SharedSettings
+from kvlane.cluster.v1.gossip_pb2 import Load
+
+SHARED = SharedSettings(scaling_window_s=30)
+SIGNALS = {
+    "lanes are busy": lambda part: Load(busy=min(0.6 * part, 1)),
+    "blocks are evicted": lambda part: Load(evicted_age_s=300 / part, turnover_s=300 / part),
+    "persistent and held": lambda part: Load(kept=0.7 * part),
+}
+"""A member's load when it carries so many times its target."""
+
+
+def follow(demands, signal, members=2, shared=SHARED):
+    """Return the size in each second, if an operator follows the advice at once."""
+    rule, sizes = ScalingRule(), []
+    for second, demand in enumerate(demands):
+        advice = rule.advise(members, [signal(demand / members)] * members, shared, second * SECOND)
+        sizes.append(members := advice.members)
+    return sizes
+
+
+def changes(sizes):
+    return [size for size, _ in itertools.groupby(sizes)]
+
+
+@pytest.mark.parametrize("cause", SIGNALS)
+def test_a_fourfold_load_grows_the_cluster_and_its_end_shrinks_it_one_by_one(cause):
+    sizes = changes(follow([1.4] * 60 + [5.6] * 100 + [0.7] * 300, SIGNALS[cause]))
+    assert sizes[-5:] == [6, 5, 4, 3, 2]
+    assert sizes[:-4] == sorted(sizes[:-4])
+    rule, loads = ScalingRule(), [SIGNALS[cause](1.5)] * 2
+    *_, advice = (rule.advise(2, loads, SHARED, second * SECOND) for second in range(9))
+    assert (advice.members, cause in advice.reason) == (3, True)
+
+
+@pytest.mark.parametrize("cause", SIGNALS)
+@pytest.mark.parametrize("members", [2, 5, 12])
+def test_no_steady_load_with_noise_makes_the_size_go_up_and_down(cause, members):
+    for tenths in range(5, 100, 3):
+        rng = Random(tenths)
+        demands = [tenths / 10 * rng.uniform(0.9, 1.1) for _ in range(500)]
+        sizes = changes(follow(demands, SIGNALS[cause], members))
+        assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), tenths
+
+
+def test_a_short_peak_changes_nothing():
+    assert changes(follow([1] * 40 + [9] * 4 + [1] * 40, SIGNALS["lanes are busy"])) == [2]
+
+
+def test_tiers_that_are_filling_fast_keep_their_members_before_they_evict():
+    assert changes(follow([4] * 99, lambda part: Load(turnover_s=300 / part), 4)) == [4]
+
+
+def test_the_copies_are_the_least_size():
+    shared = SharedSettings(copies=3, scaling_window_s=5)
+    assert changes(follow([0.1] * 99, SIGNALS["lanes are busy"], 5, shared)) == [5, 4, 3]
+    assert ScalingRule().advise(1, [], shared, 0).members == 3
