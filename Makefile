@@ -22,7 +22,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/tes
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -129,15 +129,22 @@ cluster-soak: setup ## Inject faults into 5,000 simulated clusters and a real on
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 
+copies-soak: setup ## Destroy and partition members with copies, and scale a cluster (root); TRACE=file
+	$(BIN)/python -m tests.soak.copies destroy $(if $(TRACE),--trace '$(TRACE)')
+	$(BIN)/python -m tests.soak.copies partitions
+	$(BIN)/python -m tests.soak.copies partitions --planted-bug
+	$(BIN)/python -m tests.soak.elastic $(ARGS)
+
 roce-soak: setup ## Run a million operations over faulty links; ARGS='--operations n --seed n'
 	$(BIN)/python -m tests.soak.roce $(ARGS)
 
 fuzz-soak: setup ## Fuzz the NIC with malformed frames; ARGS='--minutes n --seed n'
 	$(BIN)/python -m tests.soak.fuzz $(ARGS)
 
-crash-soak: setup ## Test the segment log and an agent against kills and power failures
+crash-soak: setup ## Test the segment log, an agent and backups against kills and power failures
 	$(BIN)/python -m tests.crash.segments $(ARGS)
 	$(BIN)/python -m tests.crash.agent
+	$(BIN)/python -m tests.crash.backups
 
 lint: setup ## Run ruff, mypy and import-linter
 	$(BIN)/ruff check .

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
@@ -33,14 +33,13 @@ from dpu_agent.interface import (
     SessionNews,
 )
 from dpu_agent.lane import Lane
-from dpu_agent.metrics.figures import (
-    AgentFigures,
-    StoreFigures,
-)
+from dpu_agent.load_meter import LoadMeter
+from dpu_agent.metrics.figures import AgentFigures, StoreFigures
 from dpu_agent.metrics.tenants import TenantRows, traffic_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
-from dpu_agent.part_figures import figures_of_lanes, figures_of_lower, figures_of_nvme
+from dpu_agent.offload.pipelines import Pipeline
+from dpu_agent.part_figures import counts_of, figures_of_lanes, figures_of_lower, figures_of_nvme
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.sessions import HostSession, SessionTable
 from dpu_agent.tenant_names import UnmatchedEntries
@@ -100,17 +99,20 @@ class Agent:
         self._background: set[asyncio.Task[None]] = set()
         self._lane_of: dict[int, Lane] = {}
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
-        self._without_descriptors = 0
-        self.conditions = Conditions(lower.nvme.health if lower and lower.nvme else None)
+        self._without_descriptors, files = 0, lower.nvme if lower else None
+        self.conditions = Conditions(files.health if files else None)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.count_members: Callable[[], dict[str, int]] = dict
         """Counts the members of the agent's cluster by state."""
+        self.count_conversations: Callable[[], Awaitable[dict[str, int]]] | None = None
+        self.count_backups: Callable[[], dict[str, int]] = dict
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
         self._start_parts(ports, spin_us)
+        self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
 
     def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
         if (lower := self._lower) is not None:
@@ -198,6 +200,17 @@ class Agent:
             depth,
         )
         return OpenedSession(session_id, local, depth, steps.text)
+
+    def has_session(self, session_id: int) -> bool:
+        """Return whether a session is open. Any thread may ask."""
+        return session_id in self._table
+
+    def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
+        """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""
+        namespace = self._table.get(session_id).namespace
+        offload = self._lane_of[session_id].offload
+        assert offload is not None
+        return namespace.name, self._owner_of(namespace), offload.pipelines[session_id]
 
     def _require_descriptors(self) -> None:
         try:
@@ -297,13 +310,13 @@ class Agent:
         commands: Counter[str] = Counter()
         counters: Counter[str] = Counter()
         for lane in self._lanes:
-            executed, counted = await _in_worker(lane, partial(_counts_of, lane))
+            executed, counted = await _in_worker(lane, partial(counts_of, lane))
             commands.update(executed)
             counters.update(counted)
         if self._lower is not None:
             counters.update(await asyncio.to_thread(self._lower.counters))
         counters.update({f"offload_{name}": n for name, n in self._offload_counts().items()})
-        counters.update(self._security_counts())
+        counters.update(self._security_counts() | self.count_backups())
         if self._without_descriptors:
             counters["refused_without_descriptors"] = self._without_descriptors
         words = np.sum([lane.server.counts.tenants for lane in self._lanes], axis=0)
@@ -319,6 +332,7 @@ class Agent:
             conditions=self.conditions.present,
             members=self.count_members(),
             tenants=self._tenant_table.stats(self._stores, self._fairness),
+            conversations=await self.count_conversations() if self.count_conversations else {},
         )
 
     def _security_counts(self) -> dict[str, int]:
@@ -355,6 +369,7 @@ class Agent:
             reached=StoreFigures.of(self._store),
             memory=figures_of_lower(memory) if memory is not None else None,
             nvme=figures_of_nvme(nvme) if nvme is not None else None,
+            evicted_ages=self.load.evicted_ages(),
         )
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
@@ -475,8 +490,3 @@ class Agent:
 
 async def _in_worker(lane: Lane, function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(lane.worker.call(function))
-
-
-def _counts_of(lane: Lane) -> tuple[dict[str, int], dict[str, int]]:
-    """Commands by opcode and counters of the port; called in the lane's worker."""
-    return lane.server.executed, lane.device.counters()

@@ -19,6 +19,10 @@ REMEDIES = {
     "disk_read_only": "make the directory writable",
     "disk_failed": "check the device",
     "disk_slow": "check the device and its other users",
+    "parity_degraded": "replace or mount the device, and run `kvlane storage rebuild`",
+    "parity_exhausted": "persistent stores, commits and deletions are refused until `kvlane "
+    "storage rebuild` has filled a directory",
+    "files_damaged": "check the devices, restore a backup for the blocks, and scrub again",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
@@ -27,17 +31,25 @@ REMEDIES = {
     "reload_refused": "the former settings stay in force until a reload succeeds",
     "member_away": "start the member, or see its status if it runs; `kvlane cluster forget` is "
     "for one whose files are gone for good",
+    "blocks_withheld": "start or forget any members that it waits for; else `kvlane cluster "
+    "keep` serves the blocks, even deleted ones, and `kvlane cluster drop` deletes them all",
+    "copies_missing": "start or add members with files and room, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "keys_refused": "give this agent the present master key, or check the key service",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
     "cluster_unreachable": "start a seed, or check cluster.seeds and the network",
-    "cluster_refused": "give all members the same cluster.key_file and the same TLS authority",
+    "cluster_refused": "give all members the same cluster.key_file, cluster.name and TLS authority",
     "cluster_address_shared": "give each member its own address in cluster.advertise",
     "cluster_port_blocked": "check firewalls, cluster.advertise and both ends' NIC settings",
     "cluster_settings_differ": "give all members the same values",
     "cluster_settings_stale": "correct the key file, or the document in etcd",
-    "etcd_failed": "the last shared settings stay in force; check etcd and cluster.etcd",
+    "etcd_failed": "the last shared settings stay in force, and no conversation commits; check "
+    "etcd and cluster.etcd",
+    "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
+    "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
+    "conversations_failed": "nothing expires meanwhile; check the disk and its room",
+    "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
 }
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20
@@ -62,6 +74,9 @@ class DiskHealth:
     """The errno of each directory that is full or has failed."""
     is_squeezed: bool = False
     slowest_ns: int = 0
+    lost: Mapping[str, str] = field(default_factory=dict)
+    """The directories for which parity stands in, each with its cause."""
+    is_exhausted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +147,10 @@ class Conditions:
             yield "disk_full", "other files have taken the room of the nvme tier"
         for directory, number in vitals.disks.troubles.items():
             yield _BY_ERROR.get(number, "disk_failed"), f"{directory}: {os.strerror(number)}"
+        if lost := ", ".join(map(" ".join, vitals.disks.lost.items())):
+            yield "parity_degraded", lost
+        if vitals.disks.is_exhausted:
+            yield "parity_exhausted", "too few directories are left for any parity"
         if vitals.disks.slowest_ns >= SLOW_IO_NS:
             yield "disk_slow", f"a read or write has taken {vitals.disks.slowest_ns / 1e9:.0f} s"
         if (left := vitals.memory_left_bytes) is not None and left < LEAST_MEMORY_BYTES:

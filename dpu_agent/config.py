@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import PurePath
 
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.fairness.config import FairnessConfig
@@ -14,14 +16,20 @@ from dpu_agent.tenants.config import TenantConfig as TenantConfig
 from dpu_agent.tenants.table import Tenants
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
-from kvlane.limits import DEFAULT_CONTROL_PORT, MAX_QUEUE_DEPTH, MAX_SESSIONS
+from kvlane.limits import (
+    DEFAULT_CONTROL_PORT,
+    MAX_BACKUPS,
+    MAX_CONVERSATION_VERSIONS,
+    MAX_QUEUE_DEPTH,
+    MAX_SESSIONS,
+)
 from kvlane.settings.agent_settings import DEFAULT_SPIN_US as DEFAULT_SPIN_US
 from kvlane.settings.agent_settings import DataConfig as DataConfig
 from kvlane.settings.agent_settings import HbmConfig as HbmConfig
 from kvlane.settings.agent_settings import MetricsConfig as MetricsConfig
 from kvlane.settings.agent_settings import NvmeConfig as NvmeConfig
 from kvlane.settings.agent_settings import StoreConfig as StoreConfig
-from kvlane.settings.config import parse_endpoint, setting
+from kvlane.settings.config import BYTES, parse_endpoint, setting
 from kvlane.tracing import check_collector
 from kvlane.verbs.backends import BACKENDS
 
@@ -112,6 +120,119 @@ class SessionsConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class ConversationsConfig:
+    """The versions, holds and expiry of conversations."""
+
+    versions: int = setting(
+        16,
+        "Versions that each conversation keeps.",
+        minimum=1,
+        maximum=MAX_CONVERSATION_VERSIONS,
+    )
+    held_share: float = setting(
+        0.5,
+        "Fraction of a tenant's share of the lowest tier that its held conversations may take.",
+        rule="Tenants without a share count together. Files need the rest to compact.",
+        minimum=0.0,
+        maximum=0.75,
+    )
+    idle_s: int = setting(
+        30 * 86_400,
+        "Time without use after which an unheld conversation expires; 0 means never.",
+        unit="seconds",
+        minimum=0,
+        maximum=(1 << 32) - 1,
+    )
+    max_age_s: int = setting(
+        0,
+        "Age at which an unheld conversation expires; 0 means never.",
+        unit="seconds",
+        minimum=0,
+        maximum=(1 << 32) - 1,
+    )
+    catalogue_bytes: int = setting(
+        256 << 20,
+        "Room for the names, tokens and lists of blocks: in a file with nvme.directories, else in "
+        "memory. Near it, unheld conversations expire early.",
+        unit=BYTES,
+        rule="A block takes about 130 bytes, and 4 for each token.",
+        minimum=1 << 20,
+    )
+
+
+def _check_target(url: str) -> None:
+    if url and not re.fullmatch(r"s3://[a-z0-9][a-z0-9._-]+(/[^\0]*)?|/[^\0]*", url):
+        raise ConfigError(f"{url!r} is no target; write an absolute path, or s3://BUCKET/PREFIX")
+
+
+def _check_s3_endpoint(url: str) -> None:
+    if url and not re.fullmatch(r"https?://[\w.:\[\]-]+/?", url, re.ASCII):
+        raise ConfigError("the endpoint is no URL of a server; write https://HOST:PORT")
+
+
+@dataclass(frozen=True, slots=True)
+class BackupConfig:
+    """Backups of blocks, conversations and the policies' state."""
+
+    target: str = setting(
+        "",
+        "Folder or s3://BUCKET/PREFIX for this agent's backups; {host} is the machine's name.",
+        rule="The folder or bucket must exist. S3 needs the extra kvlane[s3].",
+        check=_check_target,
+    )
+    restore_from: str = setting(
+        "",
+        "Target whose newest backup an agent restores before it serves, if its directories are "
+        "new or it has none.",
+        check=_check_target,
+    )
+    every_s: int = setting(
+        0,
+        "Time between two backups; 0 makes them only on command.",
+        unit="seconds",
+        minimum=0,
+        maximum=(1 << 32) - 1,
+    )
+    verify_every_s: int = setting(
+        86_400,
+        "A scheduled backup is verified if the last verified one is so old; 0 means never.",
+        unit="seconds",
+        minimum=0,
+        maximum=(1 << 32) - 1,
+    )
+    keep: int = setting(
+        7, "Backups that pruning keeps; with 0 it keeps all.", minimum=0, maximum=MAX_BACKUPS
+    )
+    ordinary_blocks: bool = setting(
+        True,
+        "Whether a backup has the blocks that are neither persistent nor of a conversation.",
+        rule="Turn it off where a large cache changes quickly.",
+    )
+    bytes_per_s: int = setting(
+        0,
+        "Rate limit for making, verifying and pruning backups; 0 means no limit.",
+        unit=BYTES,
+        minimum=0,
+    )
+    s3_endpoint: str = setting(
+        "", "URL of the S3 server; empty means that of AWS.", check=_check_s3_endpoint
+    )
+    s3_region: str = setting("us-east-1", "Region of the bucket.")
+    s3_key_file: str = setting(
+        "", "File with the lines aws_access_key_id = ... and aws_secret_access_key = ..."
+    )
+
+    def validate(self) -> None:
+        """Raise ``ConfigError`` if a schedule has no target, or a bucket no keys."""
+        if self.every_s and not self.target:
+            raise ConfigError("every_s needs target; set both")
+        if "s3://" in (self.target[:5], self.restore_from[:5]) and not self.s3_key_file:
+            raise ConfigError("a bucket needs keys; set s3_key_file")
+        if not re.fullmatch(r"[\w-]{1,64}", self.s3_region, re.ASCII):
+            raise ConfigError("s3_region is no region; write one such as us-east-1")
+
+
+@dataclass(frozen=True, slots=True)
 class EventsConfig:
     """KV events, which tell routers the agent's blocks over ZMQ in vLLM's format."""
 
@@ -187,6 +308,8 @@ class AgentConfig:
     audit: AuditConfig = AuditConfig()  # noqa: RUF009 - it is frozen
     fairness: FairnessConfig = FairnessConfig()  # noqa: RUF009 - it is frozen
     tracing: TracingConfig = TracingConfig()
+    conversations: ConversationsConfig = ConversationsConfig()
+    backup: BackupConfig = BackupConfig()
 
     def tenant_table(self) -> Tenants:
         """Join all sections that name tenants, or raise ``ConfigError``."""
@@ -205,3 +328,9 @@ class AgentConfig:
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
         self.tenant_table()
+        for directory in filter(None, self.nvme.directories.split(":")):
+            if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):
+                raise ConfigError(
+                    f"backup.target lies in {directory}, and would be lost with it; name a folder "
+                    f"on another device"
+                )

@@ -123,6 +123,7 @@ class AgentStats:
     conditions: dict[str, str] = field(default_factory=dict)
     members: dict[str, int] = field(default_factory=dict)
     tenants: Sequence[TenantStats] = ()
+    conversations: dict[str, int] = field(default_factory=dict)
 
 
 class AgentCore(Protocol):

@@ -16,7 +16,7 @@ from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import SessionsConfig
 from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.data.deferred import Defer, DeferredCommand
+from dpu_agent.data.deferred import Defer, DeferredCommand, Holders
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
@@ -110,9 +110,11 @@ class Lane:
             lambda awaited: purge(awaited.keys).add_done_callback(partial(resume, awaited))
         )
 
-    def _execute(self, command: DeferredCommand, elsewhere: Statuses, holder: int) -> Future[None]:
+    def _execute(
+        self, command: DeferredCommand, elsewhere: Statuses, holders: Holders | None
+    ) -> Future[None]:
         return self.worker.call(
-            lambda: self.server.execute(command, elsewhere, time.monotonic_ns(), holder)
+            lambda: self.server.execute(command, elsewhere, time.monotonic_ns(), holders)
         )
 
     def _note_death(self, error: BaseException) -> None:

@@ -17,7 +17,6 @@ from dpu_agent.config import AgentConfig, StoreConfig
 from dpu_agent.data.arena import Arena, plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
-from dpu_agent.durability.policy_memory import PolicyMemory
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.cold_tier import TenantIds
 from dpu_agent.tiers.gpu_memory import gpu_arena
@@ -25,6 +24,7 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.mover import Pace
 from dpu_agent.tiers.nvme import NvmeTier, longest_block_for
+from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.errors import ConfigError
 from kvlane.seams import Clock
@@ -71,8 +71,10 @@ def open_store(
 ) -> BlockStore:
     """Create a memory tier's block store; ``is_lowest`` means that no tier is below it."""
     extents = Extents(shape.slots, shape.capacity_bytes, arena.address, arena.copier, arena)
+    if is_lowest:
+        return BlockStore.lowest(shape, policy, index_seed, extents)
     # An upper tier must accept every block, because blocks pass through it.
-    return BlockStore.of_shape(shape, policy, index_seed, extents, may_refuse=is_lowest)
+    return BlockStore.of_shape(shape, policy, index_seed, extents, may_refuse=False)
 
 
 def open_blocks(

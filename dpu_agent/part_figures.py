@@ -27,7 +27,13 @@ def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
         in_flight=sum(lane.server.in_flight for lane in lanes),
         unread=sum(lane.server.unread for lane in lanes),
         nic_counters=nic_counters,
+        busy_ns=[lane.server.busy_ns for lane in lanes],
     )
+
+
+def counts_of(lane: Lane) -> tuple[dict[str, int], dict[str, int]]:
+    """Commands by opcode and counters of the port; call this in the lane's worker."""
+    return lane.server.executed, lane.device.counters()
 
 
 def figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:
@@ -38,4 +44,6 @@ def figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:
 def figures_of_nvme(tier: NvmeTier) -> NvmeFigures:
     """The counters of the files."""
     below = figures_of_lower(tier)
-    return NvmeFigures(below, tier.compression, tier.usage(), tier.evicted_persistent)
+    return NvmeFigures(
+        below, tier.compression, tier.usage(), tier.evicted_persistent, tier.parity_figures()
+    )

@@ -18,6 +18,9 @@ are in ``DriverConfig``, and in ``host_driver.emulated.EmulatedOptions`` for a t
 A connection belongs to its process: one that is forked or spawned off it connects for itself.
 ``connect_with_fallback`` and ``connect_sync_with_fallback`` go on while the agent is away.
 
+Conversations: ``dpu.conversation(name)`` keeps tokens and their rows under a name, with versions,
+forks and holds. ``ConversationClient`` reaches them by name alone.
+
 Results: ``print`` says in words how each key ended; ``ok`` of a result is True for keys that ended
 well. Errors are in ``host_driver.errors``, all of them a ``KvlaneError``; the text says what to do.
 """
@@ -26,8 +29,12 @@ from host_driver import namesakes  # noqa: F401 - first: from here on all others
 from kvlane import former_names  # noqa: F401 - before the modules that it completes
 
 # isort: split
-from host_driver.client import Dpu, connect
+from host_driver.client import Dpu
 from host_driver.config import DriverConfig
+from host_driver.connecting import connect, connect_sync
+from host_driver.conversations.awaited import Conversation
+from host_driver.conversations.by_name import ConversationClient
+from host_driver.conversations.conversation import ConversationRows, SyncConversation
 from host_driver.fallback.clients import (
     FallbackDpu,
     SyncFallbackDpu,
@@ -36,7 +43,7 @@ from host_driver.fallback.clients import (
 )
 from host_driver.fallback.config import FallbackConfig
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
-from host_driver.sync import SyncDpu, connect_sync
+from host_driver.sync import SyncDpu
 from kvlane import errors
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.steps import Step
@@ -44,6 +51,9 @@ from kvlane.keys import adopted_key, block_chain, block_key
 from kvlane.namespace import Namespace
 
 __all__ = [
+    "Conversation",
+    "ConversationClient",
+    "ConversationRows",
     "Dpu",
     "DriverConfig",
     "FallbackConfig",
@@ -54,6 +64,7 @@ __all__ = [
     "RetrieveResult",
     "Step",
     "StoreResult",
+    "SyncConversation",
     "SyncDpu",
     "SyncFallbackDpu",
     "adopted_key",

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property, partial
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +18,8 @@ from host_driver.connection.endings import Endings
 from host_driver.connection.opening import Opening
 from host_driver.connection.session import Session
 from host_driver.connection.switch import RETURNED
+from host_driver.conversations.awaited import Conversation
+from host_driver.conversations.conversation import ConversationOptions, SyncConversation
 from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import await_writer, run_on_host
 from host_driver.offload.request import OffloadRequest, Steps
@@ -26,6 +28,9 @@ from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 D = TypeVar("D", bound="Dpu")
@@ -83,6 +88,14 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     async def delete(self, keys: Keys) -> NDArray[np.uint8]:
         """Delete blocks, and return each key's ``KeyStatus``."""
         return await self._call(Session.delete, keys)
+
+    async def conversation(self, name: str, **options: Unpack[ConversationOptions]) -> Conversation:
+        """Open a conversation, or begin one, which exists from its first commit or hold.
+
+        The name belongs to this namespace and salt. ``ConversationOptions`` has the options.
+        """
+        opening = partial(SyncConversation, self._switch, self.root_key, name, **options)
+        return Conversation(await asyncio.to_thread(opening))
 
     async def offload(
         self, steps: Steps, sources: Blocks, into: Blocks | None = None
@@ -173,20 +186,7 @@ async def connect(
     salt: bytes = b"",
     config: DriverConfig | None = None,
 ) -> Dpu:
-    """Connect to the agent at ``target``: ``host:port``, or ``emulated:`` for a private one.
-
-    ``a:50057,b:50057`` names several members of a cluster; the first that answers is used.
-    ``emulated:?capacity=1GiB&store.policy=lru`` gives settings to the private agent, which ends
-    with the connection. ``namespace`` describes the blocks' bytes and ``salt`` is the tenant's
-    secret; both go into ``root_key``. ``config`` has the driver's settings.
-
-    Raises ``ConfigError``, ``AgentUnreachableError``, ``NamespaceMismatchError``, ``DrainingError``
-    or ``CapacityError``.
-
-    A NIC disconnects a peer that does not acknowledge for some seconds (3.6 s or more when
-    emulated). If either process pauses for longer, calls in flight raise ``TransferError``,
-    regardless of ``operation_timeout_ms``.
-    """
+    """Connect to one agent; ``host_driver.connect`` describes the arguments and errors."""
     asked = read_arguments(target, namespace, salt, config)
     loop = asyncio.get_running_loop()
     opening = Opening(asked.target, asked.namespace, asked.config)

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
 from host_driver.connection.control_pause import calling, waits_inside
 from host_driver.connection.session_watch import OnNews, SessionWatch
 from host_driver.offload.capabilities import OfferedStep, OffloadCapabilities
+from kvlane.cluster.v1.cluster_pb2 import ListMembersRequest, ListMembersResponse
+from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
 from kvlane.control import convert
 from kvlane.control.channel import open_channel
 from kvlane.control.status import error_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
-from kvlane.errors import KvlaneError, SessionError
+from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
+from kvlane.errors import KvlaneError, SessionError, VersionMismatchError
 from kvlane.namespace import Namespace
 from kvlane.verbs.protocols import MemoryRegion, QpEndpoint
 
@@ -76,6 +79,8 @@ class ControlClient:
         with calling():
             self._channel = open_channel(target, tls_directory)
         self._stub = control_pb2_grpc.AgentServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._conversations = ConversationServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._cluster = ClusterServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._watches: list[SessionWatch] = []
         self._closed = False
 
@@ -102,6 +107,13 @@ class ControlClient:
             offload=OffloadCapabilities(answer.offload_profile, offered),
             boot_id=answer.boot_id,
         )
+
+    def list_members(self) -> ListMembersResponse:
+        """Return the members that take sessions; the agent must have the feature ``members``."""
+        answer: ListMembersResponse = self._call_in_handshake(
+            self._cluster.ListMembers, ListMembersRequest()
+        )
+        return answer
 
     def open_session(
         self,
@@ -169,6 +181,15 @@ class ControlClient:
         """Have the agent take new sessions again, and end its handover to other members."""
         self._call(self._stub.CancelDrain, control_pb2.CancelDrainRequest())
 
+    def conversations(self, method: str, request: object, least_ms: int = 0) -> Any:
+        """Call a method of ``ConversationService``, which may take ``least_ms`` or the timeout."""
+        try:
+            return self._call(getattr(self._conversations, method), request, least_ms)
+        except VersionMismatchError:
+            raise VersionMismatchError(
+                f"the agent at {self.target} keeps no conversations; upgrade it"
+            ) from None
+
     def watch(self, name: str, on_news: OnNews) -> SessionWatch:
         """Hold a session open from a new thread; ending the watch ends the session.
 
@@ -200,15 +221,19 @@ class ControlClient:
         return call
 
     def _call(
-        self, method: grpc.UnaryUnaryMultiCallable[_Request, _Response], request: _Request
+        self,
+        method: grpc.UnaryUnaryMultiCallable[_Request, _Response],
+        request: _Request,
+        least_ms: int = 0,
     ) -> _Response:
         self._require_open()
+        timeout_ms = max(self.timeout_ms, least_ms)
         try:
             with calling():
-                return method(request, timeout=self.timeout_ms / 1000, wait_for_ready=False)
+                return method(request, timeout=timeout_ms / 1000, wait_for_ready=False)
         except grpc.RpcError as failure:
             self._require_open()  # another thread may have closed the channel under this call
-            raise self._error_of(failure) from failure
+            raise error_of(failure, self.target, timeout_ms) from failure
 
     def _call_in_handshake(
         self, method: grpc.UnaryUnaryMultiCallable[_Request, _Response], request: _Request

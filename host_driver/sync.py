@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,6 +15,7 @@ from host_driver.connection.client_base import Client, short_opcode
 from host_driver.connection.opening import open_session
 from host_driver.connection.session import Session
 from host_driver.connection.switch import RETURNED
+from host_driver.conversations.conversation import ConversationOptions, SyncConversation
 from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import run_on_host
 from host_driver.offload.request import OffloadRequest, Steps
@@ -23,6 +24,9 @@ from host_driver.operations.buffers import Blocks, Keys
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 D = TypeVar("D", bound="SyncDpu")
@@ -72,6 +76,10 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
     def delete(self, keys: Keys) -> NDArray[np.uint8]:
         """Delete blocks, and return each key's ``KeyStatus``."""
         return self._call(Session.delete, keys)
+
+    def conversation(self, name: str, **options: Unpack[ConversationOptions]) -> SyncConversation:
+        """Open a conversation, or begin one; see ``Dpu.conversation``."""
+        return SyncConversation(self._switch, self.root_key, name, **options)
 
     def begin_exist(self, keys: Keys) -> Begun[NDArray[np.bool_]]:
         """Start an ``exist``, and block for a few milliseconds at most."""
@@ -193,6 +201,6 @@ def connect_sync(
     salt: bytes = b"",
     config: DriverConfig | None = None,
 ) -> SyncDpu:
-    """Connect to the agent at ``target``; targets, arguments and errors as for ``connect``."""
+    """Connect to one agent; ``host_driver.connect`` describes the arguments and errors."""
     asked = read_arguments(target, namespace, salt, config)
     return SyncDpu(open_session(asked.target, asked.namespace, asked.config), asked.root)

@@ -43,6 +43,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} evicts persistent blocks; raise nvme.capacity_bytes"
+      - alert: KvlaneParityExhausted
+        expr: kvlane_parity_lost_directories >= kvlane_parity_directories
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no parity left; replace the devices, and run kvlane storage rebuild"
+      - alert: KvlaneBackupUnverified
+        expr: kvlane_backup_verified_age_seconds > 3 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no verified backup of the last three days; see kvlane backup list"
       - alert: KvlaneDirectoryLag
         expr: kvlane_cluster_lag_seconds > 10
         for: 5m

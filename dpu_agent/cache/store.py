@@ -23,9 +23,11 @@ from dpu_agent.cache._slot_kernels import END_OF_LIST, new_ledger, new_slot_tabl
 from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, slot_offsets
 from dpu_agent.cache._tally_kernels import begin_tallies
+from dpu_agent.cache.held_keys import HeldKeys
 from dpu_agent.cache.index import key_words, new_index
 from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.classic import LruPolicy
+from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.interface import StoreStats
@@ -101,6 +103,8 @@ class BlockStore:
         self.policy, self.extents = policy, extents
         if isinstance(policy, TenantShares) and shape.units != capacity_blocks:
             policy.count_in(shape.units)
+        self.held: HeldKeys | None = None
+        """The held keys, if this is an agent's lowest tier."""
         self._untold_fault = [True]
         self._tallies: NDArray[np.int64] | None = None
         self._gate = np.zeros(GATE_WORDS, np.int64)
@@ -139,6 +143,22 @@ class BlockStore:
             extents=extents,
         )
         store.note_sources()
+        return store
+
+    @classmethod
+    def lowest(
+        cls,
+        shape: StoreShape,
+        policy: EvictionPolicy,
+        seed: int,
+        extents: Extents | None = None,
+        persistent: NDArray[np.bool_] | None = None,
+    ) -> BlockStore:
+        """Create the store of an agent's lowest tier; see ``persistent_last``."""
+        held, marks = HeldKeys(), np.zeros(shape.slots, bool) if persistent is None else persistent
+        store = cls.of_shape(shape, persistent_last(policy, marks, held), seed, extents)
+        store.held = held
+        held.attach(store.arrays)
         return store
 
     def note_sources(self) -> None:

@@ -28,11 +28,18 @@ _FOR_OWNERS = {
     f"/{SERVICE_NAME}/{name}"
     for name in ("WatchSession", "RegisterMemory", "DeregisterMemory", "CloseSession")
 }
+_CONVERSATIONS = {
+    f"/kvlane.control.v1.ConversationService/{name}"
+    for name in ("ReadConversation", "WriteConversation", "FindConversations", "ChangeConversation")
+}
+"""Their service checks the permissions for each namespace."""
 _FOR_ALL_KNOWN = {
+    *_CONVERSATIONS,
     *_FOR_OWNERS,
     _OPEN_SESSION,
     f"/{SERVICE_NAME}/GetCapabilities",
     f"/{SERVICE_NAME}/GetStats",
+    "/kvlane.cluster.v1.ClusterService/ListMembers",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
@@ -128,7 +135,9 @@ class _GuardedCall:
             response = await (inner.unary_unary or inner.stream_unary)(request, self._context)
             if self._method == _OPEN_SESSION:
                 self._numbers["session"] = response.session_id
-            self.note(OK)
+            # The STOREs of an increment are sampled, and hosts list the members every other second.
+            if self._action not in ("WriteConversation", "ListMembers"):
+                self.note(OK)
             return response
         self.note(OK)  # now, because a watch may last for days
         responses = (inner.unary_stream or inner.stream_stream)(request, self._context)
@@ -156,8 +165,24 @@ class _GuardedCall:
             self._target = request.namespace.name
         elif self._method in _FOR_OWNERS:
             self._target = request.name
-            owner = self._guard.sessions.get(parse_session_name(request.name))
-            if owner is not None and owner.identity != self._identity:
-                raise PermissionDeniedError(
-                    f"{request.name} belongs to another identity; open a session of your own"
-                )
+            self._require_own(request.name)
+        elif self._action == "RunTask":
+            self._target = " ".join(filter(None, (request.task, request.backup, request.tenant)))
+        elif self._method in _CONVERSATIONS:
+            named = request.conversation
+            self._target = f"{named.tenant}: {named.name}"
+            if named.session:
+                self._target = f"{self._require_own(named.session)}: {named.name}"
+            if self._action == "ChangeConversation" and (kind := request.WhichOneof("change")):
+                self._action = f"{kind.title()}Conversation"
+            elif self._action == "WriteConversation" and request.commits:
+                self._action = "CommitConversation"
+
+    def _require_own(self, session: str) -> str:
+        """Return the namespace of a session, unless it is another identity's."""
+        owner = self._guard.sessions.get(parse_session_name(session))
+        if owner is not None and owner.identity != self._identity:
+            raise PermissionDeniedError(
+                f"{session} belongs to another identity; open a session of your own"
+            )
+        return owner.namespace if owner else session

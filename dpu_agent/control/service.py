@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -57,6 +57,9 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self._health = health
         self.is_stopping = False
         self.on_cancelled_drain: Callable[[], None] = lambda: None
+        self.await_admission: Callable[[], Awaitable[None]] | None = None
+        """A member's gate, which raises while it withholds its blocks."""
+        self._is_draining = self._withholds = False
 
     async def GetCapabilities(
         self, request: control_pb2.GetCapabilitiesRequest, context: Context
@@ -65,9 +68,11 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         async with errors_as_status(context):
             require_compatible_client(request)
         offered = getattr(self._core, "accelerators", None)  # a core need not offload
+        more = ["conversations"] if getattr(self._core, "count_conversations", None) else []
+        more += ["members"] if self.await_admission else []
         protections = self._guard.features() if self._guard else []
         return control_pb2.GetCapabilitiesResponse(
-            features=(["offload", "pipelines"] if offered else []) + protections,
+            features=(["offload", "pipelines"] if offered else []) + more + protections,
             offload=offered.operations() if offered else [],
             offload_profile=offered.name if offered else "",
             version=convert.version_message(),
@@ -86,6 +91,8 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         async with errors_as_status(context):
             require_compatible_client(request)
             require_complete(request)
+            if self.await_admission is not None:
+                await self.await_admission()
             opened = await self._core.open_session(
                 request.client_name,
                 convert.namespace_from_message(request.namespace),
@@ -187,11 +194,18 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
                 raise DrainingError("the agent is stopping; start it again when it has ended")
         self.on_cancelled_drain()
         await self._core.cancel_drain()
-        await self._health.set_serving(True)
+        self._is_draining = False
+        await self.withhold(self._withholds)
         return control_pb2.CancelDrainResponse()
+
+    async def withhold(self, withholds: bool) -> None:
+        """Say in health whether the agent withholds its blocks."""
+        self._withholds = withholds
+        await self._health.set_serving(not (withholds or self._is_draining))
 
     async def drain(self) -> int:
         """Drain the core and say so in health; return how many sessions are open."""
         sessions = await self._core.drain()
-        await self._health.set_serving(False)
+        self._is_draining = True
+        await self.withhold(self._withholds)
         return sessions

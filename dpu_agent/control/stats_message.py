@@ -32,6 +32,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         device=device,
         conditions=stats.conditions,
         members=stats.members,
+        conversations=stats.conversations,
         tenants=[
             control_pb2.TenantStats(**asdict(each)) for each in stats.tenants[:MAX_TENANT_ENTRIES]
         ],

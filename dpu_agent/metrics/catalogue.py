@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from dpu_agent.metrics import conversation_catalogue as conversations
 from dpu_agent.metrics.cluster_catalogue import FIGURES, PREFIX
 
 SECURITY_FIGURES = {
@@ -80,6 +81,7 @@ _MEANINGS = {
         ),
         "kvlane_commands_in_flight": "commands that move blocks, or wait for tiers or the cluster",
         "kvlane_commands_unread": "received commands that wait for an earlier response's delivery",
+        "kvlane_lane_busy_seconds_total lane": "time in which a lane has worked, without polling",
     },
     "Offload": {f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
     "Security and fairness": {
@@ -130,6 +132,7 @@ _MEANINGS = {
             "evicted blocks: `capacity`, at once for a new block; `demotion`, by the mover; "
             "`space`, early so that nvme does not fill up"
         ),
+        "kvlane_evicted_block_age_seconds tier": "time from storing to eviction, in sampled slots",
         "kvlane_evicted_persistent_blocks_total": (
             "blocks evicted from nvme that were stored as persistent"
         ),
@@ -173,8 +176,19 @@ _MEANINGS = {
         "kvlane_segment_log_errors_total kind": "device errors: `checksum` or `io`",
         "kvlane_segment_log_failed_directories": "directories that are not written to any more",
     },
+    "Parity and backups": {
+        "kvlane_parity_directories": "the setting `nvme.parity`; absent without parity",
+        "kvlane_parity_lost_directories": "directories that wait for a rebuild",
+        "kvlane_parity_repaired_pages_total": "pages of 4 KiB that were written again from parity",
+        "kvlane_backup_age_seconds": "age of the newest backup in `backup.target`; +Inf for none",
+        "kvlane_backup_verified_age_seconds": "age of the newest verified backup; +Inf for none",
+    },
     "NIC": {
         "kvlane_nic_events_total counter": "the NIC's counters, summed over its ports",
+    },
+    "Conversations": {
+        **{conversations.PREFIX + name: meaning for name, meaning in conversations.FIGURES.items()},
+        "kvlane_tenant_held_bytes tenant": "held room by the tenants that the settings name",
     },
     "Cluster": {PREFIX + name: meaning for name, meaning in FIGURES.items()},
     "Agent": {
@@ -193,6 +207,7 @@ _MEANINGS = {
 _DISTRIBUTIONS = {
     "kvlane_command_latency_seconds": MetricKind.HISTOGRAM,
     "kvlane_command_jitter_seconds": MetricKind.SUMMARY,
+    "kvlane_evicted_block_age_seconds": MetricKind.SUMMARY,
 }
 
 

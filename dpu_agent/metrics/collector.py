@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
@@ -12,6 +13,7 @@ from prometheus_client.registry import Collector
 from dpu_agent.conditions import REMEDIES
 from dpu_agent.data import counting
 from dpu_agent.data.counting import Depth, TenantWord, latency_row
+from dpu_agent.metrics import conversation_catalogue
 from dpu_agent.metrics.catalogue import OFFLOAD_FIGURES, SECURITY_FIGURES
 from dpu_agent.metrics.cluster_catalogue import PREFIX
 from dpu_agent.metrics.figures import (
@@ -147,10 +149,17 @@ class AgentCollector(Collector):
             _add_moves(page, figures.memory, MEMORY)
         if figures.nvme is not None:
             _add_nvme(page, figures.nvme)
+        for tier, ages in zip(tiers.values(), figures.evicted_ages, strict=False):
+            page.add_summary("kvlane_evicted_block_age_seconds", *ages, tier)
         for name, value in figures.data.nic_counters.items():
             page.add("kvlane_nic_events_total", value, name)
         for name, figure in (figures.cluster or {}).items():
             page.add(PREFIX + name, figure)
+        for name, count in (figures.conversations or {}).items():
+            page.add(conversation_catalogue.PREFIX + name, count)
+        for tenant, nbytes in (figures.held_bytes or {}).items():
+            page.add("kvlane_tenant_held_bytes", nbytes, tenant)
+        _add_durability(page, figures)
         for name in OFFLOAD_FIGURES:
             page.add(f"kvlane_offload_{name}_total", (figures.offload or {}).get(name, 0))
         for name in SECURITY_FIGURES:
@@ -163,6 +172,16 @@ class AgentCollector(Collector):
         page.add("kvlane_draining", int(figures.draining))
         for name in REMEDIES:
             page.add("kvlane_condition", int(name in figures.conditions), name)
+
+
+def _add_durability(page: Page, figures: AgentFigures) -> None:
+    if parity := figures.nvme and figures.nvme.parity:
+        page.add("kvlane_parity_directories", parity["parity"])
+        page.add("kvlane_parity_lost_directories", parity["lost_directories"])
+        page.add("kvlane_parity_repaired_pages_total", parity["repaired_pages"])
+    if ages := figures.backups:
+        for name in ("backup_age_s", "backup_verified_age_s"):
+            page.add(f"kvlane_{name.removesuffix('_s')}_seconds", ages.get(name, math.inf))
 
 
 def names_of(figures: AgentFigures) -> dict[Depth, str]:
@@ -185,6 +204,8 @@ def _add_commands(page: Page, data: DataFigures, tiers: Mapping[Depth, str]) -> 
                 _add_latency(page, row, name, tier)
     page.add("kvlane_commands_in_flight", data.in_flight)
     page.add("kvlane_commands_unread", data.unread)
+    for lane, busy_ns in enumerate(data.busy_ns):
+        page.add("kvlane_lane_busy_seconds_total", busy_ns / 1e9, str(lane))
 
 
 def _add_latency(page: Page, row: list[int], operation: str, tier: str) -> None:

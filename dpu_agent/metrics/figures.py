@@ -27,6 +27,8 @@ class DataFigures:
     unread: int
     nic_counters: Mapping[str, int]
     """Empty when the lanes do not answer any more."""
+    busy_ns: Sequence[int] = ()
+    """The working time of each lane."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,7 @@ class NvmeFigures:
     compression: CompressionFigures
     log: Usage
     evicted_persistent: int
+    parity: Mapping[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,3 +92,9 @@ class AgentFigures:
     """The counters of the guard, the audit log and fairness."""
     conditions: tuple[str, ...] = ()
     certificate_expires: datetime | None = None
+    conversations: Mapping[str, int] | None = None
+    held_bytes: Mapping[str, int] | None = None
+    """The held bytes of each tenant that the settings name, and of all others."""
+    backups: Mapping[str, int] | None = None
+    evicted_ages: Sequence[tuple[int, float]] = ()
+    """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""

@@ -70,12 +70,12 @@ class NeededKeys:
         directory.prepare()
         # The blocks may be from other members, or older than the list.
         present = directory.tenants() if self._has_blocks else []
-        self._add({keys.tenant: keys.wrapped for keys in present})
+        self.add({keys.tenant: keys.wrapped for keys in present})
 
     def note(self, namespace: str, key_id: bytes) -> None:
         """Record a key before its first use."""
         if key_id not in self.ids.get(namespace, ()):
-            self._add({namespace: [key_id]})
+            self.add({namespace: [key_id]})
 
     def require(self, directory: KeyDirectory, namespace: str) -> None:
         """Raise ``StorageError`` if a namespace has lost keys, which a new key would conceal."""
@@ -98,7 +98,8 @@ class NeededKeys:
             return ""
         return f"{directory.file_of(namespace)} lacks keys of the stored blocks of {namespace!r}"
 
-    def _add(self, more: Mapping[str, Iterable[bytes]]) -> None:
+    def add(self, more: Mapping[str, Iterable[bytes]]) -> None:
+        """Record keys by namespace."""
         with self._lock:
             ids = {name: self.ids.get(name, frozenset()).union(own) for name, own in more.items()}
             ids = {**self.ids, **{name: own for name, own in ids.items() if own}}

@@ -29,6 +29,7 @@ class Offload:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = Pipelines(config, nvme_directories)
         self.key_directory = self._pipelines.key_directory
+        self.needed_keys = self._pipelines.needed_keys
         self.causes = self._pipelines.causes
         self.on_unreadable: Callable[[KeyArray], None] = lambda _keys: None
         """Is told, in a lane's thread, of the frames that a RETRIEVE has deleted as unreadable."""
@@ -44,7 +45,7 @@ class Offload:
         shape = blocks.store.shape
         stated = shape.stated_bytes or min(shape.block_bytes, NOMINAL_BLOCK_BYTES)
         largest = max(MAX_PIPELINE_SHRINK * stated, shape.block_bytes)
-        slots = SlotBytes(blocks, lower)
+        slots = SlotBytes(blocks.store, blocks.pool.arena, lower)
         slots.on_deleted = lambda keys: self.on_unreadable(keys)
         means = Means(self.accelerators, slots, largest, Counter())
         lane_number = next(self._lane_numbers)

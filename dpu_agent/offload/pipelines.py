@@ -92,6 +92,10 @@ class Pipeline:
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
 
+    def only_encrypting(self) -> Pipeline:
+        """Return the pipeline without its other steps."""
+        return Pipeline(Recipe(encrypt=self._steps.encrypt), self.cipher)
+
     def bound(self, nbytes: int) -> int:
         """Return the size of the largest frame for a block of ``nbytes``."""
         return self._steps.added_bytes + self._steps.quantised_bytes(nbytes)

@@ -29,7 +29,10 @@ class FramePurge:
 
     def __init__(self, directory: KeyDirectory, blocks: Blocks, lower: LowerTiers | None) -> None:
         self._directory = directory
-        self._tiers, self._slots = TierAccess(blocks, lower), SlotBytes(blocks, None)
+        self._tiers, self._slots = (
+            TierAccess(blocks, lower),
+            SlotBytes(blocks.store, blocks.pool.arena),
+        )
         self._turn = asyncio.Lock()
         """A second purge of one key would delete the block that follows the first."""
 

@@ -1,4 +1,4 @@
-"""Python's access to the bytes of the top tier's slots, which may lie in a GPU."""
+"""Python's access to the bytes of a memory tier's slots, which may lie in a GPU."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotState, states
-from dpu_agent.data.arena import SEEN
-from dpu_agent.data.blocks import Blocks
+from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.arena import SEEN, Arena
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.errors import StorageError
@@ -20,9 +20,9 @@ from kvlane.native.calls import PROTOTYPE
 class SlotBytes:
     """Reads pinned slots and writes reserved ones."""
 
-    def __init__(self, blocks: Blocks, lower: LaneTier | None) -> None:
-        self._store, self._arena, self._lower = blocks.store, blocks.pool.arena, lower
-        self._lengths = blocks.store.arrays.table["length"]
+    def __init__(self, store: BlockStore, arena: Arena, lower: LaneTier | None = None) -> None:
+        self._store, self._arena, self._lower = store, arena, lower
+        self._lengths = store.arrays.table["length"]
         self._copy = None if self._arena.copier == SEEN else PROTOTYPE(self._arena.copier)
         self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
 

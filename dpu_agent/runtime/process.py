@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import secrets
@@ -20,7 +21,11 @@ from dpu_agent import descriptors
 from dpu_agent.agent import Agent
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
-from dpu_agent.durability.policy_memory import PolicyMemory
+from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.conversations.service import ConversationService
+from dpu_agent.durability.checkpoint import AgentParts
+from dpu_agent.durability.service import DurabilityService
+from dpu_agent.durability.warden import Warden, mark_if_new
 from dpu_agent.events.opening import compile_events, open_events
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.metrics.figures import AgentFigures
@@ -35,13 +40,14 @@ from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
 from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tracing import CommandSpans
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.errors import ConfigError
 from kvlane.jit import mark_warm
 from kvlane.jit.ahead import compile_sets
 from kvlane.limits import MAX_WORKERS
-from kvlane.namespace import Namespace
 from kvlane.settings.config import parse_endpoint
 from kvlane.system.processors import usable_processors
 from kvlane.tracing import SpanExport
@@ -89,11 +95,12 @@ class _Opened:
 
     tiers: OpenedTiers
     learnt: PolicyMemory
-    owner_of: Callable[[Namespace], int]
-    new_member: Callable[[Agent], ClusterMember] | None
+    sources: Sources
+    new_member: Callable[[Agent, Keeper], ClusterMember] | None
     offload: Offload
     guard: Guard
     reloader: Reloader
+    fairness: Fairness
 
 
 def run_agent(
@@ -140,7 +147,7 @@ def _run(
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
     tenants = config.tenant_table()
-    offload = Offload(tenants.offload, config.nvme.directories)
+    offload = Offload(tenants.offload, readable_directories(config.nvme))
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
@@ -151,12 +158,14 @@ def _run(
             undo.callback(device.close)
         guard.protection = prepare_protection(devices[0], config.security)
         learnt = PolicyMemory(config.state.directory)
+        mark_if_new(config)
         tiers = open_tiers(devices, config, tenants, learnt, time.monotonic_ns)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
         sources = tenants.sources
         undo.callback(open_events(config.events, tiers.ports[0], sources))
         new_member = _open_cluster(config, tiers, sources, undo) if config.cluster.listen else None
-        opened = _Opened(tiers, learnt, sources.owner_of, new_member, offload, guard, reloader)
+        parts = offload, guard, reloader, Fairness(tenants.fairness)
+        opened = _Opened(tiers, learnt, sources, new_member, *parts)
         _log.info("%d data workers", len(devices))
         try:
             return asyncio.run(
@@ -168,7 +177,7 @@ def _run(
 
 def _open_cluster(
     config: AgentConfig, tiers: OpenedTiers, sources: Sources, undo: ExitStack
-) -> Callable[[Agent], ClusterMember]:
+) -> Callable[[Agent, Keeper], ClusterMember]:
     """Open a member's resources. An agent that works alone imports none of this."""
     from dpu_agent.cluster.member import ClusterMember
     from dpu_agent.cluster.opening import open_resources
@@ -253,31 +262,26 @@ async def _serve(
         clock=time.monotonic_ns,
         spin_us=config.data.spin_us,
         lower=opened.tiers.lower,
-        owner_of=opened.owner_of,
+        owner_of=opened.sources.owner_of,
         offload=opened.offload,
         guard=opened.guard,
-        fairness=Fairness(config.tenant_table().fairness),
+        fairness=opened.fairness,
     )
     agent.watch_entries(config)
-    upkeep = [
-        asyncio.create_task(work)
-        for work in (
-            _save_now_and_then(opened.learnt),
-            descriptors.watch(),
-            agent.conditions.watch(),
-            follow_policy(agent.guard, agent.apply_policy),
-            follow_certificate(agent.guard),
-            follow_rejections(agent.guard, agent.nic_counters),
-        )
-    ]
+    upkeep = _begin_upkeep(agent, opened.learnt)
     undo = AsyncExitStack()
     undo.push_async_callback(agent.stop)
     try:
-        control, member, ready = await _listen(config, agent, opened, undo)
-        reloads = opened.reloader.follow(signals, agent, opened.tiers.ports[0], member)
-        upkeep.append(asyncio.create_task(reloads))
+        keeper = _open_conversations(config, agent, opened.tiers, undo)
+        warden = await _open_warden(agent, keeper, opened, undo)
+        control, member, ready = await _listen(config, agent, warden, opened, undo)
+        undo.push_async_callback(warden.tasks.stop)  # before the member, which a restore uses
+        reloads = opened.reloader.follow(signals, agent, opened.tiers.ports[0], member, keeper)
+        upkeep += map(asyncio.create_task, (reloads, keeper.keep_collecting(agent.has_session)))
+        upkeep.append(asyncio.create_task(warden.follow_schedule()))
         descriptors.warn_of_few(config.sessions.max_sessions)
         stop = _stop_reason(signals, stop_at_stdin_eof)
+        gc.freeze()  # a full collection would walk numba's objects, and stall calls for 70 ms
         announce(ready)
         manager.tell_ready()
         ends: list[asyncio.Future[Any]] = [stop, agent.worker_death]
@@ -295,14 +299,50 @@ async def _serve(
     return 1 if agent.worker_death.done() else 0
 
 
+def _begin_upkeep(agent: Agent, learnt: PolicyMemory) -> list[asyncio.Task[None]]:
+    works = (
+        _save_now_and_then(learnt),
+        descriptors.watch(),
+        agent.conditions.watch(),
+        agent.load.watch(),
+        follow_policy(agent.guard, agent.apply_policy),
+        follow_certificate(agent.guard),
+        follow_rejections(agent.guard, agent.nic_counters),
+    )
+    return list(map(asyncio.create_task, works))
+
+
+def _open_conversations(
+    config: AgentConfig, agent: Agent, tiers: OpenedTiers, undo: AsyncExitStack
+) -> Keeper:
+    keeper = Keeper(config, tiers)
+    undo.push_async_callback(asyncio.to_thread, keeper.close)
+    agent.conditions.sources.append(keeper.causes)
+    agent.count_conversations = keeper.figures
+    return keeper
+
+
+async def _open_warden(
+    agent: Agent, keeper: Keeper, opened: _Opened, undo: AsyncExitStack
+) -> Warden:
+    """Prepare the tasks, and recover a new agent from its backup."""
+    parts = opened.tiers, keeper, opened.learnt, opened.offload, opened.sources
+    warden = Warden(AgentParts(*parts, lambda: opened.reloader.config, asyncio.get_running_loop()))
+    undo.push_async_callback(warden.tasks.stop)
+    agent.conditions.sources.append(warden.causes)
+    agent.count_backups = warden.figures
+    await warden.recover()
+    return warden
+
+
 async def _listen(
-    config: AgentConfig, agent: Agent, opened: _Opened, undo: AsyncExitStack
+    config: AgentConfig, agent: Agent, warden: Warden, opened: _Opened, undo: AsyncExitStack
 ) -> tuple[ControlServer, ClusterMember | None, Ready]:
     """Start tracing, metrics, the control plane and the membership in a cluster."""
     # A program that imports this module may hold OPI's own messages, which have the same names.
     from dpu_agent.opi.services import OpiServices
 
-    opi = OpiServices(agent)
+    opi, keeper = OpiServices(agent), warden.parts.keeper
     member, services, scraped_at = None, opi.additions(), ""
     if config.tracing.endpoint:
         spans = CommandSpans(SpanExport(config.tracing.endpoint, "kvlane-agent"), config)
@@ -317,13 +357,20 @@ async def _listen(
     if opened.new_member is not None:
         from dpu_agent.cluster.service import add_service
 
-        member = opened.new_member(agent)
+        member = opened.new_member(agent, keeper)
         undo.push_async_callback(member.stop)
         opened.offload.on_unreadable = member.purge_elsewhere
         services.append(partial(add_service, member))
 
+    conversations = ConversationService(agent, keeper, opened.fairness)
+    undo.push_async_callback(conversations.stop)
+    services += conversations.add_to, DurabilityService(warden).add_to
+
     def figures() -> AgentFigures:
-        return replace(agent.figures(), cluster=member.figures_from_thread() if member else None)
+        counts, held = keeper.figures_from_thread()
+        cluster = member.figures_from_thread() if member else None
+        own = replace(agent.figures(), cluster=cluster, backups=warden.figures())
+        return replace(own, conversations=counts, held_bytes=held)
 
     if config.metrics.listen:
         metrics = MetricsServer(config.metrics.listen, figures)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dpu_agent.agent import Agent
 from dpu_agent.config import AgentConfig, TenantConfig
+from dpu_agent.conversations.keeper import Keeper
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.fairness.config import TenantQuota
 from dpu_agent.runtime.signals import AgentSignals
@@ -21,13 +22,16 @@ if TYPE_CHECKING:
     from dpu_agent.cluster.member import ClusterMember
 
 RELOADABLE = (
+    "backup.*",
     "cluster.handover_ms",
     "cluster.shared.*",
     "control.drain_ms",
+    "conversations.*",
     "data.spin_us",
     "fairness.*",
     "nvme.write_out_ms",
     "sessions.watch_grace_ms",
+    "tenants.*.held_bytes",
     "tenants.*.share",
 )
 _log = logging.getLogger(__name__)
@@ -82,7 +86,12 @@ class Reloader:
         self.config, self._read_again = config, read_again
 
     async def follow(
-        self, signals: AgentSignals, agent: Agent, blocks: Blocks, member: ClusterMember | None
+        self,
+        signals: AgentSignals,
+        agent: Agent,
+        blocks: Blocks,
+        member: ClusterMember | None,
+        keeper: Keeper | None = None,
     ) -> None:
         """Reload after each SIGHUP."""
         loop, asked = asyncio.get_running_loop(), asyncio.Event()
@@ -99,6 +108,8 @@ class Reloader:
                 continue
             changed, self.config = list(changed_settings(self.config, new)), new
             await agent.reconfigure(new)
+            if keeper is not None:
+                await keeper.reconfigure(new)
             agent.conditions.reload_refusal = ""
             _log.info("reloaded; changed: %s", ", ".join(changed) or "nothing")
 

@@ -131,7 +131,7 @@ class Guard:
         sessions = sum(entry.sessions for entry in own)
         stats = replace(stats, conditions=dict.fromkeys(stats.conditions, "ask an administrator"))
         tenants = [each for each in stats.tenants if self.policy.operations(identity, each.name)]
-        stats = replace(stats, tenants=tenants)
+        stats = replace(stats, tenants=tenants, conversations={})
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 
     def note(

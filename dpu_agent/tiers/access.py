@@ -90,6 +90,17 @@ class TierAccess:
             yield rows[is_pinned], slots[is_pinned]
             rows = rows[~is_pinned & self.is_readable(left)]
 
+    def promote(self, keys: KeyArray, done: Callable[[Callable[[], None]], None]) -> None:
+        """Promote as many blocks as fit; any thread may call. The tier thread then calls
+        ``done(release)``, and the blocks stay in the first tier until ``release()``."""
+
+        def resume(awaited: AwaitedBlocks, then: Callable[[], None], **_: object) -> None:  # noqa: ARG001
+            done(then)
+
+        if (lower := self._lower) is not None:
+            now = time.monotonic_ns()
+            lower.take(AwaitedBlocks(Opcode.RETRIEVE, keys, 0, 0, 0, 0, now, False), resume)
+
     def unpin(self, slots: SlotArray) -> None:
         """Give pins back; any thread may call."""
         pinned = slots[slots >= 0]
@@ -111,8 +122,9 @@ class TierAccess:
             statuses[:] = KeyStatus.ABORTED
         return statuses
 
-    async def _ask_lower(self, opcode: Opcode, keys: KeyArray) -> bool:
-        """Hand the lower tiers a command. Promoted blocks stay until the next ``await``."""
+    async def _ask_lower(self, opcode: Opcode, keys: KeyArray, room_for: int = 0) -> bool:
+        """Hand the lower tiers a command; a STORE may ask for the room of so many bytes. Promoted
+        blocks and granted room stay until the next ``await``."""
         loop = asyncio.get_running_loop()
         result: asyncio.Future[bool] = loop.create_future()
 
@@ -132,6 +144,7 @@ class TierAccess:
             loop.call_soon_threadsafe(deliver, succeeded, then)
 
         assert self._lower is not None
-        awaited = AwaitedBlocks(opcode, keys.copy(), 0, 0, 0, 0, time.monotonic_ns(), False)
+        waiting = time.monotonic_ns(), bool(room_for), [room_for]
+        awaited = AwaitedBlocks(opcode, keys.copy(), 0, 0, 0, 0, *waiting)
         self._lower.take(awaited, resume)
         return await result

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,6 +16,7 @@ from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.state import Notices
 from dpu_agent.tiers.eviction import reserve_blocks, reserve_bytes
 from dpu_agent.tiers.lane_tier import LaneTier
+from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
 from dpu_agent.tiers.prefetch import PrefetchMode
@@ -141,6 +143,35 @@ class LowerTiers:
         """Promote or delete blocks for a caller other than a lane."""
         assert self._thread is not None
         self._thread.take(awaited, resume)
+
+    def keep(self, keys: KeyArray) -> Future[Mask]:
+        """Copy blocks to the lowest tier without making them persistent; give those it has."""
+        kept: Future[Mask] = Future()
+        kept.set_running_or_notify_cancel()
+        lowest = self._tiers[-1].mover.lower
+
+        def tell() -> None:
+            kept.set_result(lowest.has(keys))
+
+        assert self._thread is not None
+        self._thread.call(lambda: self._mover.keep(keys, tell, persistent=False))
+        return kept
+
+    def discard(self, keys: KeyArray) -> Future[int]:
+        """Delete the blocks that are not persistent, and give their number.
+
+        The tier thread also makes the promises, so none falls between check and deletion.
+        """
+        discarded: Future[int] = Future()
+
+        def delete() -> None:
+            plain = keys[~self.nvme.may_be_persistent(keys)] if self.nvme else keys
+            removed = self._mover.delete(plain, lambda _: None, self._clock()) if len(plain) else ()
+            discarded.set_result(int(np.count_nonzero(removed)))
+
+        assert self._thread is not None
+        self._thread.call(delete)
+        return discarded
 
     def counters(self) -> dict[str, int]:
         """Return all counters, each prefixed with its tier's name."""

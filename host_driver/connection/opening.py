@@ -129,6 +129,7 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
             poller = _start_poller(path, opened, config)
             session = Session(namespace, config, control, opened, path, poller, undo)
             session.agent_metrics = agent.metrics if agent else ""
+            session.list_members = control.list_members if "members" in offered.features else None
             session.trace_to(spans)
             session.jobs.set_offered(offered.offload)
             return session
@@ -183,6 +184,7 @@ def _on_link(emulated: EmulatedOptions | None, config: DriverConfig) -> DriverCo
     if config.device_options.get("link", emulated.link) != emulated.link:
         return config
     alike = {"link": emulated.link, "batching": emulated.batching}
+    alike |= {"switch": emulated.switch} if emulated.switch else {}
     return replace(config, device_options={**alike, **config.device_options})
 
 

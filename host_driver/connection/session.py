@@ -49,6 +49,7 @@ from host_driver.operations.typed_buffers import quantised_type
 from host_driver.regions.registrations import Registrations
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
+from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import KvlaneError, SessionError, TransferError
 from kvlane.namespace import Namespace
@@ -89,13 +90,17 @@ class Session:
         )
         self._oversized = OversizedTransfers(self.memory, poller.run, time.monotonic_ns)
         self.draining = False
+        self.is_left = False
+        """True once the connection has moved on, and this session only ends its work."""
         self.address = control.target
+        self.list_members: Callable[[], ListMembersResponse] | None = None
+        """None unless the agent is a member of a cluster."""
         self.pipeline = opened.pipeline
         self.quantised_type = quantised_type(namespace, opened.pipeline)
         self.jobs = OffloadDispatch(self.memory, path.staging, why_ended)
         self.agent_metrics = ""
         """``host:port`` of the metrics of a private emulated agent, where it serves any."""
-        self._namespace = namespace
+        self.namespace = namespace
         self._config = config
         self._control = control
         self._opened = opened
@@ -127,15 +132,23 @@ class Session:
         self, keys: Keys, blocks: Blocks, *, persistent: bool = False
     ) -> Operation[StoreResult]:
         """A STORE of ``blocks[i]`` under ``keys[i]``."""
-        listed = listed_blocks(blocks, self._namespace, self.quantised_type)
+        listed = listed_blocks(blocks, self.namespace, self.quantised_type)
         return self._transfer(StoreOperation, keys, listed, "blocks", persistent=persistent)
 
     def retrieve(
         self, keys: Keys, into: Blocks, offset: int | None = None
     ) -> Operation[RetrieveResult]:
         """A RETRIEVE of ``keys[i]`` into ``into[i]``, or of the part of each from ``offset`` on."""
-        listed = listed_buffers(into, self._namespace, offset)
+        listed = listed_buffers(into, self.namespace, offset)
         return self._transfer(RetrieveOperation, keys, listed, "into", part_offset=offset)
+
+    def store_listed(self, keys: Keys, blocks: BlockList) -> Operation[StoreResult]:
+        """A STORE of blocks of any length, as a conversation has them."""
+        return self._transfer(StoreOperation, keys, blocks, "blocks")
+
+    def retrieve_listed(self, keys: Keys, into: BlockList) -> Operation[RetrieveResult]:
+        """A RETRIEVE of such blocks."""
+        return self._transfer(RetrieveOperation, keys, into, "into")
 
     def match(self, keys: Keys) -> Operation[int]:
         """A MATCH of a key chain."""
@@ -207,6 +220,12 @@ class Session:
         """The agent's counters and gauges."""
         self.require_open()
         return self._control.stats()
+
+    def converse(self, method: str, request: Any) -> Any:
+        """Make a control call on one of this session's conversations. It may wait for the tiers."""
+        self.require_open()
+        request.conversation.session = self._opened.name
+        return self._control.conversations(method, request, self._config.operation_timeout_ms)
 
     def require_open(self) -> None:
         """Raise ``SessionError`` if the session is closed."""

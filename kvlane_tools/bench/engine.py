@@ -80,7 +80,7 @@ def _unlinked(last_byte: int) -> RoceEngine:
     return RoceEngine(gid=gid, source_port=0, window_bytes=1 << 20, rng=random.Random(last_byte))
 
 
-def _packets_per_second(mtu: Mtu) -> float:
+def packets_per_second(mtu: Mtu) -> float:
     """Return the packets per second of processor time, counting the work of both ends."""
     a, b = BareEnd(_unlinked(1)), BareEnd(_unlinked(2))
     a.connect(b, mtu)
@@ -117,7 +117,7 @@ def run(rounds: int, progress: Progress) -> Report:
     report = Report()
     for mtu in (Mtu.MTU_4096, Mtu.MTU_256):
         progress(f"MTU {mtu.nbytes}")
-        pairs = [(_packets_per_second(mtu), _copies_per_second(mtu)) for _ in range(rounds)]
+        pairs = [(packets_per_second(mtu), _copies_per_second(mtu)) for _ in range(rounds)]
         ours, copies = ([rate / 1e6 for rate in side] for side in zip(*pairs, strict=True))
         name, reference = f"engine-{mtu.nbytes}", "memcpy of the same payloads"
         report.results.append(summarise(name, "Mpackets/s", ours, reference, copies))

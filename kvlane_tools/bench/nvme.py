@@ -39,13 +39,19 @@ _FIO_WRITE, _FIO_READ = "fio write", "fio read"
 class LogTurns:
     """A log, and memory for ``DEPTH`` blocks that it appends and reads."""
 
-    def __init__(self, folder: Path, blocks: int, undo: ExitStack) -> None:
+    def __init__(
+        self, folder: Path, blocks: int, undo: ExitStack, data: int = 1, parity: int = 0
+    ) -> None:
         segment_bytes = 256 * MIB if blocks >= 256 else 32 * MIB
         needed = 2 * blocks * MIB // segment_bytes + 8
         self._turns_to_fill = -(-needed * segment_bytes // (blocks * MIB))
-        config = SegmentLogConfig((folder,), needed * segment_bytes, segment_bytes, MIB)
-        self._log = SegmentLog.open(config)
-        undo.callback(self._log.close)
+        paths = tuple(folder / str(number) for number in range(data + parity))
+        for path in paths:
+            path.mkdir()
+        file_bytes = segment_bytes // data
+        config = SegmentLogConfig(paths, needed * file_bytes, file_bytes, MIB, parity=parity)
+        self.log = SegmentLog.open(config)
+        undo.callback(self.log.close)
         self._blocks = blocks
         memory = np.frombuffer(aligned_buffer(DEPTH * MIB), np.uint8)
         memory[:] = random_bytes(len(memory))
@@ -70,7 +76,7 @@ class LogTurns:
         def start(number: int, row: int) -> int:
             key = keys[number].to_bytes(KEY_BYTES, "little")
             record = Record(key, self._rows[row], MIB, self._checksums[row])
-            return self._log.append([record], durable=True)
+            return self.log.append([record], durable=True)
 
         return rate_gbps(lambda: self._turn(start, self.locations.append))
 
@@ -82,7 +88,7 @@ class LogTurns:
 
         def start(number: int, row: int) -> int:
             location = self.locations[order[number]]
-            return self._log.read([Read(location, self._rows[row], MIB)])
+            return self.log.read([Read(location, self._rows[row], MIB)])
 
         try:
             return rate_gbps(lambda: self._turn(start, lambda _: None))
@@ -107,8 +113,8 @@ class LogTurns:
         return self._blocks * MIB
 
     def _completions(self) -> Sequence[Completion]:
-        select.select([self._log], [], [])
-        done = self._log.poll()
+        select.select([self.log], [], [])
+        done = self.log.poll()
         for completion in done:
             if completion.statuses != (ItemStatus.OK,):
                 raise KvlaneError(f"a block ended with {completion.statuses[0].name}")
@@ -116,9 +122,9 @@ class LogTurns:
 
     def _make_room(self) -> None:
         if self.locations:
-            self._log.wait(self._log.delete(self.locations, durable=True))
+            self.log.wait(self.log.delete(self.locations, durable=True))
             self.locations.clear()
-            self._log.compact_once(1 << 40)
+            self.log.compact_once(1 << 40)
 
 
 def run(rounds: int, progress: Progress, blocks: int = TURN_BLOCKS) -> Report:

@@ -80,6 +80,7 @@ class AgentReport:
     """The members of the agent's cluster by state; empty without a cluster."""
     tenants: Sequence[Mapping[str, Any]] = ()
     """The fields of each tenant that the agent's settings name."""
+    conversations: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -119,6 +120,7 @@ class AgentReport:
             conditions=dict(sorted(stats.conditions.items())),
             members=dict(sorted(stats.members.items())),
             tenants=[_tenant_fields(each) for each in stats.tenants],
+            conversations=dict(sorted(stats.conversations.items())),
         )
 
     @property
@@ -147,6 +149,7 @@ class AgentReport:
             "conditions": self.conditions,
             "members of the cluster": self.members,
             "store": self.store,
+            "conversations": self.conversations,
             "commands": self.commands,
             "device counters": self.device_counters,
         }

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench import packing, policy
+from kvlane_tools.bench import conversations, fabric, packing, policy
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.charts import Curves
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
@@ -17,6 +18,11 @@ from kvlane_tools.command_line import options
 ALL = "all"
 
 
+_TRACED: dict[str, Callable[..., Report]] = {
+    each.NAME: each.run for each in (policy, packing, fabric, conversations)
+}
+
+
 @click.command()
 @click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES]))
 @click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
@@ -24,7 +30,7 @@ ALL = "all"
 @click.option(
     "--trace",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Trace for the benchmarks policy and packing.  [default: synthetic chat]",
+    help="Trace for policy, packing and fabric; sessions for conversations.  [default: synthetic]",
 )
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
@@ -61,7 +67,11 @@ def bench(
     report = Report()
     for each in BENCHES if name == ALL else [name]:
         _say(each)
-        report.extend(_outcome(each, trace, rounds, link))
+        report.extend(
+            _outcome(
+                each, None if (name, each) == (ALL, conversations.NAME) else trace, rounds, link
+            )
+        )
     show(report, form)
     if report.failed:
         raise click.exceptions.Exit(1)
@@ -70,8 +80,8 @@ def bench(
 def _outcome(name: str, trace: Path | None, rounds: int, link: str) -> Report:
     """Run a benchmark. A failure goes into the report, so that the other benchmarks still run."""
     try:
-        if name in (policy.NAME, packing.NAME) and trace is not None:
-            return (policy.run if name == policy.NAME else packing.run)(rounds, _say, trace)
+        if name in _TRACED and trace is not None:
+            return _TRACED[name](rounds, _say, trace)
         return BENCHES[name](rounds, _say, link)
     except Exception as error:
         reason = (

@@ -27,6 +27,9 @@ SUBCOMMANDS = {
     "top": "Watch an agent's rates live.",
     "doctor": "Check this machine, and say how to mend it.",
     "support-bundle": "Collect the facts for a bug report.",
+    "conversations": "List, hold, prefetch, fork and drop conversations.",
+    "storage": "See, scrub and rebuild an agent's files.",
+    "backup": "Make, verify and restore backups.",
     "cluster": "See and change a cluster of agents.",
     "keys": "Manage the keys that encrypt stored blocks.",
     "certs": "Make certificates for agents and hosts.",
@@ -34,6 +37,7 @@ SUBCOMMANDS = {
     "config": "Show the agent's settings with their documentation.",
     "emulate": "Run an agent on an emulated SmartNIC.",
     "run": "Run an RDMA program on emulated devices.",
+    "fabric": "Emulate switches with PFC and ECN, simulated or live.",
     "compile": "Compile all kernels now, for an image or CI.",
     "bench": "Measure this machine's data path.",
 }
@@ -64,6 +68,12 @@ class KvlaneGroup(click.Group):
         match cmd_name:
             case "replay":
                 from kvlane_tools.command_line.replay import replay as command
+            case "conversations":
+                from kvlane_tools.command_line.conversations import conversations as command
+            case "storage":
+                from kvlane_tools.command_line.storage import storage as command
+            case "backup":
+                from kvlane_tools.command_line.backup import backup as command
             case "plan":
                 from kvlane_tools.command_line.plan import plan as command
             case "size":
@@ -92,6 +102,8 @@ class KvlaneGroup(click.Group):
                 from kvlane_tools.command_line.emulate import emulate as command
             case "run":
                 from kvlane_tools.command_line.run import run as command
+            case "fabric":
+                from kvlane_tools.command_line.fabric import fabric as command
             case "compile":
                 from kvlane_tools.command_line.compile import compile_kernels as command
             case "bench":

@@ -20,8 +20,8 @@ from click.core import ParameterSource
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from host_driver.client import connect
 from host_driver.config import MIN_STAGING_BYTES, DriverConfig
+from host_driver.connecting import connect
 from host_driver.emulated import SCHEME
 from kvlane.control.choices import DATA_PATHS
 from kvlane.errors import ConfigError

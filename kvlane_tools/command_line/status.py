@@ -127,6 +127,9 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
         yield "tenant", _tenant(tenant)
     if (more := len(report.tenants) - _MOST_TENANTS) > 0:
         yield "tenant", f"{more:,} more; --json lists them"
+    if (chats := report.conversations).get("kept"):
+        held = f"{chats['held']:,} held with {bytes_text(chats['held_bytes'])}"
+        yield "conversations", f"{chats['kept']:,}, of which {held}"
     stored, retrieved = _moved(report.traffic)
     yield "moved", f"{stored} stored, {retrieved} retrieved"
     yield (
@@ -202,6 +205,15 @@ def _lower_tiers(counters: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
             free = counters.get(f"{tier}_free_bytes")
             room = f", {bytes_text(free)} free" if isinstance(free, int) else ""
             yield tier, f"{blocks:,} blocks{room}; {evicted:,} evicted"
+    if "nvme_parity" in counters:
+        parity, lost = (number(counters, f"nvme_{name}") for name in ("parity", "lost_directories"))
+        yield "parity", f"lost directories: {lost}; {parity - lost} more may be lost"
+    if "backups" in counters:
+        ages = [
+            f"{duration_text(1000 * number(counters, name))} old" if name in counters else "none"
+            for name in ("backup_age_s", "backup_verified_age_s")
+        ]
+        yield "backup", f"newest: {ages[0]}; newest verified: {ages[1]}"
 
 
 def duration_text(milliseconds: int) -> str:

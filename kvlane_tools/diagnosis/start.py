@@ -13,7 +13,10 @@ from pathlib import Path
 from dpu_agent.cluster import sockets
 from dpu_agent.cluster.etcd import require_etcd_client
 from dpu_agent.cluster.known_members import KnownMembers
+from dpu_agent.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
+from dpu_agent.conversations.catalogue import catalogue_path
+from dpu_agent.durability.targets import open_target
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
@@ -25,9 +28,11 @@ from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.policy import parse_policy, read_policy_file
 from dpu_agent.segments import layout
+from dpu_agent.segments.erasure import isal
 from dpu_agent.segments.opening import agree_on_log
+from dpu_agent.segments.stripe_set import place, survey
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tiers.nvme import log_config_of
+from dpu_agent.tiers.nvme import log_config_of, readable_directories
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
 from kvlane.control.choices import require_protection
@@ -107,7 +112,7 @@ def _offload(config: AgentConfig) -> Iterator[_Check]:
 
 
 def _needed_keys(config: AgentConfig) -> None:
-    needed = NeededKeys(config.nvme.directories)
+    needed = NeededKeys(readable_directories(config.nvme))
     if config.offload.key_directory:
         needed.require_all(KeyDirectory(config.offload))
     else:
@@ -243,10 +248,32 @@ def _storage(config: AgentConfig) -> Iterator[_Check]:
     if config.state.directory:
         yield "state", partial(_require_folder, Path(config.state.directory))
     if config.nvme.directories:
-        yield "nvme log", partial(_segment_log, config)
+        yield "nvme log", partial(_parity if config.nvme.parity else _segment_log, config)
+    for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
+        yield "backup", partial(_backup_target, url, config)
     if config.hbm.capacity_bytes and config.hbm.memory == "cuda" and _emulated_nic(config):
         text = "the emulated NIC cannot access GPU memory; set device.verbs, or hbm.memory: host"
         yield "hbm", partial(_refuse, text)
+
+
+def _backup_target(url: str, config: AgentConfig) -> None:
+    open_target(url, config.backup).list("backups")
+
+
+def _parity(config: AgentConfig) -> Finding:
+    shape = top_shape(config)
+    log = log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
+    isal()
+    causes = {path: "is missing" for path in log.directories if not os.path.isdir(path)}
+    found = {path: _UnlockedVolume(path) for path in log.directories if path not in causes}
+    manifests, is_new = survey(found, causes)
+    paths, lost = ([], {}) if is_new else place(log, manifests, causes)[:2]
+    if told := ", ".join(f"{paths[at]} {cause}" for at, cause in lost.items()):
+        return Finding(WARNING, "parity", told, REMEDIES["parity_degraded"])
+    count = len({path.stat().st_dev for path in log.directories})
+    told = f"file systems: {count}, for {len(log.directories)} directories"
+    remedy = "give each directory its own device, or one failure takes several"
+    return judged(count == len(log.directories), WARNING, "parity", told, remedy)
 
 
 def _segment_log(config: AgentConfig) -> None:
@@ -254,6 +281,7 @@ def _segment_log(config: AgentConfig) -> None:
     log = log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     if not all(map(os.path.isdir, log.directories)):
         return  # each has a finding of its own
+    catalogue_path(log.directories)
     volumes = [*map(_UnlockedVolume, log.directories)]
     agree_on_log(volumes, b"")
     for volume in volumes:

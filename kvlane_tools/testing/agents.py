@@ -66,6 +66,8 @@ class _AgentSetup:
         config = config or DriverConfig()
         if self.options.link == "pcie":
             config = replace(config, device_options={"link": "pcie", **config.device_options})
+        elif switch := self.options.switch:
+            config = replace(config, device_options={"switch": switch, **config.device_options})
         return self._workspace.undo.enter_context(connect_sync(target, config=config, **arguments))
 
 

@@ -75,6 +75,22 @@ class PermissionDeniedError(KvlaneError):
     """The agent does not allow this identity to do that."""
 
 
+class StaleVersionError(KvlaneError):
+    """A writer's version is not the newest, or its appends are lost. Nothing has changed."""
+
+
+class ConversationNotFoundError(KvlaneError, LookupError):
+    """No conversation has this name, or the version is not kept."""
+
+
+class ConversationExistsError(KvlaneError):
+    """The name of a fork is taken."""
+
+
+class ConversationUnavailableError(KvlaneError):
+    """A member, etcd or a tier that a conversation needs does not answer. The session is sound."""
+
+
 class VerbsError(KvlaneError):
     """The NIC refused or failed an operation."""
 
@@ -139,6 +155,10 @@ GRPC_STATUS: dict[type[KvlaneError], str] = {
     CapacityError: "RESOURCE_EXHAUSTED",
     OverQuotaError: "RESOURCE_EXHAUSTED",
     PermissionDeniedError: "PERMISSION_DENIED",
+    StaleVersionError: "ABORTED",
+    ConversationNotFoundError: "NOT_FOUND",
+    ConversationExistsError: "ALREADY_EXISTS",
+    ConversationUnavailableError: "UNAVAILABLE",
     VerbsError: "INTERNAL",
     QueueFullError: "RESOURCE_EXHAUSTED",
     CreditError: "RESOURCE_EXHAUSTED",

@@ -49,11 +49,47 @@ MAX_PIPELINE_SHRINK = 16
 MAX_ANNOUNCED_BLOCKS = 1 << 20
 """The most blocks that one engine announces to routers as stored in an agent."""
 
+MAX_CONVERSATION_NAME_CHARS = 256
+MAX_CONVERSATION_TOKENS = 1 << 22
+MAX_CONVERSATION_BLOCKS = 1 << 18
+"""The limits of one version, whose list of blocks must fit one answer."""
+MAX_CONVERSATION_VERSIONS = 1024
+MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS = 1 << 12, 1 << 19
+"""The limits of one call that adds to a draft; a block has at most so many tokens too."""
+MAX_JOINED_BLOCKS = 1 << 16
+MAX_SESSION_DRAFT_BYTES, MAX_DRAFT_BYTES = 192 << 20, 512 << 20
+"""The agent's memory for the lists of uncommitted blocks: of one session, and of all."""
+MAX_LEASES = 16
+MAX_HOLD_S = 30 * 86_400
+MAX_ENGINE_HOLD_S = 86_400
+"""The hints of an engine's clients are cut to this time."""
+MAX_WAITING_COMMITS = 1024
+"""The ended requests of one engine that may wait to become versions."""
+CONVERSATIONS_PER_PAGE = 256
+
+MAX_STRIPED_DIRECTORIES = 16
+PACK_BYTES = 16 << 20
+"""A pack of a backup has at most this size, or one block."""
+MAX_BACKUP_MANIFEST_BYTES = (1 << 31) - 1
+"""The limit of protobuf. A block takes 68 bytes, and the catalogue about its own size."""
+MAX_BACKUPS = 10_000
+"""The most backups in one target."""
+
 DEFAULT_CONTROL_PORT = 50057
+MAX_FABRIC_HOSTS, MAX_FABRIC_SWITCHES, MAX_FABRIC_CABLES = 2048, 512, 8192
+MAX_FABRIC_CONNECTIONS, MAX_FLOWS = 16_384, 200_000
+MAX_FLOW_BYTES, MAX_FABRIC_BYTES = 256 << 20, 64 << 30
+MAX_SCENARIO_BYTES = 256 << 10
+"""The sizes of a scenario for ``kvlane fabric simulate``."""
+MAX_FABRIC_PACKETS = 600_000
+"""Frames in all its buffers and links at one time; each takes 4.3 KB."""
+MAX_SWITCH_BUFFER_BYTES = 1 << 30
+MAX_LIVE_SWITCH_PORTS = 64
+
 ROCE_V2_UDP_PORT = 4791
 
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 3
+CONTROL_MINOR = 4
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

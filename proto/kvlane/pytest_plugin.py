@@ -24,6 +24,7 @@ _WORKSPACE = pytest.StashKey[Any]()
 _MARKERS = (
     "rdma_devices(**options): settings of the emulated devices, such as faults='drop=0.01'",
     "kvlane_agent(**options): settings of kvlane's agents, such as capacity='64MiB'",
+    "kvlane_switch(**settings): attach all NICs of the fixtures to a switch, such as pfc=[]",
     "kvlane_dpu(**arguments): arguments of host_driver.connect_sync for the fixture dpu",
 )
 
@@ -85,6 +86,14 @@ def _options(request: pytest.FixtureRequest, marker: str) -> dict[str, Any]:
     return options
 
 
+def _nic_options(request: pytest.FixtureRequest, marker: str) -> dict[str, Any]:
+    """The same, with the address of the test's switch if it has one."""
+    if "kvlane_switch" in request.fixturenames or request.node.get_closest_marker("kvlane_switch"):
+        address = request.getfixturevalue("kvlane_switch").address
+        return {"switch": address, **_options(request, marker)}
+    return _options(request, marker)
+
+
 @pytest.fixture(scope="session")
 def _kvlane_launcher() -> Iterator[Any]:
     with closing(_load("kvlane_tools.testing.launcher").AgentLauncher()) as launcher:
@@ -112,10 +121,19 @@ def _kvlane_workspace(
 
 
 @pytest.fixture
+def kvlane_switch(request: pytest.FixtureRequest, _kvlane_workspace: Any) -> Any:
+    """A live switch, to which the NICs of the test's other fixtures attach."""
+    module, values = _load("emulator.fabric.live_switch"), _options(request, "kvlane_switch")
+    switch = module.LiveSwitch(module.LiveSwitchSettings.of(values, "kvlane_switch"))
+    _kvlane_workspace.undo.callback(switch.close)
+    return switch
+
+
+@pytest.fixture
 def rdma_devices(request: pytest.FixtureRequest, _kvlane_workspace: Any) -> Iterator[Any]:
     """Two emulated RDMA devices, which every subprocess of the test finds through libibverbs."""
     module = _load("kvlane_tools.testing.devices")
-    devices = module.RdmaDevices(_kvlane_workspace, **_options(request, "rdma_devices"))
+    devices = module.RdmaDevices(_kvlane_workspace, **_nic_options(request, "rdma_devices"))
     with pytest.MonkeyPatch.context() as patch:
         for name, value in devices.variables.items():
             patch.setenv(name, value)
@@ -127,7 +145,7 @@ def kvlane_agent(
     request: pytest.FixtureRequest, _kvlane_agents: Any, _kvlane_workspace: Any
 ) -> Any:
     """An empty agent in its own process; ``control`` is its address."""
-    options = _options(request, "kvlane_agent")
+    options = _nic_options(request, "kvlane_agent")
     return _kvlane_agents.AgentUnderTest(_kvlane_workspace, **options)
 
 
@@ -136,7 +154,7 @@ def kvlane_cluster(
     request: pytest.FixtureRequest, _kvlane_agents: Any, _kvlane_workspace: Any
 ) -> Any:
     """A function: ``kvlane_cluster(n, **options)`` starts n agents that know each other."""
-    options = _options(request, "kvlane_agent")
+    options = _nic_options(request, "kvlane_agent")
     return partial(_kvlane_agents.ClusterUnderTest, _kvlane_workspace, **options)
 
 

@@ -14,6 +14,7 @@ PSP = "psp"
 PYVERBS = "pyverbs"
 IBVERBS = "ibverbs"
 OFFLOAD = "offload"
+FABRIC = "fabric"
 PLAN = "plan"
 VIRTUAL_REPLAY = "virtual-replay"
 

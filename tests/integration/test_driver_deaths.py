@@ -55,7 +55,7 @@ while True:
 def agent() -> Iterator[EmulatedAgent]:
     started = start_agent()
     yield started
-    os.kill(started.pid, signal.SIGCONT)
+    started.kill()
     started.close()
 
 

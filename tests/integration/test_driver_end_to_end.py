@@ -55,7 +55,7 @@ def mortal_agent() -> Iterator[EmulatedAgent]:
     """An agent that a test may stop and kill."""
     started = start_agent()
     yield started
-    os.kill(started.pid, signal.SIGCONT)
+    started.kill()
     started.close()
 
 

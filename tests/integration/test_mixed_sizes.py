@@ -13,10 +13,10 @@ import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace
 from host_driver.cluster import ClusterClient
 from kvlane.errors import KvlaneError, OverQuotaError
-from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.command_line.status import fetch_report, overview
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import host_of, keys_of, shared
+from tests.support.forks import QuickCluster
 
 KIB, MIB = 1 << 10, 1 << 20
 CHECKED = DriverConfig(verify_checksums=True)
@@ -181,7 +181,7 @@ def test_a_frame_takes_only_its_own_room_of_a_quota(pipeline, room_kib):
 
 
 def test_members_of_different_limits_serve_each_others_blocks():
-    with closing(LocalCluster(shared())) as cluster:
+    with closing(QuickCluster(shared())) as cluster:
         large, small = cluster.add("--capacity=128MiB"), cluster.add("--capacity=16MiB")
         load, too_long = blocks_of(1, 150, 2 * MIB), (keys_of(2, 1), [bytes(3 * MIB)])
         with host_of(large) as dpu:
@@ -198,7 +198,7 @@ def test_members_of_different_limits_serve_each_others_blocks():
 
 
 def test_a_drain_hands_over_blocks_of_mixed_sizes_but_no_deleted_one():
-    with closing(LocalCluster(shared())) as cluster:
+    with closing(QuickCluster(shared())) as cluster:
         giver, heir = cluster.add("--capacity=128MiB"), cluster.add("--capacity=64MiB")
         keys, blocks = blocks_of(1, 150, 2 * MIB)
         with host_of(giver) as dpu:

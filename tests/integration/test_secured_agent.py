@@ -187,7 +187,9 @@ def test_every_method_is_authorised(agent: SecuredAgent) -> None:
     before = agent.counters()["security_refused_calls"]
     denied = {
         "eve": [*methods, "/grpc.health.v1.Health/Check"],
-        "ann": [each for each in methods if re.search("Cluster|Drain", each)],
+        "ann": [
+            each for each in methods if re.search("ClusterService/(?!ListMembers)|Drain", each)
+        ],
     }
     for host, calls in denied.items():
         with open_channel(agent.control, agent.folder / host) as channel:

@@ -20,12 +20,24 @@ DISTRIBUTIONS = {
     "grpc_reflection": "grpcio-reflection",
     "llvmlite": "numba",  # numba's own half; always of the version that numba wants
     "prometheus_client": "prometheus-client",
+    "typing_extensions": "grpcio",  # it comes with that, and only type checkers import it
     "yaml": "pyyaml",
     "zmq": "pyzmq",
 }
 """Import name -> distribution, where they differ."""
 
-EXTRAS = ("compression", "cuda", "etcd", "events", "hardware", "otel", "pcap", "pytest")
+EXTRAS = (
+    "compression",
+    "cuda",
+    "etcd",
+    "events",
+    "hardware",
+    "otel",
+    "parity",
+    "pcap",
+    "pytest",
+    "s3",
+)
 ENGINES = {"lmcache", "safetensors", "sglang", "torch", "transformers", "vllm"}
 """They import us, so they are there; none is ever installed for our sake."""
 

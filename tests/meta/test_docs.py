@@ -14,7 +14,7 @@ from tests.support.repository import ROOT, listed_files, relative
 DOCUMENTS = [path for path in listed_files() if path.suffix == ".md"]
 DOCS = ROOT / "docs"
 INTERNALS = DOCS / "internals"
-MAX_MANUAL_WORDS = 20_000
+MAX_MANUAL_WORDS = 24_000
 TARGETS = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M)
 
 

@@ -6,8 +6,11 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - An acknowledged persistent block is there, unless its data key is destroyed. The files have room.
 - Any acknowledged block is there at the first read while its member runs, however many hosts read.
 - A block whose deletion was confirmed stays deleted.
-- No file holds plain bytes of a tenant that encrypts.
+- No file and no backup holds plain bytes of a tenant that encrypts.
+- All that holds over two lost directories, and over the loss of all after a backup.
+- With two copies it holds over the loss of a machine.
 
+``chat_model`` adds the claims of conversations.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -29,16 +32,21 @@ import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from kvlane.capsule import HEARTBEAT_KEY
-from kvlane_tools.cluster.local import LocalAgent, LocalCluster
-from tests.support.clusters import shared
+from kvlane_tools.cluster.local import LocalAgent
+from tests.support.backups import run
+from tests.support.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSteps
+from tests.support.clusters import await_repair, shared
+from tests.support.forks import QuickCluster
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
 SLOTS, SLOT_BYTES, KEYS_OF_A_HOST, MOST_MEMBERS = 32, 8192, 40, 3
 CALLS = ("store", "store_persistent", "store_persistent", "store_again", "retrieve", "retrieve")
 CALLS += ("delete", "read_together")
+RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
-CALLS_BETWEEN = 40
+UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave")
+CALLS_BETWEEN, DIRECTORIES = 40, 4
 SECRET = b"a secret of a tenant that encrypts"
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -72,6 +80,11 @@ class Member:
     """A new number at each start."""
     sessions: dict[Host, SyncDpu] = field(default_factory=dict)
 
+    @property
+    def directories(self) -> list[Path]:
+        """A member without hbm has parity."""
+        return [self.folder / str(number) for number in range(1 if self.has_hbm else DIRECTORIES)]
+
     def dpu(self, host: Host) -> SyncDpu:
         if host not in self.sessions:
             config = DriverConfig(pipeline=host.pipeline, staging_bytes=1 << 20)
@@ -104,7 +117,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story:
+class Story(ChatSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -112,15 +125,17 @@ class Story:
         self.counts: Counter[str] = Counter()
         self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
+        self._chats = {}
         self._members: list[Member] = []
         self._runs = itertools.count()
         self._keys = KeyPlace(folder)
-        self._cluster = LocalCluster(
+        self._copies = 1
+        self._cluster = QuickCluster(
             f"--block-bytes={SLOT_BYTES}",
             f"--capacity={SLOTS * SLOT_BYTES}",
             f"--set=offload.pipelines={{team-a: {AES}}}",
             "--set=cluster.network=local",
-            shared(answer_timeout_ms=300, call_timeout_ms=5000),
+            f"--set=conversations.versions={VERSIONS}",
             *self._keys.agent_options,
             parent_folder=folder,
         )
@@ -136,7 +151,8 @@ class Story:
                     if number == 0:  # a second STORE takes another way once a key is destroyed
                         upheavals.sort(key="destroy_keys".__eq__)
                     for upheaval in upheavals:
-                        self._calls(CALLS_BETWEEN)
+                        chat_calls = self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN)
+                        self._calls(CALLS_BETWEEN, *chat_calls, *RARE_CALLS)
                         self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
                 self._step("cut_power")
@@ -163,6 +179,9 @@ class Story:
                 assert entry.right, "STORE answers EXISTS for a block that no host can read"
                 if persistent:
                     entry.kept.setdefault(member, set(entry.right))
+            elif status == KeyStatus.NOT_PERSISTENT and member in entry.kept:
+                entry.right.add(block)  # too few copies hide whether the first writer has won
+                entry.kept[member].add(block)
             elif status in (KeyStatus.OK, KeyStatus.NOT_PERSISTENT):
                 entry.right.add(block)
                 entry.held.add(member.run)
@@ -202,7 +221,64 @@ class Story:
             right = self._entries[host, number].right if status == KeyStatus.ABORTED else set()
             self._entries[host, number] = Entry(right)
 
+    def undo_deletion(self) -> None:
+        """Delete persistent blocks after a backup, and restore it."""
+        member, host, numbers = self._choose(lambda entry, member: member in entry.kept)
+        numbers = [number for number in numbers if member in self._entries[host, number].kept]
+        for command in ("create", "prune --keep 2"):
+            run(member.agent, f"backup {command}")
+        member.dpu(host).delete(_keys(host, numbers))
+        run(member.agent, "backup restore")
+        for number in numbers:
+            former = self._entries[host, number]
+            self._entries[host, number] = Entry(former.right, {member: former.kept[member]})
+            self._require(host, number, [member])
+
     # Upheavals
+
+    def lose_directories(self) -> None:
+        """A member with parity loses a directory, goes on, loses another, and is rebuilt."""
+        while not (striped := [member for member in self._members if not member.has_hbm]):
+            self.join()
+        member = self._rng.choice(striped)
+        for path, count in zip(self._rng.sample(member.directories, 2), (10, 0), strict=True):
+            path.rename(gone := self._folder / "gone")
+            shutil.rmtree(gone)
+            path.mkdir()
+            run(member.agent, "storage status", 1)
+            self._calls(count, *self._rng.choices(CHAT_CALLS, k=count))
+        self._check_blocks()
+        assert run(member.agent, "storage rebuild")["rebuilt_directories"] == 2
+        run(member.agent, "storage scrub")
+        member.end(cleanly=False)
+        self._restart()
+
+    def lose_files(self) -> None:
+        """A member loses all its directories after a backup, and recovers by itself."""
+        if len(self._members) == 1:
+            self.join()
+        member, other = self._rng.sample(self._members, 2)
+        run(member.agent, "backup create")
+        address = member.agent.address
+        member.end(cleanly=False)
+        for path in member.directories:
+            shutil.rmtree(path)
+            path.mkdir()
+        self._cluster.settle()
+        ClusterClient(other.agent.control).forget(address)
+        self._restart()
+
+    def lose_machine(self) -> None:
+        """The cluster begins to keep two copies, goes on, and loses a member with its files."""
+        while len(self._members) < MOST_MEMBERS:
+            self.join()
+        self._copies = 2
+        self.cut_power()
+        self._calls(CALLS_BETWEEN // 2, *self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN // 2))
+        await_repair(self._cluster)
+        self._members.remove(lost := self._rng.choice(self._members))
+        self._copies = 1
+        self._write_off(lost, cleanly=False)
 
     def kill(self, *, cleanly: bool = False) -> None:
         self._rng.choice(self._members).end(cleanly=cleanly)
@@ -224,21 +300,33 @@ class Story:
         self._members.append(self._new_member())
         self._start_all()
 
-    def drain(self) -> None:
+    def leave(self) -> None:
+        self.drain(leaves=True)
+
+    def drain(self, *, leaves: bool = False) -> None:
         """Take a machine away for good, and let its heirs crash."""
         if len(self._members) == 1:
             self.join()
         self._members.remove(giver := self._rng.choice(self._members))
-        wait_until(lambda: not ClusterClient(giver.agent.control).hand_over()[1])
+
+        def is_empty() -> bool:
+            done = ClusterClient(giver.agent.control).drain(leaves=leaves)
+            return not (done.left_blocks or done.left_conversations)
+
+        wait_until(is_empty)
+        self._write_off(giver, cleanly=True, has_left=leaves)
+
+    def _write_off(self, giver: Member, *, cleanly: bool, has_left: bool = False) -> None:
         address = giver.agent.address
-        giver.end(cleanly=True)
+        giver.end(cleanly=cleanly)
         self._check_files()
         shutil.rmtree(giver.folder)
         self._cluster.settle()
-        ClusterClient(self._members[0].agent.control).forget(address)
+        if not has_left:
+            ClusterClient(self._members[0].agent.control).forget(address)
         for entry in self._entries.values():
             entry.is_handed_over |= entry.kept.pop(giver, None) is not None
-        notes = [member.folder / "members.json" for member in self._members]
+        notes = [member.directories[0] / "members.json" for member in self._members]
         wait_until(
             lambda: all(len(json.loads(n.read_text())["members"]) == len(notes) - 1 for n in notes)
         )
@@ -254,6 +342,7 @@ class Story:
         self._keys.run("destroy", host.tenant, "--yes")
         for number in range(KEYS_OF_A_HOST):
             self._entries[host, number] = Entry()
+        self._destroy_chats(host)
 
     # Claims
 
@@ -288,8 +377,10 @@ class Story:
                 self._read(self._members[0], host, [number])
 
     def _check_files(self) -> None:
-        for path in self._folder.rglob("segment-*"):
+        for path in [*self._folder.rglob("segment-*"), *self._folder.rglob("packs/*")]:
             assert SECRET not in path.read_bytes(), f"{path.name} holds plain bytes of a tenant"
+        for path in [*self._folder.rglob("conversations.db*"), *self._folder.rglob("backups/*")]:
+            assert SECRET_TOKENS not in path.read_bytes(), f"{path.name} holds plain tokens"
 
     # Means
 
@@ -324,11 +415,18 @@ class Story:
 
     def _new_member(self) -> Member:
         number = next(self._numbers)
-        (folder := self._folder / f"member-{number}").mkdir()
-        return Member(folder, has_hbm=number % 2 == 1)
+        member = Member(self._folder / f"member-{number}", has_hbm=number % 2 == 1)
+        for path in (*member.directories, member.folder / "target"):
+            path.mkdir(parents=True)
+        return member
 
     def _options(self, member: Member) -> Iterator[str]:
-        yield from (f"--nvme={member.folder}", "--nvme-capacity=32MiB", "--nvme-segment=2MiB")
+        yield f"--nvme={':'.join(map(str, member.directories))}"
+        yield shared(answer_timeout_ms=300, call_timeout_ms=5000, copies=self._copies)
+        yield from ("--nvme-capacity=32MiB", "--nvme-segment=2MiB")
+        for setting in ("target", "restore_from"):
+            yield f"--set=backup.{setting}={member.folder / 'target'}"
+        yield f"--set=nvme.parity={0 if member.has_hbm else 2}"
         if member.has_hbm:
             yield f"--set=hbm.capacity_bytes={SLOTS * SLOT_BYTES}"
 
@@ -347,6 +445,7 @@ class Story:
         self._start_all()
         self._calls(0, *["store_again"] * 4)  # now, while the blocks are only in the files
         self._check_blocks()
+        self._check_chats()
 
 
 def _keys(host: Host, numbers: list[int]) -> list[bytes]:

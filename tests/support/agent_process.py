@@ -6,9 +6,10 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Mapping
-from types import TracebackType
 
+from tests.support.forks import fork_agent
 from tests.support.repository import SOURCE_ROOTS
 
 LIMIT_S = 300
@@ -31,25 +32,28 @@ def spawn(
 
 
 class AgentProcess:
-    """``python -m emulator`` on free ports; entering waits until it says that it is ready."""
+    """An agent on free ports; entering waits until it says that it is ready.
+
+    With an ``environment`` it is ``python -m emulator`` as ``spawn`` starts it, and else a fork.
+    """
 
     def __init__(self, *arguments: str, environment: Mapping[str, str] | None = None) -> None:
-        self._arguments = arguments
-        self._environment = environment
-
-    def __enter__(self) -> AgentProcess:
-        self.process = spawn(
+        self._arguments = [
             "--listen=127.0.0.1:0",
             "--ready-json",
             "--exit-on-stdin-eof",
-            *self._arguments,
-            environment=self._environment,
-        )
-        assert self.process.stdout is not None
-        line = self.process.stdout.readline()
-        if not line:
-            _, errors = self.process.communicate(timeout=LIMIT_S)
-            raise AssertionError(f"the agent did not start: {errors}")
+            *arguments,
+        ]
+        self._environment = environment
+
+    def __enter__(self) -> AgentProcess:
+        if self._environment is None:
+            self._log = tempfile.TemporaryFile()
+            self.process = fork_agent(self._arguments, self._log)
+        else:
+            self.process = spawn(*self._arguments, environment=self._environment)
+        if not (line := self.process.stdout.readline()):
+            raise AssertionError(f"the agent did not start: {self.end()[2]}")
         ready = json.loads(line)
         self.control: str = ready["control"]
         self.boot_id = bytes.fromhex(ready["boot_id"])
@@ -59,15 +63,16 @@ class AgentProcess:
 
     def end(self) -> tuple[int, str, str]:
         """Close its standard input; return exit code and what was left of its output."""
-        out, errors = self.process.communicate(timeout=LIMIT_S)
-        return self.process.returncode, out, errors
+        if self._environment is not None:
+            out, errors = self.process.communicate(timeout=LIMIT_S)
+            return self.process.returncode, out, errors
+        self.process.stdin.close()
+        status = self.process.wait(LIMIT_S)
+        with self.process.stdout, self._log:
+            self._log.seek(0)
+            return status, self.process.stdout.read().decode(), self._log.read().decode()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        if self.process.poll() is None:
-            self.process.kill()
-        self.process.communicate(timeout=LIMIT_S)
+    def __exit__(self, *_: object) -> None:
+        self.process.kill()
+        if not self.process.stdout.closed:
+            self.end()

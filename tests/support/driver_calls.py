@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import numpy as np
 
 import host_driver
 from host_driver import Dpu, SyncDpu
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
+from tests.support.forks import QuickAgent
+from tests.support.waiting import wait_until
 
 START_TIMEOUT_MS = 300_000
 BLOCK = 4096
@@ -19,7 +22,7 @@ BLOCK = 4096
 
 def start_agent(options: EmulatedOptions | None = None) -> EmulatedAgent:
     """An agent of its own; the test closes it."""
-    return EmulatedAgent(options or EmulatedOptions(capacity=16 << 20), START_TIMEOUT_MS)
+    return QuickAgent(options or EmulatedOptions(capacity=16 << 20), START_TIMEOUT_MS)
 
 
 def chain(dpu: Dpu | SyncDpu, count: int, first_token: int = 0) -> list[bytes]:
@@ -34,9 +37,15 @@ def payload(count: int, nbytes: int = BLOCK, seed: int = 1) -> np.ndarray:
 
 
 def freeze(pid: int) -> None:
-    """Stop a child process, and return when it has stopped: a signal alone takes its time."""
+    """Stop a process, and return when it has stopped: a signal alone takes its time."""
     os.kill(pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, pid, os.WSTOPPED)
+
+    def state_of(thread: Path) -> str:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return (thread / "stat").read_text().rpartition(") ")[2][0]
+        return "T"
+
+    wait_until(lambda: set(map(state_of, Path(f"/proc/{pid}/task").iterdir())) <= set("TtZ"))
 
 
 def shorten_control_calls(dpu: Dpu, timeout_ms: int) -> None:
@@ -46,9 +55,10 @@ def shorten_control_calls(dpu: Dpu, timeout_ms: int) -> None:
 
 @contextmanager
 def frozen(pid: int) -> Iterator[None]:
-    """A child process that is there and does nothing, for as long as the context."""
+    """A process that is there and does nothing, for as long as the context."""
     freeze(pid)
     try:
         yield
     finally:
-        os.kill(pid, signal.SIGCONT)
+        with suppress(ProcessLookupError):  # the test may have killed it
+            os.kill(pid, signal.SIGCONT)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import host_driver
 from dpu_agent.cache.policy.registry import LEARNING, make_policy
@@ -40,8 +42,21 @@ def serve(link: str, *options: str) -> None:
             dpu.retrieve(keys[-BLOCKS:], own)
             dpu.free(own)
             dpu.delete(keys[:BLOCKS])
+            converse(dpu)
             dpu.stats()
         assert agent.end()[0] == 0
+
+
+def converse(dpu: host_driver.SyncDpu) -> None:
+    """Use every call of a conversation, with a join and a window."""
+    chat = dpu.conversation("chat", window_tokens=16)
+    chat.hold(600)
+    for count in (5, 1000):
+        chat.append(range(count), payload(count, 64))
+        chat.commit()
+    chat.read()
+    chat.prefetch()
+    chat.drop()
 
 
 def restart(link: str, *options: str) -> None:
@@ -64,6 +79,18 @@ def cluster() -> None:
             assert all(clusters.retrieved(dpu, keys[:6]))
             dpu.delete(keys[:2])
         clusters.command(first, "drain")
+    with (
+        TemporaryDirectory() as folder,
+        clusters.cluster_of(1, "--set=cluster.network=wan") as both,
+    ):
+        reader, holder = both.agents[0], both.add(*clusters.files_in(Path(folder)))
+        with clusters.host_of(holder) as dpu:
+            for seed in range(5):
+                clusters.store(dpu, clusters.keys_of(seed, clusters.SLOTS // 2), persistent=True)
+        both.settle()
+        with host_driver.connect_sync(reader.control, config=config) as dpu:
+            for seed in range(2):  # the second is a want for blocks in files
+                assert all(clusters.retrieved(dpu, clusters.keys_of(seed, 4)))
 
 
 def offload() -> None:

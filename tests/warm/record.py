@@ -51,6 +51,10 @@ RECIPES = {
     "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator",)),
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
     "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
+    warm_ups.FABRIC: Recipe(
+        (f"{_KVLANE} fabric simulate victim", _tests("emulator/test_live_switch")),
+        ("emulator.fabric",),
+    ),
     warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}",), without=_START),
     warm_ups.CLUSTER: Recipe(("tests.warm.programs cluster",), without=_START),
     warm_ups.PYVERBS: Recipe(
@@ -81,6 +85,7 @@ RECIPES = {
         (
             f"{_SERVE} udp --faults=drop=0.001",
             f"{_SERVE} udp --batching=messages",
+            f"{_SERVE} pcie '--set=tenants.default={{stored_bytes: 1GiB}}'",
             _tests(
                 "emulator/test_raw_bursts", "emulator/test_link_peers", "kvlane/test_key_batches"
             ),

@@ -1,80 +1,122 @@
-"""Keeps persistent blocks out of a policy, in an LRU list that is evicted from last.
+"""Keeps persistent and held blocks out of a policy, in lists of their own.
 
-A block that becomes persistent later stays in the policy until that chooses it as a victim.
+A block stays in the policy until that chooses it as a victim, unless it comes as a persistent one.
+A held block goes back when it is read. So one whose hold ends in its list is overdue, and leaves
+first. Persistent blocks leave last, by LRU.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache._held_kernels import identity_in, is_held, protects, table_at
+from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, record_accessor
 
 CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
-STATE = record_type(i8=" ".join(CALLS) + " links head persistent listed")
-"""The policy's ``PolicyCalls``, the list, and the addresses of two flags for each slot."""
+STATE = record_type(i8=" ".join(CALLS) + " links slots persistent places held parked unseen seen")
+"""The policy's ``PolicyCalls``, the lists, a flag and a place for each slot, and the held keys.
+``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""
+IN_POLICY, OVERDUE, PERSISTENT, HELD = range(4)
+"""The places of a block. The list of a place has its head at ``slots`` plus the place."""
+_CHECKED_FOR_ONE = 8
 _state_at = record_accessor(STATE)
 
 
 @kernel
-def _has(flags: int, slot: int) -> bool:
-    return bool(bytes_at(flags + slot, 1)[0] != 0)
+def _byte(address: int, slot: int) -> int:
+    return int(bytes_at(address + slot, 1)[0])
 
 
 @kernel
-def _list(context: int, slot: int) -> None:
-    state = _state_at(context, 0)
-    bytes_at(state.listed + slot, 1)[0] = 1
-    append(state.links, state.head, slot)
+def _move(state: Any, slot: int, place: int) -> None:
+    former = _byte(state.places, slot)
+    if former != IN_POLICY:
+        unlink(state.links, slot)
+    if place != IN_POLICY:
+        append(state.links, state.slots + place, slot)
+    state.parked += int(place == HELD) - int(former == HELD)
+    bytes_at(state.places + slot, 1)[0] = place
+
+
+@kernel
+def _find_overdue(state: Any, slot_table: int, most: int) -> None:
+    """Check some of the blocks in HELD, if a hold has ended since their last check."""
+    held = table_at(state.held, 0)
+    if state.seen != held.releases:
+        state.seen, state.unseen = held.releases, state.parked
+    state.unseen = min(state.unseen, state.parked)
+    for _ in range(min(most, state.unseen)):
+        slot = oldest(state.links, state.slots + HELD)
+        _move(state, slot, HELD if is_held(held, slot_table, slot) else OVERDUE)
+        state.unseen -= 1
 
 
 def inserted(context: int, slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
-    if not _has(state.persistent, slot):
+    if not _byte(state.persistent, slot):
         return int(call(state.inserted, state.context, slot, key, now))
-    _list(context, slot)
+    _move(state, slot, PERSISTENT)
     return 0
 
 
 def touched(context: int, slot: int, now: int, _third: int) -> int:
     state = _state_at(context, 0)
-    if not _has(state.listed, slot):
+    if _byte(state.places, slot) == IN_POLICY:
         return int(call(state.touched, state.context, slot, now, 0))
-    unlink(state.links, slot)
-    append(state.links, state.head, slot)
-    return 0
+    if _byte(state.persistent, slot):
+        _move(state, slot, PERSISTENT)
+        return 0
+    _move(state, slot, IN_POLICY)
+    key = identity_in(table_at(state.held, 0), slot)
+    answer = int(call(state.missed, state.context, key, 0, 0))
+    return answer if answer < 0 else int(call(state.inserted, state.context, slot, key, now))
 
 
 def removed(context: int, slot: int, evicted: int, _third: int) -> int:
     state = _state_at(context, 0)
-    if not _has(state.listed, slot):
+    if _byte(state.places, slot) == IN_POLICY:
         return int(call(state.removed, state.context, slot, evicted, 0))
-    bytes_at(state.listed + slot, 1)[0] = 0
-    unlink(state.links, slot)
+    _move(state, slot, IN_POLICY)
     return 0
 
 
-def missed(context: int, key: int, _second: int, _third: int) -> int:
+def missed(context: int, key: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
-    return int(call(state.missed, state.context, key, 0, 0))
+    answer = int(call(state.missed, state.context, key, units, 0))
+    return 0 if answer == NOT_WORTH_A_SLOT and protects(table_at(state.held, 0), key, 0) else answer
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
+    _find_overdue(state, slot_table, _CHECKED_FOR_ONE)
     while True:
-        slot = np.int64(call(state.victim, state.context, slot_table, 0, 0))
+        slot = np.int64(oldest_unpinned(state.links, state.slots + OVERDUE, slot_table))
         if slot == NO_VICTIM:
-            return int(oldest_unpinned(state.links, state.head, slot_table))
-        if slot < 0 or slot >= state.head or not _has(state.persistent, slot):
+            slot = np.int64(call(state.victim, state.context, slot_table, units, 0))
+        if slot == NO_VICTIM and state.unseen > 0:
+            _find_overdue(state, slot_table, state.unseen)
+            continue
+        if slot == NO_VICTIM:
+            slot = np.int64(oldest_unpinned(state.links, state.slots + PERSISTENT, slot_table))
+        if slot < 0 or slot >= state.slots:
             return int(slot)
-        answer = np.int64(call(state.removed, state.context, slot, 0, 0))
+        former = _byte(state.places, slot)
+        place = PERSISTENT if _byte(state.persistent, slot) else former
+        if is_held(table_at(state.held, 0), slot_table, slot):
+            place = HELD
+        if place == former:
+            return int(slot)
+        answer = int(call(state.removed, state.context, slot, 0, 0)) if former == IN_POLICY else 0
         if answer < 0:
-            return int(answer)
-        _list(context, slot)
+            return answer
+        _move(state, slot, place)
 
 
 def asked(context: int, keys: int, count: int, now: int) -> int:

@@ -96,6 +96,15 @@ class ReusePolicy(CompiledPolicy):
         """Return the history of past rows, at most 512 KiB, for the policy of the next start."""
         return _write_learnt(self._records, self._history, float(self._state["clock_ms"][0]))
 
+    def adopt(self, learnt: bytes) -> bool:
+        """Load another policy's history, unless this one has any. Return whether it did."""
+        if self._history["logged"][0]:
+            return False
+        logged = _read_learnt(learnt, self._records)
+        self._history["logged"], self._history["due"] = logged, next_fit(logged)
+        learn(self.address)
+        return True
+
     def ordered(self) -> SlotArray:
         """Return the slots by rising value; blocks with a resident child come last."""
         slots = np.flatnonzero(self._block_in != layout.NONE)

@@ -125,6 +125,14 @@ class NvmeConfig:
         unit=BYTES,
         rule="Leave a tenth of the device free, so that it does not slow down.",
     )
+    parity: int = setting(
+        0,
+        "Number of directories that may be lost at once; parity takes the room of as many.",
+        rule="It needs two directories more, 16 at most, and the extra kvlane[parity]. It is fixed "
+        "when the files are made.",
+        minimum=0,
+        maximum=2,
+    )
     segment_bytes: int = setting(
         0,
         "Size of a segment file; 0 keeps that of existing files, or else follows capacity_bytes.",
@@ -267,5 +275,11 @@ class SharedNicOptions:
     )
     faults: str = setting(
         "", "Faults to inject both ways, such as drop=0.01,dup=0.01,reorder=0.01."
+    )
+    switch: str = setting(
+        "",
+        "Address of a `kvlane fabric switch` that all frames of the udp link pass; empty for none.",
+        rule="The peers must attach to the same switch.",
+        check=lambda text: text and parse_endpoint(text),
     )
     seed: int = setting(0, "Seed of faults and first PSNs; 0 picks a random seed.")

@@ -60,6 +60,7 @@ class EmulatedOptions:
     faults: str = _short_for("device.options.faults")
     seed: int = _short_for("device.options.seed")
     settings: tuple[str, ...] = setting((), "Other settings as SECTION.NAME=VALUE, like --set.")
+    switch: str = _short_for("device.options.switch")
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for a negative seed, or a limit below the shortest allowed."""

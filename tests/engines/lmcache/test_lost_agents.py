@@ -12,14 +12,14 @@ from contextlib import contextmanager
 import pytest
 
 from tests.engines.lmcache.adapters import AGENT_OPTIONS, Adapter, contents, fill, object_keys
+from tests.support import driver_calls
 from tests.support.agent_process import AgentProcess
 
 
 @contextmanager
 def frozen(agent: AgentProcess) -> Iterator[None]:
     """Stop an agent where it is; it lives, and answers nothing."""
-    os.kill(agent.process.pid, signal.SIGSTOP)
-    os.waitpid(agent.process.pid, os.WUNTRACED)  # its threads may run a little longer
+    driver_calls.freeze(agent.process.pid)
     try:
         yield
     finally:
@@ -98,7 +98,7 @@ def test_an_agent_that_is_lost_in_the_middle_of_transfers(lost_by: int) -> None:
         if lost_by == signal.SIGKILL:
             agent.process.wait()
         else:
-            os.waitpid(agent.process.pid, os.WUNTRACED)
+            driver_calls.freeze(agent.process.pid)
         tasks.append(adapter.plugin.submit_load_task(keys, into))
         others = adapter.wait_for_loads(tasks[1:])
         assert (first.popcount(), others[-1].popcount()) == (len(keys), 0)

@@ -22,6 +22,7 @@ from dpu_agent.data.counting import (
     latency_row,
 )
 from dpu_agent.interface import StoreStats
+from dpu_agent.metrics import conversation_catalogue
 from dpu_agent.metrics.catalogue import CATALOGUE, MetricKind
 from dpu_agent.metrics.cluster_catalogue import FIGURES
 from dpu_agent.metrics.collector import (
@@ -73,6 +74,14 @@ def test_every_metric_is_there_and_nothing_else() -> None:
         replace(
             BUSY,
             cluster=dict.fromkeys(FIGURES, 1),
+            conversations=dict.fromkeys(conversation_catalogue.FIGURES, 1),
+            held_bytes={"a": 1},
+            nvme=replace(
+                BUSY.nvme, parity={"parity": 2, "lost_directories": 1, "repaired_pages": 3}
+            ),
+            backups={"backups": 0},
+            data=replace(BUSY.data, busy_ns=[1]),
+            evicted_ages=[(1, 2.0)],
             certificate_expires=datetime.fromtimestamp(9, timezone.utc),
         )
     )

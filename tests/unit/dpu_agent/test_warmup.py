@@ -10,9 +10,9 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.config import TenantConfig
-from dpu_agent.durability.policy_memory import PolicyMemory
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.tenants.table import Tenants
+from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.verbs.enums import WrOpcode
 from tests.support.loopback_verbs import LoopbackFabric
 

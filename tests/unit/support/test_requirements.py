@@ -103,6 +103,7 @@ OTHER_REASONS = {
     "tests/support/conversation_trace.py": "Mooncake's trace cannot be installed",
     "tests/unit/dpu_agent/test_reuse_policy.py": "interpreted, what learns takes hours to learn",
     "tests/unit/dpu_agent/test_hierarchy.py": "interpreted, so many accesses take hours",
+    "tests/unit/kvlane_tools/test_fabric_scenarios.py": "interpreted, the scenarios take hours",
     "tests/property/test_roce_twins.py": "interpreted, it compares the same two ways again",
     "tests/unit/dpu_agent/test_metrics_server.py": "without IPv6 there is no such address",
     "tests/unit/host_driver/test_route.py": "without a route there is no source address",
