@@ -123,12 +123,13 @@ class Membership:
 
     def _gossip(self, now: int) -> None:
         self._gossip_at = now + self._timing.gossip_ns
-        listeners = self._roster.peers
-        if gone := self._roster.gone:
-            oldest = now - self._timing.gossip_to_dead_ns
-            listeners = listeners + [each for each, since in gone.items() if since > oldest]
-        chosen = self._some(listeners, self._timing.fanout)
-        self._mail.send_to_all(chosen, Packet(rumors=self._roster.take_rumors(len(chosen))))
+        peers, gone, fanout = self._roster.peers, self._roster.gone, self._timing.fanout
+        chosen, oldest = self._some(peers, fanout), now - self._timing.gossip_to_dead_ns
+        packet = Packet(rumors=self._roster.take_rumors(len(chosen)))
+        # The lately dead come on top: after many restarts they would use up all transmissions.
+        if late := [each for each, since in gone.items() if since > oldest]:
+            chosen = [*chosen, *(each for each in self._some(peers + late, fanout) if each in gone)]
+        self._mail.send_to_all(chosen, packet)
 
     # Probing
 

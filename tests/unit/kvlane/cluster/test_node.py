@@ -56,6 +56,23 @@ def test_a_crash_is_detected_and_a_farewell_is_believed(network: str) -> None:
         assert (members[crashed.address].state, members[leaving.address].state) == (DEAD, LEFT)
 
 
+@pytest.mark.parametrize("network", TIMINGS)
+def test_the_lately_dead_take_no_rumor_from_the_living(network: str) -> None:
+    world = World(0, timing := TIMINGS[network])
+    machines = world.start_settled(12)
+    for machine in machines[3:]:
+        machine.node.membership.leave(machine.now)
+        machine.flush()
+        machine.is_up = False
+        world.network.run(2 * timing.gossip_ns)
+    for teller in machines[:3] * 5:
+        teller.node.roster.announce(teller.now)
+        teller.flush()
+        world.network.run(timing.gossip_ns + 20 * MS)
+        told = {each.node.roster.members[teller.address].raw for each in machines[:3]}
+        assert told == {teller.node.roster.me.raw}
+
+
 def test_relays_keep_two_members_from_suspecting_each_other() -> None:
     world = World(0)
     one, other, *_ = world.start_settled(5)
