@@ -15,7 +15,7 @@ from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.cluster.own_blocks import OK, OwnBlocks
 from dpu_agent.tiers.lower_tier import Mask
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyArray
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import fingerprints_of
@@ -87,16 +87,15 @@ class Copies:
     ) -> list[Collection[int]]:
         """Count the copies of persistent blocks, make the missing ones, and return the keepers.
 
-        Unless this member ``leaves``, a block stays as it is while a holder of it is silent, or
-        while another keeper has the first turn.
+        A member that ``leaves`` does not wait for other keepers to do that.
         """
         search = await self._edge.search(Search.count_keepers, keys)
         found: list[Collection[int]] = [{self._me, *each} for each in search.keepers()]
-        plan, is_patient = self._node.around().copies, self._node.repairs.is_patient
-        due = [at for at, keepers in enumerate(found) if not plan.is_enough(keepers)]
-        if not leaves:
-            due = [at for at in due if search.statuses[at] != KeyStatus.ABORTED]
-            due = [at for at in due if not is_patient or min(found[at]) == self._me]
+        if leaves:
+            plan = self._node.around().copies
+            due = [at for at, keepers in enumerate(found) if not plan.is_enough(keepers)]
+        else:
+            due = self._node.to_repair(found, search)
         size = self._offers.batch_blocks()
         for positions in (due[start : start + size] for start in range(0, len(due), size)):
             takers = self._takers(batch := keys[positions], with_failed=False)

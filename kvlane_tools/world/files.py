@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyArray
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.placement import fingerprints_of, rows_of
@@ -163,9 +163,7 @@ class Keeping:
         def copy(search: Search) -> None:
             found, plan = [{me, *each} for each in search.keepers()], node.around().copies
             short = [at for at, keepers in enumerate(found) if not plan.is_enough(keepers)]
-            due = [at for at in short if search.statuses[at] != KeyStatus.ABORTED]
-            due = [at for at in due if not node.repairs.is_patient or min(found[at]) == me]
-            if due:
+            if due := node.to_repair(found, search):
                 self._copy(
                     keys[due], [found[at] for at in due], lambda ok: end(len(short) - ok.sum())
                 )

@@ -7,7 +7,7 @@ An edge calls ``receive``, ``tick`` and ``search`` with the time. After each cal
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import reduce
 from operator import xor
 
@@ -214,6 +214,20 @@ class Node:
         distances = {boot: self._distance(boot) for boot in ranked if boot != self.mail.boot}
         doubtful = {boot for boot, far in distances.items() if far is None or far >= _SUSPECTED}
         return sorted(distances, key=doubtful.__contains__)
+
+    def to_repair(self, keepers: Sequence[Collection[int]], search: Search) -> list[int]:
+        """The positions that lack a copy and are this member's to repair, after ``count_keepers``.
+
+        A block stays as it is while a holder of it is silent, or another keeper has the first turn.
+        """
+        plan, is_patient = self.around().copies, self.repairs.is_patient
+        return [
+            at
+            for at, each in enumerate(keepers)
+            if not plan.is_enough(each)
+            and search.statuses[at] != KeyStatus.ABORTED
+            and not (is_patient and min(each) != self.mail.boot)
+        ]
 
     def publish(self, stored: KeyArray, removed: KeyArray, now: int) -> None:
         """Tell the directory that the agent has gained and lost blocks."""
