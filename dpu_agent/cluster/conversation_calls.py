@@ -100,12 +100,6 @@ def others(edge: Edge, *, withholding: bool = False) -> list[Rumor]:
     return [each for each in members if withholding or not each.member.withholds]
 
 
-def absent(edge: Edge) -> list[str]:
-    """Return the members that may have conversations, and serve none."""
-    withholding = [each.address for each in others(edge, withholding=True) if each.member.withholds]
-    return edge.node.roster.away() + withholding
-
-
 async def ask(
     edge: Edge, member: Rumor, call: ConversationCall, limit_s: float = TCP_TIMEOUT_S
 ) -> ConversationAnswer:

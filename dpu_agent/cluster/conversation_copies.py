@@ -37,7 +37,9 @@ from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError
 
-_COMPARED_AT_ONCE, _FETCH_TRIES = 1024, 3
+_COMPARED_AT_ONCE = 1024
+_FETCH_PAUSES_S = 0, 0, 0.05, 0.5
+"""A block may be on its way for another command, or wait for room."""
 Found = Sequence[tuple[Rumor, ConversationRecord]]
 
 
@@ -129,17 +131,20 @@ class ConversationCopies:
         members, call = others(edge, withholding=True), ConversationCall(discard=conversation)
         _, silent = await ask_each(edge, members, call, TCP_TIMEOUT_S)
         await self.discard(conversation)
-        deletion.conversations = conversation
+        deletion.conversations, custodians = conversation, 0
         for member in (*members, self._node.roster.me) if deletion.away else ():
             noting = edge.ask(member.address, Packet(remove=b"", deletion=deletion))
             try:
-                await asyncio.wait_for(noting, TCP_TIMEOUT_S)
+                custodians += (await asyncio.wait_for(noting, TCP_TIMEOUT_S)).has_custody
             except PEER_ERRORS:
                 silent.append(member.address)
+        if custodians < self._node.settings.copies:  # the note must outlast as many losses
+            silent += self._node.roster.away() if deletion.away else []
         if silent:
             self._node.repairs.ask(time.monotonic_ns())
             raise ConversationUnavailableError(
-                f"{silent[0]} may have a copy of the conversation, and does not answer; call again"
+                f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
+                f"forget it, and call again"
             )
 
     # A member that keeps a copy
@@ -172,7 +177,8 @@ class ConversationCopies:
         while len(keys):
             piece, keys = np.split(keys, [blocks.piece_blocks])
             left = piece[~blocks.is_readable(piece)]
-            for _ in range(_FETCH_TRIES if len(left) else 0):
+            for pause_s in _FETCH_PAUSES_S if len(left) else ():
+                await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
                     fetching = self._fetcher.fetch(holder, owner, left.tobytes())
                     found = (await asyncio.wait_for(fetching, TCP_TIMEOUT_S)).found

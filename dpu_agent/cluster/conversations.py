@@ -10,11 +10,10 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from dpu_agent.cluster.conversation_calls import (
     LONG_CALL_S,
-    absent,
     ask,
     ask_each,
     calling,
@@ -76,6 +75,7 @@ class ConversationMembers(Members):
         """The stamps of removed conversations, whose heads etcd may still have."""
         self.uncompared: set[str] = set()
         """The members that may have a second copy of a conversation that is here."""
+        self.serves_soon: Callable[[], bool] = lambda: True
         self.copies = ConversationCopies(edge, keeper, fetcher, sources, self._heads)
         edge.handlers["conversation"] = self._on_call
 
@@ -85,21 +85,25 @@ class ConversationMembers(Members):
         self, call: ConversationCall, limit_s: float
     ) -> tuple[list[tuple[Rumor, ConversationAnswer]], list[str]]:
         """Return the answers, and the members that have given none or are away."""
-        answers, silent = await ask_each(self._edge, others(self._edge), call, limit_s)
-        return answers, absent(self._edge) + silent
+        members = others(self._edge, withholding=True)  # that rumor may be outdated
+        answers, silent = await ask_each(self._edge, members, call, limit_s)
+        return answers, self._roster.away() + silent
 
     async def _seek(
         self, conversation: bytes, *, takes_over: bool = True
     ) -> tuple[Rumor | None, bool, list[str]]:
         """Return the member that has a conversation, whether to ask again, and the unheard.
 
-        If every present member has answered and none has it, a copy takes over.
+        If every present member has answered, and none has it or is about to serve it, a copy takes
+        over.
         """
         call = ConversationCall(id=conversation, ask=True)
         answers, unheard = await self._ask_all(call, self._edge.call_timeout_s)
         holder = next((member for member, answer in answers if answer.has), None)
-        is_busy = any(answer.is_busy for _, answer in answers)
-        if takes_over and holder is None and not is_busy and unheard == absent(self._edge):
+        is_busy = any(each.is_busy and not (each.withholds and holder) for _, each in answers)
+        have_all_answered = unheard == self._roster.away()
+        unheard += [member.address for member, answer in answers if answer.withholds]
+        if takes_over and holder is None and not is_busy and have_all_answered:
             found = [(member, record) for member, answer in answers for record in answer.records]
             is_busy = await self.copies.take_over(conversation, found, is_final=not unheard)
         return holder, is_busy, unheard
@@ -159,8 +163,8 @@ class ConversationMembers(Members):
         sender = await self._edge.meet(packet)
         try:
             if self._roster.me.member.withholds and not call.discard:
-                raise ConversationUnavailableError(f"{self.address} withholds its conversations")
-            if call.HasField("copy"):
+                send(channel, await self._answer_withholding(call))
+            elif call.HasField("copy"):
                 send(channel, ConversationAnswer(has=await self._keep_copy(call.copy, sender)))
             elif call.take:
                 await self._give(call.id, packet.boot, channel)
@@ -168,6 +172,12 @@ class ConversationMembers(Members):
                 send(channel, await self._answer(call, packet.sender))
         except KvlaneError as error:
             send(channel, failure_of(error))
+
+    async def _answer_withholding(self, call: ConversationCall) -> ConversationAnswer:
+        if not call.ask:
+            raise ConversationUnavailableError(f"{self.address} withholds its conversations")
+        is_busy = self.serves_soon() and await self._keeper.load(call.id) is not None
+        return ConversationAnswer(withholds=True, is_busy=is_busy)
 
     async def _answer(self, call: ConversationCall, sender: str) -> ConversationAnswer:
         keeper, answer = self._keeper, ConversationAnswer()
@@ -405,7 +415,7 @@ class ConversationMembers(Members):
 
     async def compare_first(self) -> None:
         """Give way to the copies that have taken over, before this member serves again."""
-        for member in others(self._edge) if self.copies.are_wanted else ():
+        for member in others(self._edge, withholding=True) if self.copies.are_wanted else ():
             with contextlib.suppress(KvlaneError):
                 await self._compare_with(member)
 

@@ -47,6 +47,12 @@ class Deletions:
         """True if the member serves, and has asked those that may know of missed deletions."""
         return self.serves.is_set() and not (self._asking or self._node.inquiries.is_urgent)
 
+    def serves_soon(self) -> bool:
+        """Return whether the member serves, or is only starting and worth waiting for."""
+        is_early = time.monotonic() <= self._began_s + _GRACE_S
+        may_serve = is_early and self._journal.standing is not Standing.OUTDATED
+        return may_serve or self._journal.is_current
+
     async def save(self) -> bool:
         """Write the journal's changes; return whether the files have them all."""
         kept_ms = 1000 * self._node.settings.deletions_kept_s
@@ -114,7 +120,7 @@ class Deletions:
             if self._journal.is_current and not self.serves.is_set():
                 await before_serving()
                 node.serve(time.monotonic_ns())
-                self._edge.flush()
+                await self._edge.tell_peers()  # or they give it no copies, while hosts use it
                 self.serves.set()
             elif (
                 self._journal.standing is Standing.WAITING
@@ -153,9 +159,7 @@ class Deletions:
 
     def causes(self) -> dict[str, str]:
         """The present conditions."""
-        is_late = time.monotonic() > self._began_s + _GRACE_S
-        is_told = is_late or self._journal.standing is Standing.OUTDATED
-        return {"blocks_withheld": self._cause()} if is_told and not self.serves.is_set() else {}
+        return {} if self.serves_soon() else {"blocks_withheld": self._cause()}
 
     def _cause(self) -> str:
         if self._journal.standing is Standing.OUTDATED:

@@ -28,6 +28,7 @@ _BURST_DATAGRAMS = 64
 _LARGEST_DATAGRAM_BYTES = 65536
 _WARN_EVERY_S = 30.0
 _PINGS = 10
+_TOLD_AT_ONCE, _TELLING_S = 16, 2.0
 _IDLE_S, _MOST_IDLE = TCP_TIMEOUT_S / 2, 8
 """A connection is used again within this time; each member gets so many idle ones at most."""
 _CALLER_LASTS_S = 15.0
@@ -218,6 +219,12 @@ class Edge:
         self.node.merge(answer, time.monotonic_ns())
         self.flush()
         return True
+
+    async def tell_peers(self) -> None:
+        """Have the members of a small cluster know of a change here, sooner than by gossip."""
+        self.flush()
+        if peers := self.node.roster.peers[:_TOLD_AT_ONCE]:
+            await asyncio.wait([self.spawn(self.exchange(e)) for e in peers], timeout=_TELLING_S)
 
     async def ping(self, address: str, timeout_s: float) -> bool:
         """Whether datagrams pass to a numeric address and back; a few may be lost.

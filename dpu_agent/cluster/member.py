@@ -60,7 +60,6 @@ from kvlane.errors import CapacityError, ConfigError, StorageError
 
 _FIRST_JOIN_S = 1.0
 _HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
-_TOLD_OF_A_DRAIN = 16
 _ABORTED = int(KeyStatus.ABORTED)
 _MOST_NAMED = 8
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
@@ -107,6 +106,7 @@ class ClusterMember:
         self.deletions = Deletions(edge, file, self._apply, self._drop_all)
         self._holder.note = self.deletions.note
         self._conversations = ConversationMembers(cluster, edge, keeper, self._fetcher, sources)
+        self._conversations.serves_soon = self.deletions.serves_soon
         keeper.members = self._conversations
         self._purges = Purges(edge, agent.purge)
         self._commands = Commands(edge, own, self._holder, self._copies)
@@ -210,9 +210,7 @@ class ClusterMember:
         self.node.drain(time.monotonic_ns())
         self.node.follow_journal(time.monotonic_ns())
         await self.deletions.save()
-        # Gossip may be slower than the handover, and an heir awaits this member until it knows.
-        self.node.mail.exchanges += self.node.roster.peers[:_TOLD_OF_A_DRAIN]
-        self.edge.flush()
+        await self.edge.tell_peers()  # an heir awaits this member until it knows of the drain
         until_s = self._loop.time() + _HOSTS_MOVE_S * leaves
         while self.count_sessions() and self._loop.time() < until_s:
             await asyncio.sleep(_LOOK_FOR_HOSTS_S)

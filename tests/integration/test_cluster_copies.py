@@ -5,6 +5,7 @@ import pytest
 
 from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
+from kvlane.cluster.roster import ALIVE
 from tests.support.chats import figure, heard, host, say, stats
 from tests.support.clusters import (
     BLOCK_BYTES,
@@ -122,6 +123,40 @@ def test_a_conversation_goes_on_while_its_member_restarts_and_is_dropped_for_goo
                 == [1, 1, 0]
             )
         )
+
+
+def test_a_drop_is_refused_while_fewer_journals_than_copies_can_note_it(tmp_path):
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        one, two = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+        with host(one) as dpu:
+            said = say(chat := dpu.conversation("a"), 0, 21)
+            two.process.terminate()
+            assert two.process.wait() == 0
+            cluster.settle()
+            with pytest.raises(errors.ConversationUnavailableError, match="start or forget it"):
+                chat.drop()
+            assert heard(chat) == said
+            command(one, "forget", two.address)
+            chat.drop()
+            assert dpu.conversation("a").version == 0
+
+
+def test_members_that_restart_together_know_that_all_serve_and_promote_no_copy(tmp_path):
+    folders, said = [files_in(tmp_path / name) for name in "abc"], []
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        for turn in range(3):
+            agents = cluster.add_together(folders)
+            cluster.settle()
+            with host(agents[0]) as one, host(agents[1]) as two, host(agents[2]) as three:
+                for agent in agents:
+                    members = ClusterClient(agent.control).view().members
+                    assert not any(each.withholds for each in members if each.state == ALIVE)
+                said += say((one, two, three)[turn].conversation("a"), turn, 21)
+                assert [heard(dpu.conversation("a")) for dpu in (one, two, three)] == [said] * 3
+            assert sum(figure(agent, "kept") for agent in agents) == 1
+            for agent in agents:
+                agent.kill()
 
 
 def test_a_member_that_leaves_hands_its_copies_over_and_returns_empty(tmp_path):

@@ -54,7 +54,7 @@ class ConversationParcel(_message.Message):
     def __init__(self, record: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., blocks: _Optional[_Union[_conversations_pb2.ConversationBlocks, _Mapping]] = ..., parents: _Optional[_Iterable[int]] = ..., stored_keys: _Optional[_Iterable[bytes]] = ..., stored_lengths: _Optional[_Iterable[int]] = ..., shared_blocks: _Optional[int] = ...) -> None: ...
 
 class ConversationAnswer(_message.Message):
-    __slots__ = ("error_class", "error", "has", "is_busy", "read", "conversations", "parcel", "records")
+    __slots__ = ("error_class", "error", "has", "is_busy", "read", "conversations", "parcel", "records", "withholds")
     ERROR_CLASS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     HAS_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class ConversationAnswer(_message.Message):
     CONVERSATIONS_FIELD_NUMBER: _ClassVar[int]
     PARCEL_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
+    WITHHOLDS_FIELD_NUMBER: _ClassVar[int]
     error_class: str
     error: str
     has: bool
@@ -71,4 +72,5 @@ class ConversationAnswer(_message.Message):
     conversations: _containers.RepeatedCompositeFieldContainer[_conversations_pb2.Conversation]
     parcel: ConversationParcel
     records: _containers.RepeatedCompositeFieldContainer[_conversations_pb2.ConversationRecord]
-    def __init__(self, error_class: _Optional[str] = ..., error: _Optional[str] = ..., has: bool = ..., is_busy: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationResponse, _Mapping]] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.Conversation, _Mapping]]] = ..., parcel: _Optional[_Union[ConversationParcel, _Mapping]] = ..., records: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ...) -> None: ...
+    withholds: bool
+    def __init__(self, error_class: _Optional[str] = ..., error: _Optional[str] = ..., has: bool = ..., is_busy: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationResponse, _Mapping]] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.Conversation, _Mapping]]] = ..., parcel: _Optional[_Union[ConversationParcel, _Mapping]] = ..., records: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., withholds: bool = ...) -> None: ...

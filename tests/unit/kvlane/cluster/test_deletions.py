@@ -136,3 +136,11 @@ def test_a_deletion_is_aborted_if_no_member_with_files_can_note_it():
     cluster.start(3)
     cluster.stop(0, 1, 2)
     assert cluster.delete(3) == ABORTED
+
+
+def test_a_deletion_is_aborted_if_fewer_journals_than_copies_can_note_it():
+    cluster = Cluster(copies=2)
+    cluster.stop(2)
+    assert cluster.delete(0) == OK
+    cluster.stop(1)
+    assert cluster.delete(0, OTHERS) == ABORTED
