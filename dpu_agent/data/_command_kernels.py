@@ -282,10 +282,12 @@ def _match(serving: Serving, connection: Any, command: Any, reported: int, now: 
     if server.defers and here < len(keys):
         theirs = _elsewhere(server, keys, here, reported)
         depths = tiers.depths_of(serving, keys[here:], Depth.HOT.value)
+        only_elsewhere = np.int64(0)
         while end < len(keys) and (depths[end - here] != NOWHERE or theirs[end] == _OK):
+            only_elsewhere += depths[end - here] == NOWHERE
             end += 1
         if reported == 0 and server.board != 0:
-            wants.count_lookups(server.board, end - here, len(keys) - end)
+            wants.count_lookups(server.board, only_elsewhere, len(keys) - end)
     command.matched = end
     count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
     count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)

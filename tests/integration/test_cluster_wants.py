@@ -143,8 +143,7 @@ def test_a_lookup_asks_no_holder_and_only_homes(cluster: LocalCluster) -> None:
         with growth_of(agent) as grown:
             assert (dpu.match(keys), dpu.exist(keys).tolist()) == (30, [True] * 30 + [False] * 10)
         assert grown["hops_total"] == grown["searches_total"] == 2 * lookups_of(agent)
-        assert 40 <= grown["hits_total"] < 50  # a lane's MATCH counts its own keys after a gap too
-        assert grown["misses_total"] == 20
+        assert (grown["hits_total"], grown["misses_total"]) == (40, 20)
         for key in np.split(keys[:30], 10):
             assert set(source.delete(key).tolist()) == {KeyStatus.OK}
             assert not dpu.exist(key).any()
