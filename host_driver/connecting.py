@@ -34,9 +34,8 @@ async def connect(
     emulated). If either process pauses for longer, calls in flight raise ``TransferError``,
     regardless of ``operation_timeout_ms``.
     """
-    asked = read_arguments(target, namespace, salt, config)
     if is_cluster(target):
-        return await opened(partial(following, asked))
+        return await opened(partial(following, read_arguments(target, namespace, salt, config)))
     return await client.connect(target, namespace=namespace, salt=salt, config=config)
 
 
@@ -48,7 +47,6 @@ def connect_sync(
     config: DriverConfig | None = None,
 ) -> sync.SyncDpu:
     """Connect to the agent at ``target``; targets, arguments and errors as for ``connect``."""
-    asked = read_arguments(target, namespace, salt, config)
     if is_cluster(target):
-        return SyncFallbackDpu(following(asked))
+        return SyncFallbackDpu(following(read_arguments(target, namespace, salt, config)))
     return sync.connect_sync(target, namespace=namespace, salt=salt, config=config)

@@ -17,9 +17,9 @@ _DOUBTED_LOOKS = 15
 """A member that has failed this host is not moved to for so many looks."""
 
 
-def is_cluster(target: str) -> bool:
+def is_cluster(target: object) -> bool:
     """Return whether a target leaves the choice of the member to the driver."""
-    return target.startswith(PREFIX)
+    return isinstance(target, str) and target.startswith(PREFIX)
 
 
 class MemberChoice:
