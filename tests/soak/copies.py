@@ -194,8 +194,10 @@ def partitions(options: argparse.Namespace, undo: ExitStack) -> bool:
     with ThreadPoolExecutor(AGENTS) as threads:
         writers = [threads.submit(write, agent) for agent in cluster.agents]
         try:
-            for _ in range(options.partitions):
+            for _ in range(options.partitions * (4 if options.planted_bug else 1)):
                 time.sleep(4)
+                if options.planted_bug and any(chats.figure(e, "forked") for e in cluster.agents):
+                    break  # only some partitions part the conversation from its copy
                 mixed, size = rng.sample(cluster.agents, AGENTS), rng.randint(2, 4)
                 cut(sides := [mixed[:size], mixed[size:]], "add")
                 time.sleep(rng.uniform(12, 20))
