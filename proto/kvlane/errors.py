@@ -127,6 +127,10 @@ class StorageFormatError(StorageError):
     """A file of the segment log is foreign, damaged, or of a newer format."""
 
 
+class MissingTablesError(StorageError):
+    """A block was coded with tables that the agent lacks."""
+
+
 class CodecError(KvlaneError, ValueError):
     """A step cannot process its input: it is damaged, or has the wrong shape."""
 

@@ -75,6 +75,16 @@ MAX_BACKUP_MANIFEST_BYTES = (1 << 31) - 1
 MAX_BACKUPS = 10_000
 """The most backups in one target."""
 
+MAX_TABLES_BYTES = 16 << 30
+MAX_TABLES_HEADER_BYTES = 64 << 10
+MAX_TABLES_FILES = 64
+"""The sizes of a file with a model's tables, and their number in an agent's directory."""
+MAX_CODEC_CONTEXTS, MAX_CODEC_TOKENS = 4096, 1 << 17
+"""The contexts of one ``kvlane codec`` command, and the tokens of each."""
+MAX_TOKEN_POSITION = (1 << 32) - 2
+MAX_LOSSY_PASSES = 2
+"""A block passes a calibrated step so often at most; then it is kept as it is."""
+
 DEFAULT_CONTROL_PORT = 50057
 MAX_FABRIC_HOSTS, MAX_FABRIC_SWITCHES, MAX_FABRIC_CABLES = 2048, 512, 8192
 MAX_FABRIC_CONNECTIONS, MAX_FLOWS = 16_384, 200_000

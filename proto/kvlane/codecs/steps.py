@@ -19,6 +19,10 @@ KIND_OF = {
 }
 ALGORITHMS = tuple(KIND_OF)
 """An algorithm's position is its number in capsules and stored blocks: only append here."""
+FAST, STRONG = CALIBRATED = ("fast", "strong")
+"""The lossy steps that need a model's tables. Only pipelines have them."""
+USUAL_QUALITY, BEST_QUALITY = 5, 9
+_USUAL_BITS = {FAST: 4.3, STRONG: 2.55}
 DTYPES = ("bfloat16", "float16")
 KEY_BYTES = {"aes-128-gcm": 16, "aes-256-gcm": 32}
 NONCE_BYTES, TAG_BYTES = 12, 16
@@ -128,11 +132,40 @@ def unpack_steps(data: bytes) -> tuple[Step, ...]:
 
 def parse_pipeline(text: str) -> dict[str, str]:
     """Return the algorithm of each kind in a text such as ``int8,zstd,aes-256-gcm``, in order."""
-    names = text.lower().replace(",", " ").split()
+    names, kinds = text.lower().replace(",", " ").split(), {}
     for name in names:
-        if name not in KIND_OF:
-            raise ConfigError(f"unknown pipeline step {name!r}; list some of {', '.join(KIND_OF)}")
-    chosen = {kind: name for kind in KINDS for name in names if KIND_OF[name] == kind}
-    if len(chosen) < len(names):
+        if calibrated := calibrated_step(name):
+            kinds[QUANTISE] = step_text(*calibrated)
+        elif name in KIND_OF:
+            kinds[KIND_OF[name]] = name
+        else:
+            known = ", ".join((*KIND_OF, *CALIBRATED))
+            raise ConfigError(f"unknown pipeline step {name!r}; list some of {known}")
+    if len(kinds) < len(names):
         raise ConfigError(f"pipeline {text!r} has two steps of one kind; remove one")
-    return chosen
+    return {kind: kinds[kind] for kind in KINDS if kind in kinds}
+
+
+def calibrated_step(text: str) -> tuple[str, int] | None:
+    """Return the name and the quality of a step such as ``strong:7``; None for any other step."""
+    name, has_quality, quality = text.partition(":")
+    if name not in CALIBRATED:
+        return None
+    if has_quality and quality not in map(str, range(1, BEST_QUALITY + 1)):
+        raise ConfigError(f"the quality of {name} is {quality!r}; write 1 to {BEST_QUALITY}")
+    return name, int(quality or USUAL_QUALITY)
+
+
+def step_text(name: str, quality: int) -> str:
+    """Write a calibrated step as pipelines name it."""
+    return name if quality == USUAL_QUALITY else f"{name}:{quality}"
+
+
+def nominal_bits(name: str, quality: int = USUAL_QUALITY) -> float:
+    """Return about how many bits a calibrated step takes for an element of ordinary text."""
+    return _USUAL_BITS[name] + (quality - USUAL_QUALITY) / 2
+
+
+def needs_tables(pipeline: str) -> bool:
+    """Return whether a pipeline has a calibrated step."""
+    return calibrated_step(parse_pipeline(pipeline).get(QUANTISE, "")) is not None
