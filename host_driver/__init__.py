@@ -46,11 +46,13 @@ from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from host_driver.sync import SyncDpu
 from kvlane import errors
 from kvlane.capsule import KeyStatus
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import Step
 from kvlane.keys import adopted_key, block_chain, block_key
 from kvlane.namespace import Namespace
 
 __all__ = [
+    "CacheLayout",
     "Conversation",
     "ConversationClient",
     "ConversationRows",

@@ -24,7 +24,7 @@ from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import await_writer, run_on_host
 from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import Operation
-from host_driver.operations.buffers import Blocks, Keys
+from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
@@ -49,7 +49,9 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """Holds ``endings``, the ``Endings`` of each thread's event loop."""
         return threading.local()
 
-    async def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
+    async def store(
+        self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
+    ) -> StoreResult:
         """Publish ``blocks[i]`` under ``keys[i]``; the first writer of a key wins.
 
         ``blocks`` is a list of buffers (bytes, arrays, CPU tensors), or one array with a row for
@@ -59,8 +61,13 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
         ``persistent`` waits until the blocks would survive a crash of the agent; a block that would
         not is NOT_PERSISTENT. A full cache still evicts persistent blocks.
+
+        ``positions`` has the position of each block's first token. The steps ``fast`` and
+        ``strong`` keep a block without one as it is.
         """
-        return await self._call(Session.store, keys, blocks, persistent=persistent)
+        return await self._call(
+            Session.store, keys, blocks, persistent=persistent, positions=positions
+        )
 
     async def retrieve(
         self, keys: Keys, into: Blocks, *, offset: int | None = None

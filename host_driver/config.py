@@ -9,6 +9,7 @@ from operator import index
 from pathlib import Path
 
 from host_driver.frozen_options import FrozenOptions
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.control.choices import SERVICE_CLASSES, wants_psp
 from kvlane.errors import ConfigError
@@ -53,6 +54,9 @@ class DriverConfig:
 
     ``pipeline``: steps that the agent applies to stored blocks, such as ``"int8,aes-256-gcm"``.
 
+    ``cache_layout``: the model and the order of a block's elements, for the steps "fast" and
+    "strong". Engines set it themselves.
+
     ``tls_directory``: a directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on.
 
     ``data_path``: "psp" encrypts the packets, and is the default with TLS. "plain" does not, and
@@ -76,6 +80,7 @@ class DriverConfig:
     spin_us: int = 50
     verify_checksums: bool = False
     pipeline: str = ""
+    cache_layout: CacheLayout | None = None
     tls_directory: str | Path = ""
     data_path: str = ""
     service_class: str = "batch"
@@ -88,6 +93,8 @@ class DriverConfig:
         if not isinstance(self.pipeline, str):
             raise ConfigError(f"pipeline is {self.pipeline!r}; pass a text such as 'int8,zstd'")
         parse_pipeline(self.pipeline)
+        if not isinstance(self.cache_layout, CacheLayout | None):
+            raise ConfigError("cache_layout is no CacheLayout; see CacheLayout.of_model")
         if not 1 <= self.queue_depth <= MAX_QUEUE_DEPTH:
             raise ConfigError(f"queue_depth must be 1 to {MAX_QUEUE_DEPTH}, not {self.queue_depth}")
         if self.staging_bytes < MIN_STAGING_BYTES:

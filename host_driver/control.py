@@ -14,6 +14,7 @@ from host_driver.connection.session_watch import OnNews, SessionWatch
 from host_driver.offload.capabilities import OfferedStep, OffloadCapabilities
 from kvlane.cluster.v1.cluster_pb2 import ListMembersRequest, ListMembersResponse
 from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.control import convert
 from kvlane.control.channel import open_channel
 from kvlane.control.status import error_of
@@ -124,6 +125,7 @@ class ControlClient:
         queue_depth: int,
         pipeline: str = "",
         service_class: str = "",
+        layout: CacheLayout | None = None,
     ) -> ControlSession:
         """Attach to a namespace and connect; ``watch`` then holds the session open.
 
@@ -139,6 +141,13 @@ class ControlClient:
             pipeline=pipeline,
             service_class=service_class,
         )
+        if layout is not None:
+            told = request.cache_layout
+            told.model, told.rotation, told.numbers[:] = (
+                layout.model,
+                layout.rotation,
+                layout.numbers,
+            )
         answer: control_pb2.OpenSessionResponse = self._call_in_handshake(
             self._stub.OpenSession, request
         )

@@ -20,7 +20,7 @@ from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import run_on_host
 from host_driver.offload.request import OffloadRequest, Steps
 from host_driver.operations.base import Operation
-from host_driver.operations.buffers import Blocks, Keys
+from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
@@ -53,9 +53,11 @@ class Begun(Generic[T]):
 class SyncDpu(Client, OffloadCalls[OffloadResult]):
     """A connection made by ``connect_sync``, with the calls of ``Dpu``. Any thread may call."""
 
-    def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
+    def store(
+        self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
+    ) -> StoreResult:
         """Publish ``blocks[i]`` under ``keys[i]``; see ``Dpu.store``."""
-        return self._call(Session.store, keys, blocks, persistent=persistent)
+        return self._call(Session.store, keys, blocks, persistent=persistent, positions=positions)
 
     def retrieve(self, keys: Keys, into: Blocks, *, offset: int | None = None) -> RetrieveResult:
         """Fetch the block of ``keys[i]``, or its part from ``offset`` on, into ``into[i]``."""

@@ -60,6 +60,10 @@ def _write_descriptors(out: int, job: Any, start: int, count: int) -> None:
         sums = _sums_at(job.checksums + 4 * start, count)
         for i in range(count):
             _descriptor_at(out, i).checksum = sums[i]
+    if job.tokens != 0:
+        tokens = _sums_at(job.tokens + 4 * start, count)
+        for i in range(count):
+            _descriptor_at(out, i).reserved = tokens[i]
 
 
 @kernel
@@ -109,7 +113,7 @@ def describe_job(
     keys: int,
     results: int,
     spans: NDArray[np.int64],
-    moves: tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.uint32]],
+    moves: tuple[Any, ...],
 ) -> int:
     """Fill ``words`` as a JOB record, and return its address.
 
@@ -122,6 +126,7 @@ def describe_job(
     job.keys, job.results = keys, results
     job.addrs, job.rkeys = _address_or_0(moves[0]), _address_or_0(moves[1])
     job.lengths, job.checksums = _address_or_0(moves[2]), _address_or_0(moves[3])
+    job.tokens = _address_or_0(moves[4])
     job.spans = spans.ctypes.data
     job.span_count = job.open_spans = len(spans)
     return address

@@ -29,6 +29,8 @@ class Moves(NamedTuple):
     lengths: NDArray[np.int64]
     checksums: NDArray[np.uint32] = _NO_SUMS
     """Empty where there are none to compare."""
+    tokens: NDArray[np.uint32] = _NO_SUMS
+    """The position of each block's first token plus 1; empty where none is told."""
 
 
 NO_MOVES = Moves(_NO_WORDS, _NO_WORDS, _NO_WORDS)
@@ -70,9 +72,9 @@ class Job:
         kind = (int(opcode), int(flags), part_offset)
         results = batch.results_address
         # numba takes a plain tuple in half the time of a named one.
-        four = (moves.addrs, moves.rkeys, moves.lengths, moves.checksums)
+        plain = (moves.addrs, moves.rkeys, moves.lengths, moves.checksums, moves.tokens)
         self.address = describe_job(
-            self._record, kind, address_of(keys), results, batch.spans, four
+            self._record, kind, address_of(keys), results, batch.spans, plain
         )
         """The address of the JOB record."""
         self.staged_addr: int | None = None

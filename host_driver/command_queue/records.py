@@ -20,6 +20,7 @@ JOB = int_record(
     "rkeys",  # address of the blocks' remote keys
     "lengths",  # address of the blocks' lengths
     "checksums",  # address of 32-bit checksums, or 0
+    "tokens",  # address of the blocks' 32-bit positions plus 1, or 0
     "results",  # address of JobKeys.results
     "spans",  # address of JobKeys.spans
     "span_count",

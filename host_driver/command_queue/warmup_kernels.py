@@ -20,7 +20,7 @@ def compile_queue_kernels() -> None:
     """Compile or load each kernel for its argument types, without running it."""
     words = np.zeros(1, np.int64)
     spans = np.zeros((1, 2), np.int64)
-    moves = (words, words, words, np.zeros(1, np.uint32))
+    moves = (words, words, words, *[np.zeros(1, np.uint32)] * 2)
     for kernel, arguments in (
         (kernels.enqueue, (0, 0)),
         (kernels.withdraw, (0, 0)),

@@ -154,6 +154,7 @@ def _ask_for_session(
             config.queue_depth,
             config.pipeline,
             config.service_class,
+            config.cache_layout,
         )
     except ConfigError as error:
         if namespace.block_bytes > agent.max_block_bytes:

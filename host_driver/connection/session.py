@@ -36,6 +36,7 @@ from host_driver.operations.buffers import (
     BlockList,
     Blocks,
     Keys,
+    Positions,
     key_array,
     key_chains,
     listed_blocks,
@@ -50,6 +51,7 @@ from host_driver.regions.registrations import Registrations
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
+from kvlane.codecs.steps import needs_tables
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import KvlaneError, SessionError, TransferError
 from kvlane.namespace import Namespace
@@ -96,6 +98,7 @@ class Session:
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""
         self.pipeline = opened.pipeline
+        self.tells_positions = needs_tables(opened.pipeline)
         self.quantised_type = quantised_type(namespace, opened.pipeline)
         self.jobs = OffloadDispatch(self.memory, path.staging, why_ended)
         self.agent_metrics = ""
@@ -129,10 +132,10 @@ class Session:
     # Operations
 
     def store(
-        self, keys: Keys, blocks: Blocks, *, persistent: bool = False
+        self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
     ) -> Operation[StoreResult]:
         """A STORE of ``blocks[i]`` under ``keys[i]``."""
-        listed = listed_blocks(blocks, self.namespace, self.quantised_type)
+        listed = listed_blocks(blocks, self.namespace, self.quantised_type).at(positions)
         return self._transfer(StoreOperation, keys, listed, "blocks", persistent=persistent)
 
     def retrieve(

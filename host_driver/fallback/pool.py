@@ -14,6 +14,7 @@ from host_driver.operations.buffers import (
     BlockList,
     Blocks,
     Keys,
+    Positions,
     key_array,
     listed_blocks,
     listed_buffers,
@@ -54,10 +55,12 @@ class HostPool:
     def __len__(self) -> int:
         return len(self._blocks)
 
-    def store(self, keys: Keys, blocks: Blocks, *, persistent: bool = False) -> StoreResult:
+    def store(
+        self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
+    ) -> StoreResult:
         """Copy blocks into the pool; none of them is persistent."""
         names, listed = _names(keys), listed_blocks(blocks, self._namespace, self.quantised_type)
-        require_one_each(len(names), listed, "blocks")
+        require_one_each(len(names), listed.at(positions), "blocks")
         self.require_reachable(listed)
         statuses = np.full(len(names), KeyStatus.NO_SPACE, np.uint8)
         room_bytes = self._capacity_bytes if self.takes_blocks else 0

@@ -23,9 +23,14 @@ from host_driver.fallback.clients import SyncFallbackDpu
 from host_driver.fallback.config import FallbackConfig
 from host_driver.fallback.memory import LastingMemory
 from host_driver.fallback.supervisor import Supervisor
-from host_driver.integrations.engine_pipeline import require_quantisable, require_same_quantiser
+from host_driver.integrations.engine_pipeline import (
+    quantiser_of,
+    require_quantisable,
+    require_same_quantiser,
+)
 from host_driver.sync import Begun, SyncDpu
 from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
+from kvlane.codecs.steps import needs_tables
 from kvlane.errors import (
     ConfigError,
     KvlaneError,
@@ -91,6 +96,11 @@ class AgentLink:
         self.pipeline = self._asked.config.pipeline
         """The steps that stored blocks pass, with those that the last agent has added."""
         require_quantisable(namespace, self.pipeline)
+        if needs_tables(self.pipeline) and self._asked.config.cache_layout is None:
+            raise ConfigError(
+                f"{quantiser_of(self.pipeline)} needs the blocks' layout, which only vLLM's "
+                f"connector and PromptCache tell; take int8, or remove it from pipeline"
+            )
         self.figures = LinkFigures()
         self._memories: list[Any] = []
         self._refusals: set[str] = set()
@@ -122,9 +132,10 @@ class AgentLink:
             return LinkCall(True, lambda: None)
         return LinkCall(begun.ended, partial(self._attempt, begun.result, None))
 
-    def store(self, keys: Sequence[bytes], blocks: Any) -> NDArray[np.bool_]:
+    def store(self, keys: Sequence[bytes], blocks: Any, positions: Any = None) -> NDArray[np.bool_]:
         """Store blocks, and mark those that the agent now has. Warn of blocks that are too long."""
-        if (result := self.call(lambda dpu: dpu.store(keys, blocks), None)) is None:
+        told = positions if self._asked.config.cache_layout else None
+        if (result := self.call(lambda dpu: dpu.store(keys, blocks, positions=told), None)) is None:
             return np.zeros(len(keys), np.bool_)
         if (result.statuses == KeyStatus.BAD_LENGTH).any() and _TOO_LONG not in self._refusals:
             self._refusals.add(_TOO_LONG)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -28,6 +29,8 @@ from host_driver.integrations.transformers_tensors import (
     one_prompt,
     tensors_of,
 )
+from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.steps import needs_tables
 from kvlane.control.conversations import ListedBlock, blocks_of, require_name, ttl_ms_of
 from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
 from kvlane.keys import block_chain, block_key, token_array
@@ -107,6 +110,9 @@ class PromptCache:
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
             raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")
         self._model, self._config = model, getattr(model, "config", model)
+        if needs_tables(config.pipeline):
+            layout = CacheLayout.of_model(self._config, block_tokens, "layer kv head token element")
+            config = replace(config, cache_layout=layout)
         self._device = getattr(model, "device", torch.device("cpu"))
         self._block_tokens = block_tokens
         self._root = engine_root(namespace, salt, config.pipeline)
@@ -296,7 +302,8 @@ class PromptCache:
                 part = keys[stored : stored + len(self._rows)]
                 for at, name in enumerate(self._form.full):
                     self._blocks[: len(part), at] = self._by_block(tensors[name], stored, len(part))
-                stored += (kept := unbroken(self.link.store(part, self._rows[: len(part)])))
+                starts = (stored + np.arange(len(part))) * self._block_tokens
+                stored += (kept := unbroken(self.link.store(part, self._rows[: len(part)], starts)))
                 if kept < len(part):
                     break
         return stored

@@ -16,7 +16,7 @@ from host_driver.regions._placement_kernels import address_of, list_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.keys import pack_keys
-from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
+from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES, MAX_TOKEN_POSITION
 from kvlane.namespace import Namespace
 
 
@@ -36,6 +36,8 @@ _KEYS_FORM = (np.dtype(np.uint8), (KEY_BYTES,))
 
 Blocks = Sequence[Any] | NDArray[Any]
 """Blocks: a list of buffers (bytes, arrays, CPU tensors), or one array with a row a block."""
+Positions = Sequence[int] | NDArray[Any] | None
+"""The position of each block's first token in its prompt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +48,28 @@ class BlockList:
     lengths: NDArray[np.int64]
     owners: Any
     """The objects that keep the memory alive and in place."""
+    tokens: NDArray[np.uint32] | None = None
+    """The position of each block's first token plus 1, where a STORE tells it."""
 
     def __len__(self) -> int:
         return len(self.addrs)
 
     def part(self, span: slice) -> BlockList:
         """Some of the blocks."""
-        return BlockList(self.addrs[span], self.lengths[span], self.owners)
+        tokens = None if self.tokens is None else self.tokens[span]
+        return BlockList(self.addrs[span], self.lengths[span], self.owners, tokens)
+
+    def at(self, positions: Any) -> BlockList:
+        """The same blocks with the position of each one's first token, unless that is None."""
+        if positions is None:
+            return self
+        told = np.asarray(positions if len(self) or np.size(positions) else np.zeros(0, int))
+        is_whole = told.shape == (len(self),) and told.dtype.kind in "iu"
+        if not (is_whole and ((told >= 0) & (told <= MAX_TOKEN_POSITION)).all()):
+            raise ConfigError(
+                f"positions is unusable; pass {len(self)} integers of 0 to {MAX_TOKEN_POSITION}"
+            )
+        return BlockList(self.addrs, self.lengths, self.owners, told.astype(np.uint32) + 1)
 
     def octets(self, index: int) -> NDArray[np.uint8]:
         """The bytes of one block, as an array that does not keep them alive."""

@@ -62,6 +62,7 @@ class Transfer(Operation[T]):
         super().__init__(request)
         self.placement = placement
         self._blocks = placement.blocks
+        self._tokens = _NO_SUMS if self._blocks.tokens is None else self._blocks.tokens
         self._rkeys = placement.rkeys
         self._staging = placement.staging
         self._checksums = checksums
@@ -104,7 +105,7 @@ class Transfer(Operation[T]):
     def _whole(self) -> Job:
         count = len(self.keys)
         addrs, lengths = self._blocks.addrs, self._blocks.lengths
-        moves = Moves(addrs, self._rkeys, lengths, self._sums(addrs, lengths))
+        moves = Moves(addrs, self._rkeys, lengths, self._sums(addrs, lengths), self._tokens)
         batch = JobKeys(self.keys, full_spans(count), self._results)
         job = self._opened(Job(self.opcode, batch, moves, self._flags, self._part_offset or 0))
         self._spans_of[job] = slice(0, count)
@@ -128,7 +129,7 @@ class Transfer(Operation[T]):
         elif room:
             return None
         batch = JobKeys(self.keys[span], full_spans(len(addrs)), self._results[span])
-        moves = Moves(addrs, rkeys, lengths, self._sums(addrs, lengths))
+        moves = Moves(addrs, rkeys, lengths, self._sums(addrs, lengths), self._tokens[span])
         job = self._opened(Job(self.opcode, batch, moves, self._flags, self._part_offset or 0))
         job.staged_addr = staged_addr
         self._spans_of[job] = span

@@ -170,7 +170,7 @@ DESCRIPTOR = np.dtype(
         ("rkey", "<u4"),
         ("length", "<u4"),
         ("checksum", "<u4"),
-        ("reserved", "<u4"),
+        ("reserved", "<u4"),  # for a STORE, the position of the block's first token plus 1, or 0
     ]
 )
 """The host's buffer for one block: STORE reads from it, RETRIEVE writes to it."""

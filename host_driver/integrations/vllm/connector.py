@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -27,6 +27,7 @@ from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
+from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
@@ -38,6 +39,8 @@ from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.worker import WorkerSide
+from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.steps import needs_tables
 from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
@@ -61,6 +64,8 @@ class RankMetadata(KVConnectorHandshakeMetadata):
     """The root key of each part in which the rank stores a block."""
     block_bytes: list[int]
     """The bytes of a block of each group."""
+    layout: CacheLayout | None = None
+    """Only a calibrated step needs it."""
 
 
 @dataclass
@@ -138,8 +143,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
         roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
-        self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches])
-        self._worker = WorkerSide(self._connect(namespace), caches, roots, self._settings)
+        layout = None
+        if needs_tables(self._settings.driver.pipeline):
+            require_codable(engine, self._groups, self._settings)
+            layout = layout_of(engine, config, kv_caches, caches[0], rank)
+        self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches], layout)
+        self._worker = WorkerSide(self._connect(namespace, layout), caches, roots, self._settings)
 
     def get_handshake_metadata(self) -> RankMetadata | None:
         """Describe this rank's blocks to the scheduler."""
@@ -195,7 +204,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             seen_by = rank.namespace if settings.driver.tls_directory else ranks[0].namespace
             part_bytes = [nbytes // len(rank.roots) for nbytes in rank.block_bytes]
             roots.setdefault(seen_by, {}).update(dict.fromkeys(rank.roots, part_bytes))
-        links = [(self._connect(name), its) for name, its in roots.items()]
+        links = [(self._connect(name, ranks[0].layout), its) for name, its in roots.items()]
         parts = StoredParts([(link, list(its)) for link, its in links])
         if manager.block_pool.enable_kv_cache_events:
             self._announcer = Announcer(parts, self._groups, manager)
@@ -316,13 +325,13 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
                 half.close()
         self._scheduler = self._worker = None
 
-    def _connect(self, namespace: Namespace) -> AgentLink:
+    def _connect(self, namespace: Namespace, layout: CacheLayout | None) -> AgentLink:
         settings = self._settings
         return AgentLink(
             settings.target,
             of_tenant(settings.tenant, namespace),
             salt=self._salt,
-            config=settings.driver,
+            config=replace(settings.driver, cache_layout=layout),
             deadline_ms=settings.exchange_ms,
         )
 

@@ -69,10 +69,10 @@ class Copier:
         result = self.link.call(lambda dpu: dpu.retrieve(keys, rows.reshape(len(keys), -1)), None)
         return 0 if result is None else unbroken(result.ok) // len(self.roots)
 
-    def store(self, names: list[bytes], rows: NDArray[np.uint8]) -> int:
+    def store(self, names: list[bytes], rows: NDArray[np.uint8], positions: list[int]) -> int:
         """Store ``rows``, and count the blocks that the agent now has."""
         keys = self.keys(names)
-        kept = self.link.store(keys, rows.reshape(len(keys), -1))
+        kept = self.link.store(keys, rows.reshape(len(keys), -1), positions)
         return int(kept.reshape(len(names), -1).all(axis=1).sum())
 
     def count_loads(self, loads: int, loaded: int, missing: int, nbytes: int, begun: float) -> None:

@@ -17,6 +17,8 @@ class BlockRun:
     group: int = 0
     ticket: int = 0
     """The number by which each worker reports the end of a save."""
+    positions: list[int] = field(default_factory=list)
+    """For a save, the position of each block's first token."""
 
 
 @dataclass(slots=True)

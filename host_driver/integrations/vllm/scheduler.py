@@ -308,14 +308,15 @@ class SchedulerSide:
                 tracked.states.add(tokens)
 
     def _save(self, tracked: _Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
-        pairs = zip(self._names(tracked, group, blocks), ids, strict=True)
-        if kept := {name: block_id for name, block_id in pairs if block_id != _NULL_BLOCK}:
-            names, block_ids = list(kept), list(kept.values())
+        size = self._groups.each[group].block_tokens
+        listed = zip(self._names(tracked, group, blocks), ids, blocks, strict=True)
+        if kept := [(name, at, n * size) for name, at, n in listed if at != _NULL_BLOCK]:
+            names, block_ids, starts = map(list, zip(*kept, strict=True))
             ticket = self.held.hold(block_ids)
             self._saving[ticket] = tracked, group, blocks
             tracked.saves += 1
             request_id = tracked.request.request_id
-            self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket))
+            self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket, starts))
 
     def _announce(self, tracked: _Tracked, group: int, blocks: range) -> None:
         is_current = tracked.suffix.endswith(self._epoch)

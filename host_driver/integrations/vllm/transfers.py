@@ -114,7 +114,7 @@ class Saver:
                 if not copier.link.is_up or copier.clock_s() > due:
                     break
                 cache.gather(run.block_ids[part], rows)
-                stored += copier.store(run.names[part], rows)
+                stored += copier.store(run.names[part], rows, run.positions[part])
         finally:
             copier.figures.add(
                 saves=1,

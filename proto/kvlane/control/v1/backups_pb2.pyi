@@ -30,7 +30,7 @@ class BackupSummary(_message.Message):
     def __init__(self, host: _Optional[str] = ..., blocks: _Optional[int] = ..., persistent_blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., conversations: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., unreadable_blocks: _Optional[int] = ..., contents_sha256: _Optional[bytes] = ..., log_id: _Optional[bytes] = ...) -> None: ...
 
 class BackupContents(_message.Message):
-    __slots__ = ("pack_bytes", "packs", "entries", "conversations", "nodes", "learnt", "key_ids", "tenants", "has_policy")
+    __slots__ = ("pack_bytes", "packs", "entries", "conversations", "nodes", "learnt", "key_ids", "tenants", "has_policy", "tables")
     class LearntEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,13 @@ class BackupContents(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class TablesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     PACK_BYTES_FIELD_NUMBER: _ClassVar[int]
     PACKS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +68,7 @@ class BackupContents(_message.Message):
     KEY_IDS_FIELD_NUMBER: _ClassVar[int]
     TENANTS_FIELD_NUMBER: _ClassVar[int]
     HAS_POLICY_FIELD_NUMBER: _ClassVar[int]
+    TABLES_FIELD_NUMBER: _ClassVar[int]
     pack_bytes: _containers.RepeatedScalarFieldContainer[int]
     packs: _containers.RepeatedScalarFieldContainer[bytes]
     entries: bytes
@@ -70,7 +78,8 @@ class BackupContents(_message.Message):
     key_ids: _containers.ScalarMap[str, bytes]
     tenants: _containers.ScalarMap[str, str]
     has_policy: bool
-    def __init__(self, pack_bytes: _Optional[_Iterable[int]] = ..., packs: _Optional[_Iterable[bytes]] = ..., entries: _Optional[bytes] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[BackupNode, _Mapping]]] = ..., learnt: _Optional[_Mapping[str, bytes]] = ..., key_ids: _Optional[_Mapping[str, bytes]] = ..., tenants: _Optional[_Mapping[str, str]] = ..., has_policy: bool = ...) -> None: ...
+    tables: _containers.ScalarMap[str, int]
+    def __init__(self, pack_bytes: _Optional[_Iterable[int]] = ..., packs: _Optional[_Iterable[bytes]] = ..., entries: _Optional[bytes] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[BackupNode, _Mapping]]] = ..., learnt: _Optional[_Mapping[str, bytes]] = ..., key_ids: _Optional[_Mapping[str, bytes]] = ..., tenants: _Optional[_Mapping[str, str]] = ..., has_policy: bool = ..., tables: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class BackupNode(_message.Message):
     __slots__ = ("id", "parent", "stored_key", "stored_length", "key", "start", "size", "length", "tokens")

@@ -153,7 +153,7 @@ class OffloadOperation(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., undo: bool = ..., max_buffer_bytes: _Optional[int] = ..., key_bytes: _Optional[int] = ..., tag_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class")
+    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout")
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -162,6 +162,7 @@ class OpenSessionRequest(_message.Message):
     QUEUE_DEPTH_FIELD_NUMBER: _ClassVar[int]
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     SERVICE_CLASS_FIELD_NUMBER: _ClassVar[int]
+    CACHE_LAYOUT_FIELD_NUMBER: _ClassVar[int]
     client_version: Version
     client_name: str
     namespace: Namespace
@@ -170,7 +171,18 @@ class OpenSessionRequest(_message.Message):
     queue_depth: int
     pipeline: str
     service_class: str
-    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ...) -> None: ...
+    cache_layout: CacheLayout
+    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ...) -> None: ...
+
+class CacheLayout(_message.Message):
+    __slots__ = ("model", "rotation", "numbers")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    ROTATION_FIELD_NUMBER: _ClassVar[int]
+    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    rotation: str
+    numbers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, model: _Optional[str] = ..., rotation: _Optional[str] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id")
