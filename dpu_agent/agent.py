@@ -46,6 +46,7 @@ from dpu_agent.tenant_names import UnmatchedEntries
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
@@ -155,12 +156,13 @@ class Agent:
         queue_depth: int,
         pipeline: str = "",
         applicant: Applicant | None = None,
+        layout: CacheLayout | None = None,
     ) -> OpenedSession:
         """Attach and connect; see ``AgentCore.open_session``."""
         applicant = applicant or Applicant(ANONYMOUS, namespace.name)
         self.guard.terms_of(applicant)  # a stranger must learn nothing of the tenant's pipeline
         steps = await asyncio.to_thread(
-            self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes
+            self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
         )
         terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
         self._require_descriptors()
@@ -200,6 +202,10 @@ class Agent:
             depth,
         )
         return OpenedSession(session_id, local, depth, steps.text)
+
+    def is_draining(self) -> bool:
+        """Return whether new sessions are refused."""
+        return self._table.draining
 
     def has_session(self, session_id: int) -> bool:
         """Return whether a session is open. Any thread may ask."""
@@ -340,7 +346,7 @@ class Agent:
 
     def _offload_counts(self) -> Counter[str]:
         copies = (Counter(dict(lane.offload.counts)) for lane in self._lanes if lane.offload)
-        return sum(copies, Counter())
+        return sum(copies, Counter(dict(self._offload.counts)))
 
     def _namespace_stats(self, words: Any) -> list[NamespaceStats]:
         stats = []

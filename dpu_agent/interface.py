@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.namespace import Namespace
 from kvlane.verbs.protocols import QpEndpoint
 
@@ -154,6 +155,7 @@ class AgentCore(Protocol):
         queue_depth: int,
         pipeline: str = "",
         applicant: Applicant | None = None,
+        layout: CacheLayout | None = None,
     ) -> OpenedSession:
         """Open a session, or raise one of the errors of ``SessionTable.attach``."""
 

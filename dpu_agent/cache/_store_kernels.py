@@ -184,11 +184,33 @@ def trim(arrays: StoreArrays, slot: int, length: int) -> bool:
     row = arrays.table[slot]
     if slot_table.state_of(arrays.table, slot) != _WRITING or not 0 < length <= row["length"]:
         return False
+    _resize(arrays, slot, length, base.TRIMMED)
+    return True
+
+
+@kernel
+def shorten(arrays: StoreArrays, slot: int, former: int, length: int, checksum: int) -> bool:
+    """Give a published block with one pin and the checksum ``former`` less room. Its offset may
+    change, and the caller writes its new bytes before it frees the lock."""
+    row, book = arrays.table[slot], arrays.ledger[0]
+    is_alone = slot_table.pins_of(arrays.table, slot) == 1
+    if slot_table.state_of(arrays.table, slot) != slot_table.SlotState.PUBLISHED.value:
+        return False
+    if not is_alone or np.int64(row["checksum"]) != former or not 0 < length <= row["length"]:
+        return False
+    slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
+    book["bytes"] += length - np.int64(row["length"])
+    row["checksum"] = checksum
+    _resize(arrays, slot, length, base.SHORTENED)
+    return True
+
+
+@kernel
+def _resize(arrays: StoreArrays, slot: int, length: int, event: int) -> None:
     tally(arrays.ledger[0], arrays.by_key.keys, slot, -rooms.room_in(arrays, slot))
     rooms.vacate(arrays, slot)
     rooms.occupy(arrays, slot, length)  # behind the block that was trimmed before, as a rule
-    tell_move(arrays, slot, base.TRIMMED)
-    return True
+    tell_move(arrays, slot, event)
 
 
 @kernel

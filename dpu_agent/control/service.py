@@ -22,6 +22,7 @@ from dpu_agent.control.stats_message import stats_message
 from dpu_agent.interface import AgentCore, Applicant, SessionNews
 from dpu_agent.security.guard import Guard
 from kvlane import limits
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.control import convert
 from kvlane.control.status import status_of
@@ -119,11 +120,17 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
     def _optional_arguments(
         self, request: control_pb2.OpenSessionRequest, context: Context
     ) -> list[Any]:
-        """The pipeline and the applicant, which a core without a guard need not take."""
-        if self._guard is None:
-            return [request.pipeline] if request.pipeline else []
+        """The pipeline, the applicant and the layout, as far as they are given."""
         wishes = request.namespace.name, request.service_class, bool(request.endpoint.psp)
-        return [request.pipeline, Applicant(identity_of(context), *wishes)]
+        given: list[Any] = [request.pipeline, None, None]
+        if self._guard is not None:
+            given[1] = Applicant(identity_of(context), *wishes)
+        if request.HasField("cache_layout"):
+            told = request.cache_layout
+            given[2] = CacheLayout.of_numbers(list(told.numbers), told.model, told.rotation)
+        while given and not given[-1]:
+            given.pop()
+        return given
 
     async def WatchSession(
         self, request: control_pb2.WatchSessionRequest, context: Context

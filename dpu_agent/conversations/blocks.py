@@ -12,8 +12,10 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import describe, hold, unpin_held
 from dpu_agent.cache.index import key_words
+from dpu_agent.conversations.tree import StoredBlock
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
+from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import plain_length
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.slots import SlotBytes
@@ -23,7 +25,7 @@ from dpu_agent.tiers.eviction import reserve_blocks, rooms_in
 from dpu_agent.tiers.lower_tier import fitting_count, key_rows
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.errors import CodecError, StorageError
+from kvlane.errors import CodecError, MissingTablesError, StorageError
 
 Bytes = NDArray[np.uint8]
 _KEPT_AT_ONCE, _ROOM_TRIES = 256, 4
@@ -99,10 +101,10 @@ class ConversationBlocks(TierAccess):
             raise StorageError("the tiers do not answer; see the agent's log") from None
 
     async def join(
-        self, key: bytes, length: int, sources: KeyArray, pipeline: Pipeline, owner: int
+        self, joined: StoredBlock, sources: KeyArray, pipeline: Pipeline, owner: int
     ) -> None:
-        """Store the first ``length`` bytes of some blocks as one, unless one of them is missing."""
-        keys = key_rows([key])
+        """Store the first bytes of some blocks as one, unless one of them is missing."""
+        keys = key_rows([joined.stored_key])
         if self.is_readable(keys)[0] or not self.is_readable(sources).all():
             return
         pieces: dict[int, Bytes] = {}
@@ -118,10 +120,10 @@ class ConversationBlocks(TierAccess):
         if len(pieces) < len(sources):
             return
         stored = [(sources[row].tobytes(), pieces[row]) for row in range(len(sources))]
-        if pipeline.text or length > _ON_THE_LOOP_BYTES:
-            block = await asyncio.to_thread(_joined, key, length, stored, pipeline)
+        if pipeline.text or joined.length > _ON_THE_LOOP_BYTES:
+            block = await asyncio.to_thread(_joined, joined, stored, pipeline)
         else:
-            block = _joined(key, length, stored, pipeline)
+            block = _joined(joined, stored, pipeline)
         if block is not None:
             await self._store(keys, block, owner)
 
@@ -141,22 +143,23 @@ class ConversationBlocks(TierAccess):
 
 
 def _joined(
-    key: bytes, length: int, sources: Sequence[tuple[bytes, Bytes]], pipeline: Pipeline
+    joined: StoredBlock, sources: Sequence[tuple[bytes, Bytes]], pipeline: Pipeline
 ) -> Bytes | None:
     """Return the block as the tiers are to have it; None if the sources are unreadable or short."""
-    block, end = np.empty(length, np.uint8), 0
+    block, end, passes = np.empty(length := joined.length, np.uint8), 0, 0
     try:
         for source, stored in sources:
             plain = stored
             if end < length and stored[:MARK_BYTES].tobytes() == mark_of(source):
                 plain = np.empty(plain_length(stored), np.uint8)
-                pipeline.decode(source, stored, plain)
+                passes = max(passes, pipeline.undo(source, stored, plain)[0].passes)
             taken = plain[: length - end]
             block[end : end + len(taken)] = taken
             end += len(taken)
         if end < length or not pipeline.text:
             return block if end == length else None
         frame = np.empty(pipeline.bound(length), np.uint8)
-        return frame[: pipeline.encode(key, block, frame)]
-    except CodecError:
+        past = BlockPast(joined.start, passes)
+        return frame[: pipeline.encode(joined.stored_key, block, frame, past)]
+    except (CodecError, MissingTablesError):
         return None

@@ -37,6 +37,7 @@ from dpu_agent.conversations.mirrors import MirroredCatalogue
 from dpu_agent.conversations.tree import StoredBlock
 from dpu_agent.metrics.conversation_catalogue import FIGURES
 from dpu_agent.open_tiers import OpenedTiers
+from dpu_agent.tenant_names import names_of
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
@@ -95,6 +96,8 @@ class Keeper:
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._thread = ThreadPoolExecutor(1, "kvlane-conversations")
         self._failure = ""
+        self.on_outside: dict[str, Callable[[KeyArray], None]] = {}
+        """By a tenant's name, the function that is told of its blocks outside a window."""
         self.is_used = catalogue.has_file
         """Until a conversation may exist, collection wakes no thread."""
 
@@ -200,12 +203,21 @@ class Keeper:
             self.ledger.counts["stale_commits_total"] += 1
             await self.run(self.ledger.drafts.end, draft)
             raise
-        if record.facts.terms.window_tokens and len(self.blocks.stores) > 1:
-            ends, middle = split_by_window(await self._newest(conversation), record.facts.terms)
+        if record.facts.terms.window_tokens:
+            await self._follow_window(record.facts)
+        return messages.WriteConversationResponse(conversation=self.shown(record))
+
+    async def _follow_window(self, facts: Conversation) -> None:
+        told = [self.on_outside[e] for e in names_of(facts.namespace) if e in self.on_outside][:1]
+        if not (told or len(self.blocks.stores) > 1):
+            return
+        ends, middle = split_by_window(await self._newest(facts.id), facts.terms)
+        if len(self.blocks.stores) > 1:
             await self.blocks.keep(keys_of(middle if not self.blocks.has_files else []))
             self.blocks.demote(keys_of(middle))
             await self.blocks.prefetch(keys_of(ends))
-        return messages.WriteConversationResponse(conversation=self.shown(record))
+        for tell in told:
+            tell(keys_of(middle))
 
     def _claim(
         self, caller: SessionCaller, conversation: bytes, request: messages.WriteConversationRequest
@@ -230,9 +242,7 @@ class Keeper:
     ) -> None:
         sources = key_rows(names := caller.stored_keys(join.sources))
         await self.members.fetch(sources[~self.blocks.is_readable(sources)], caller.namespace)
-        await self.blocks.join(
-            block.stored_key, block.length, sources, caller.pipeline, caller.owner
-        )
+        await self.blocks.join(block, sources, caller.pipeline, caller.owner)
         if join.deletes_last:
             await self.run(self.collection.free, names[-1:])
 

@@ -1,7 +1,7 @@
 """A checkpoint of a running agent, and its way into a target.
 
 The blocks are sent twice over. The first pass takes long, and the agent changes meanwhile. The
-second sends only those changes, while no conversation's block is collected, and makes the backup.
+second sends only those changes, while no block is collected or recoded, and makes the backup.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import json
 import socket
 import sqlite3
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import asdict, dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import asdict, dataclass, field
 from typing import Any, TypeVar
 
 import numpy as np
@@ -24,6 +24,7 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import AgentConfig, TenantConfig
 from dpu_agent.conversations.catalogue import OWN
 from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.durability.kept_tables import send_tables
 from dpu_agent.durability.manifests import ENTRY, Backup, Entries, keys_in
 from dpu_agent.durability.packs import Bytes, Packer, PackWorkers, are_right
 from dpu_agent.durability.repository import BACKUPS, Repository
@@ -45,7 +46,7 @@ from kvlane.limits import KEY_BYTES
 
 T = TypeVar("T")
 _PINNED_AT_ONCE = 16
-_NODE_FIELDS = [field.name for field in BackupNode.DESCRIPTOR.fields]
+_NODE_FIELDS = [each.name for each in BackupNode.DESCRIPTOR.fields]
 _HOST_CHARS = 128
 
 
@@ -60,6 +61,8 @@ class AgentParts:
     sources: Sources
     config: Callable[[], AgentConfig]
     loop: asyncio.AbstractEventLoop
+    rewriting: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Is held while a block's bytes change, and by a checkpoint while none may."""
 
     @property
     def files(self) -> NvmeTier | None:
@@ -185,6 +188,7 @@ def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskO
             name, entries = repository.next_id(), _wanted(parts, reader, db)
             packer.send(entries, reader.fill)
             contents = _contents(parts, db)
+        contents.tables.update(send_tables(repository, parts.offload.tables))
         entries = packer.placed(entries)[0]
         figures = {
             "blocks": len(entries),
@@ -200,6 +204,9 @@ def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskO
         renew(True)
         repository.target.put(BACKUPS, name, manifest := backup.emit())
     outcome = TaskOutcome(backup=name, figures=figures | {"manifest_bytes": len(manifest)})
+    if unsent := [e.hex() for e in parts.offload.tables.ids() if e.hex() not in contents.tables]:
+        outcome.is_flawed = True
+        outcome.notes.append(f"The tables {unsent[0]} are damaged and left out; copy them again.")
     if reader.unreadable:
         outcome.is_flawed = True
         outcome.notes.append(
@@ -211,11 +218,12 @@ def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskO
 @contextmanager
 def _spared(parts: AgentParts) -> Iterator[None]:
     collection = parts.keeper.collection
-    parts.in_ledger(collection.spare)
-    try:
+    with ExitStack() as undo:
+        parts.on_loop(parts.rewriting.acquire())
+        undo.callback(parts.loop.call_soon_threadsafe, parts.rewriting.release)
+        parts.in_ledger(collection.spare)
+        undo.callback(parts.in_ledger, collection.free_spared)
         yield
-    finally:
-        parts.in_ledger(collection.free_spared)
 
 
 def _wanted(parts: AgentParts, reader: TierReader, db: sqlite3.Connection | None) -> Entries:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.conversations.blocks import ConversationBlocks
 from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array, tenant_settings
+from dpu_agent.durability.kept_tables import restore_tables
 from dpu_agent.durability.manifests import Backup, Entries, keys_in
 from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack, rooms_of
 from dpu_agent.durability.repository import Repository
@@ -98,6 +99,7 @@ def restore(
     is_needed = _are_persistent(entries) | _are_among(entries, held)
     chosen = entries[_fitting(parts, entries, is_needed, is_listed)]
     _adopt_key_ids(parts, backup.contents, tenant)
+    lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
     blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
     is_present = blocks.is_readable(key_array(chosen))
@@ -108,6 +110,8 @@ def restore(
         parts.on_loop(chats.add(record))
         advance(0, 0)
     parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
+    if lost_tables:
+        raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
     if damaged:
         raise StorageFormatError(
             f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "

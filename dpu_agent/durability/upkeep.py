@@ -9,6 +9,7 @@ from hashlib import sha256
 
 import numpy as np
 
+from dpu_agent.durability.kept_tables import sweep_tables, verify_tables
 from dpu_agent.durability.manifests import ENTRY, Entries
 from dpu_agent.durability.packs import (
     Bytes,
@@ -67,6 +68,7 @@ def verify(repository: Repository, asked: str, is_quick: bool, advance: Advance)
             f"backup {name} has {len(bad)} of {len(packs)} packs missing, cut or damaged, as "
             f"{PACKS}/{min(bad)}; run `kvlane backup create`, which sends their blocks again"
         )
+    verify_tables(repository, backup.contents.tables, is_quick=is_quick)
     notes = []
     try:
         for pack in () if is_quick else marked.keys() & packs.keys():
@@ -98,6 +100,7 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
             target.delete(BACKUPS, each)
         if used is not None:
             _sweep(repository, kept, used, renew)
+            sweep_tables(repository, kept)
 
             def told(done: int, total: int) -> None:
                 renew(False)

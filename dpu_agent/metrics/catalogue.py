@@ -32,6 +32,9 @@ OFFLOAD_FIGURES = {
     "plain_bytes": "bytes of those blocks before the pipeline",
     "encoded_bytes": "bytes of those blocks after the pipeline",
     "decoded_blocks": "blocks that were decoded for a RETRIEVE",
+    "recoded_blocks": "cold blocks that have changed to a stronger step",
+    "recoded_saved_bytes": "bytes that this has saved",
+    "recoding_us": "microseconds of processor time that recoding has taken",
     "unreadable_blocks": "blocks that were deleted because of damage, or after keys destroy",
 }
 

@@ -34,6 +34,9 @@ class OffloadConfig:
         "", "module:function that returns a key service, in place of master_key_file."
     )
     key_directory: str = setting("", "Directory for the tenants' wrapped data keys.")
+    tables_directory: str = setting(
+        "", "Directory with the files of `kvlane codec calibrate`, for the steps fast and strong."
+    )
 
     def entry(self, name: str) -> str:
         """Return the steps under a name of ``pipelines``, which has a text or a list of them."""

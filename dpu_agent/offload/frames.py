@@ -15,10 +15,12 @@ from numpy.typing import NDArray
 from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
 from kvlane.codecs.steps import (
     ALGORITHMS,
+    CALIBRATED,
     DTYPES,
     KIND_OF,
     KINDS,
     NONCE_BYTES,
+    QUANTISE,
     TAG_BYTES,
 )
 from kvlane.errors import CodecError, StorageFormatError
@@ -35,7 +37,8 @@ NONCE_AT = HEADER.size + KEY_ID_BYTES + SALT_BYTES
 BODY_AT = NONCE_AT + NONCE_BYTES
 """The length of an encrypted frame's header."""
 _DIGEST_BYTES = {"": 0, "crc32c": 4, "sha256": 32}
-_NAMES = ("", *ALGORITHMS)
+_NAMES = dict(enumerate(("", *ALGORITHMS))) | dict(enumerate(CALIBRATED, 128))
+_NUMBERS = {name: number for number, name in _NAMES.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +51,12 @@ class Recipe:
     checksum: str = ""
     dtype: str = DTYPES[0]
     group: int = 0
+    """The elements that share a scale, or the quality of a calibrated step."""
+
+    @property
+    def is_calibrated(self) -> bool:
+        """Whether the lossy step needs tables."""
+        return self.quantise in CALIBRATED
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -71,16 +80,16 @@ class Recipe:
 
     def pack(self) -> bytes:
         """Return the form that a header holds."""
-        numbers = bytes(map(_NAMES.index, self.names))
+        numbers = bytes(map(_NUMBERS.__getitem__, self.names))
         return _RECIPE.pack(VERSION, numbers, DTYPES.index(self.dtype), self.group)
 
     @classmethod
     def unpack(cls, packed: bytes) -> Recipe:
         """Read a recipe. A newer one raises ``StorageFormatError``, so that its block is kept."""
         version, numbers, dtype, group = _RECIPE.unpack(packed)
-        if version > VERSION or max(numbers) >= len(_NAMES) or dtype >= len(DTYPES):
+        if version > VERSION or not _NAMES.keys() >= {*numbers} or dtype >= len(DTYPES):
             raise StorageFormatError("a block is of a newer release; upgrade this agent")
-        kinds = {KIND_OF[_NAMES[number]]: _NAMES[number] for number in numbers if number}
+        kinds = {KIND_OF.get(_NAMES[each], QUANTISE): _NAMES[each] for each in numbers if each}
         quantise, compress, encrypt, checksum = (kinds.get(kind, "") for kind in KINDS)
         recipe = cls(quantise, compress, encrypt, checksum, DTYPES[dtype], group)
         if recipe.pack() != packed:
@@ -106,6 +115,13 @@ def read_header(frame: Bytes) -> tuple[bytes, int, bytes]:
 def plain_length(frame: Bytes) -> int:
     """Return the length of the decoded block. The frame's first bytes are enough."""
     return read_header(frame)[1]
+
+
+def recipe_of(key: bytes, block: Bytes) -> Recipe | None:
+    """Return the steps that a block has passed; None if it is no frame."""
+    if block[:MARK_BYTES].tobytes() != mark_of(key):
+        return None
+    return Recipe.unpack(read_header(block)[2])
 
 
 def data_key_id(key: bytes, head: Bytes) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.offload.config import OffloadConfig
@@ -15,6 +15,7 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.work import Means
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
 from kvlane.namespace import Namespace
@@ -25,9 +26,18 @@ _PAGE_BYTES = 4096
 class Offload:
     """The profile and the pipelines. Bad files raise ``ConfigError`` here, at the agent's start."""
 
-    def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
+    def __init__(
+        self,
+        config: OffloadConfig,
+        nvme_directories: str = "",
+        cold_steps: Mapping[str, str] | None = None,
+    ) -> None:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
-        self._pipelines = Pipelines(config, nvme_directories)
+        self._pipelines = pipelines = Pipelines(config, nvme_directories, cold_steps)
+        self.tables, self.recoded = pipelines.tables, pipelines.recoded
+        self.cold_steps, self.on_use = pipelines.cold_steps, pipelines.on_use
+        self.counts: Counter[str] = Counter()
+        """The figures of recoding, which belongs to no lane."""
         self.key_directory = self._pipelines.key_directory
         self.needed_keys = self._pipelines.needed_keys
         self.causes = self._pipelines.causes
@@ -51,9 +61,12 @@ class Offload:
         lane_number = next(self._lane_numbers)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)
 
-    def pipeline_for(self, namespace: Namespace, asked: str, most_bytes: int) -> Pipeline:
+    def pipeline_for(
+        self, namespace: Namespace, asked: str, most_bytes: int, layout: CacheLayout | None = None
+    ) -> Pipeline:
         """Return a session's pipeline; raise ``ConfigError`` if its blocks are too long."""
-        pipeline, nbytes = self._pipelines.for_session(namespace, asked), namespace.block_bytes
+        pipeline = self._pipelines.for_session(namespace, asked, layout)
+        nbytes = namespace.block_bytes
         needed = pipeline.bound(nbytes) if nbytes and pipeline.text else nbytes
         if needed > most_bytes:
             after = f" ({needed} after {pipeline.text})" if pipeline.text else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -12,14 +13,36 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dpu_agent.data.frame_mark import mark_of
+from dpu_agent.offload.calibrated import HEAD_BYTES, BlockPast, Calibration, decode_body
 from dpu_agent.offload.config import OffloadConfig
-from dpu_agent.offload.frames import HEADER, Bytes, Recipe, damaged, read_header
+from dpu_agent.offload.frames import (
+    HEADER,
+    Bytes,
+    Recipe,
+    damaged,
+    data_key_id,
+    plain_length,
+    read_header,
+    recipe_of,
+)
 from dpu_agent.offload.needed_keys import NeededKeys
+from dpu_agent.offload.tables_directory import TablesDirectory
 from dpu_agent.tenant_names import names_of
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up
-from kvlane.codecs.steps import ENCRYPT, QUANTISE, TAG_BYTES, Step, parse_pipeline
+from kvlane.codecs.steps import (
+    ENCRYPT,
+    QUANTISE,
+    TAG_BYTES,
+    Step,
+    calibrated_step,
+    nominal_bits,
+    parse_pipeline,
+    step_text,
+)
 from kvlane.errors import CodecError, ConfigError, OutputTooSmallError, StorageError
+from kvlane.limits import MAX_LOSSY_PASSES
 from kvlane.namespace import Namespace
 
 if TYPE_CHECKING:
@@ -29,6 +52,7 @@ _STRENGTH = {"aes-256-gcm": 1, "sha256": 1}
 _DEFAULT_GROUP = 128
 _REFUSAL_SHOWN_S = 300.0
 _NO_KEYS = "this agent has no keys; set its offload.key_directory and offload.master_key_file"
+_UNKNOWN, _NO_TABLES = BlockPast(), TablesDirectory()
 _log = logging.getLogger(__name__)
 
 
@@ -55,6 +79,8 @@ class _ReadySteps:
 
     def __init__(self, recipe: Recipe, *, undo: bool) -> None:
         quantise, compress, self.encrypt, checksum = recipe.names
+        self.calibrated = recipe if recipe.is_calibrated else None
+        quantise = "" if self.calibrated else quantise
         self.quantise = (
             (Step(quantise, undo, dtype=recipe.dtype, group=recipe.group),) if quantise else ()
         )
@@ -67,14 +93,16 @@ class _ReadySteps:
             warm_up(steps)
 
     def quantised_bytes(self, nbytes: int) -> int:
-        """Return a block's size before compression."""
+        """Return a block's greatest size before compression."""
+        if self.calibrated:
+            return HEAD_BYTES + nbytes
         return (output_bound(self._sizing, nbytes) or 0) if self._sizing else nbytes
 
 
 @lru_cache(maxsize=256)
 def _undoing(packed: bytes) -> _ReadySteps:
     recipe = Recipe.unpack(packed)
-    if recipe.quantise:
+    if recipe.quantise and not recipe.is_calibrated:
         try:
             Step(recipe.quantise, group=recipe.group)
         except ConfigError:
@@ -85,9 +113,20 @@ def _undoing(packed: bytes) -> _ReadySteps:
 class Pipeline:
     """One session's steps and its tenant's keys. Any thread may call it."""
 
-    def __init__(self, recipe: Recipe, cipher: TenantCipher | None) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        cipher: TenantCipher | None,
+        tables: TablesDirectory | None = None,
+        calibration: Calibration | None = None,
+    ) -> None:
+        """A calibrated step encodes with ``calibration``; decoding finds its own in ``tables``."""
         self.algorithms = tuple(filter(None, recipe.names))
-        self.text = ",".join(self.algorithms)
+        first = [step_text(recipe.quantise, recipe.group)] if recipe.is_calibrated else []
+        self.text = ",".join([*first, *self.algorithms[len(first) :]])
+        self._tables, self._calibration = tables or _NO_TABLES, calibration
+        self.note_use: Callable[[bytes], None] = lambda _key: None
+        """Is told the key of each block that a calibrated step encodes or decodes."""
         self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
@@ -106,12 +145,17 @@ class Pipeline:
         per_mib = self.bound(2 << 20) - self.bound(1 << 20)
         return self.bound(0) + _ROUNDING_BYTES, per_mib + _ROUNDING_BYTES * (per_mib != 1 << 20)
 
-    def encode(self, key: bytes, block: Bytes, out: Bytes) -> int:
+    def encode(self, key: bytes, block: Bytes, out: Bytes, past: BlockPast = _UNKNOWN) -> int:
         """Write a block's frame and return its length; raise ``CodecError`` if it cannot fit."""
         steps, start = self._steps, self._steps.header_bytes
         room = len(out) - steps.added_bytes
         place = out[start : start + max(room, 0)]
-        body, packed, is_placed = self._shrink(block, place)
+        body = block
+        if steps.calibrated and self._calibration:
+            body = _intermediates.take(_QUANTISED, steps.quantised_bytes(len(block)))
+            body = body[: self._calibration.encode(steps.calibrated, block, past, body)]
+            self.note_use(key)
+        body, packed, is_placed = self._shrink(body, place)
         if len(body) > room:
             raise OutputTooSmallError(
                 f"a frame of {len(body) + steps.added_bytes} bytes does not fit into {len(out)}; "
@@ -152,6 +196,11 @@ class Pipeline:
 
         ``CodecError`` means that the frame is unreadable for good. Other errors may pass.
         """
+        self.undo(key, frame, out)
+        return plain_length(frame)
+
+    def undo(self, key: bytes, frame: Bytes, out: Bytes) -> tuple[BlockPast, Calibration | None]:
+        """Do as ``decode``, and tell how a calibrated step has coded the block."""
         mark, length, packed = read_header(frame)
         steps = _undoing(packed)
         if mark != mark_of(key) or len(frame) < steps.added_bytes:
@@ -161,18 +210,21 @@ class Pipeline:
         if steps.checksum:
             frame = _without_checksum(steps, frame)
         out = target = out[:length]
-        if steps.quantise:
+        if steps.quantise or steps.calibrated:
             target = _intermediates.take(_QUANTISED, steps.quantised_bytes(length))
         body = self._body(steps, key, frame, target)
         if steps.compress:
             body = target[: run_steps(steps.compress, body, target)]
+        if steps.calibrated:
+            self.note_use(key)
+            return decode_body(self._tables, steps.calibrated, body, out)
         if steps.quantise:
             body = out[: run_steps(steps.quantise, body, out)]
         if len(body) != length:
             raise damaged(f"it has {len(body)} bytes instead of {length}")
         if not (steps.encrypt or steps.compress or steps.quantise):
             out[:] = body
-        return length
+        return _UNKNOWN, None
 
     def _body(self, steps: _ReadySteps, key: bytes, frame: Bytes, target: Bytes) -> Bytes:
         """Return the plain body. An uncompressed one is decrypted into ``target``."""
@@ -199,8 +251,17 @@ def _without_checksum(steps: _ReadySteps, frame: Bytes) -> Bytes:
 class Pipelines:
     """An agent's pipelines. A wrong master key or a bad key file raises ``ConfigError`` here."""
 
-    def __init__(self, config: OffloadConfig, nvme_directories: str = "") -> None:
+    def __init__(
+        self,
+        config: OffloadConfig,
+        nvme_directories: str = "",
+        cold_steps: Mapping[str, str] | None = None,
+    ) -> None:
+        """``cold_steps`` has the step to which each tenant's cold blocks change."""
         self._config, self.needed_keys = config, NeededKeys(nvme_directories)
+        self.tables, self.cold_steps = TablesDirectory(config.tables_directory), cold_steps or {}
+        self.on_use: dict[str, Callable[[bytes], None]] = {}
+        """By an entry of ``cold_steps``, the function that is told of its blocks' uses."""
         self._ciphers: TenantCiphers | None = None
         self._refusal = 0.0, ""
         """The end of the condition, and its cause."""
@@ -219,15 +280,27 @@ class Pipelines:
             self.needed_keys.require_none()
         self.key_directory = self._ciphers.directory if self._ciphers else None
 
-    def for_session(self, namespace: Namespace, asked: str) -> Pipeline:
+    def for_session(
+        self, namespace: Namespace, asked: str, layout: CacheLayout | None = None
+    ) -> Pipeline:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""
         tenant, config = namespace.name, self._config
         # All entries count, so that one for a namespace cannot end its tenant's encryption.
         chosen = _merged(*map(config.entry, names_of(tenant)), config.pipeline, asked)
         dtype, group = _elements(namespace) if QUANTISE in chosen else (Recipe().dtype, 0)
         cipher = self._ciphers.of(tenant) if self._ciphers else None
+        cold, calibration = next((e for e in names_of(tenant) if e in self.cold_steps), ""), None
         try:
-            pipeline = Pipeline(Recipe(**chosen, dtype=dtype, group=group), cipher)
+            if calibrated := calibrated_step(chosen.get(QUANTISE, "")):
+                chosen[QUANTISE], group = calibrated
+                steps = [
+                    calibrated[0],
+                    *[self.cold_steps[e].partition(":")[0] for e in [cold] if e],
+                ]
+                calibration = self._calibration(steps, namespace, layout)
+            recipe = Recipe(**chosen, dtype=dtype, group=group)
+            pipeline = Pipeline(recipe, cipher, self.tables, calibration)
+            pipeline.note_use = self.on_use.get(cold, pipeline.note_use)
             pipeline.bound(namespace.block_bytes)
             if ENCRYPT in chosen:
                 if cipher is None:
@@ -236,6 +309,42 @@ class Pipelines:
         except (CodecError, StorageError) as error:
             raise ConfigError(f"the pipeline of {tenant!r} is unusable: {error}") from error
         return pipeline
+
+    def _calibration(
+        self, steps: list[str], namespace: Namespace, layout: CacheLayout | None
+    ) -> Calibration:
+        if layout is None:
+            raise ConfigError(
+                f"the step {steps[0]} of {namespace.name!r} needs the blocks' layout; name it in "
+                f"the pipeline of vLLM's connector or PromptCache, or set DriverConfig.cache_layout"
+            )
+        if namespace.block_bytes not in (0, layout.block_bytes):
+            raise ConfigError(
+                f"the layout has blocks of {layout.block_bytes} bytes, and the namespace of "
+                f"{namespace.block_bytes}; describe the same blocks in both"
+            )
+        return Calibration(self.tables.choose(steps, layout), layout)
+
+    def recoded(self, key: bytes, frame: Bytes, step: str) -> Bytes | None:
+        """Return a frame with a stronger calibrated step; None unless it has a weaker one."""
+        recipe, wanted = recipe_of(key, frame), calibrated_step(step)
+        if not (recipe and recipe.is_calibrated and wanted):
+            return None
+        if nominal_bits(recipe.quantise, recipe.group) <= nominal_bits(*wanted):
+            return None
+        key_id, cipher = data_key_id(key, frame), None
+        for namespace, ids in self.needed_keys.ids.items():
+            if key_id in ids and self._ciphers:
+                cipher = self._ciphers.of(namespace)
+        block = np.empty(plain_length(frame), np.uint8)
+        past, calibration = Pipeline(Recipe(), cipher, self.tables).undo(key, frame, block)
+        if calibration is None or past.passes >= MAX_LOSSY_PASSES:
+            return None
+        recipe = replace(recipe, quantise=wanted[0], group=wanted[1])
+        pipeline = Pipeline(recipe, cipher, self.tables, calibration)
+        out = np.empty(pipeline.bound(len(block)), np.uint8)
+        nbytes = pipeline.encode(key, block, out, past)
+        return out[:nbytes] if nbytes < len(frame) else None
 
     def _prepare(self, cipher: TenantCipher, algorithm: str) -> None:
         try:
@@ -246,10 +355,10 @@ class Pipelines:
         self._refusal = 0.0, ""
 
     def causes(self) -> dict[str, str]:
-        """Return the conditions of the keys."""
+        """Return the conditions of the keys and the tables."""
         until_s, cause = self._refusal
         refused = {"keys_refused": cause} if time.monotonic() < until_s else {}
-        return self.needed_keys.causes() or refused
+        return (self.needed_keys.causes() or refused) | self.tables.causes()
 
 
 def _merged(*texts: str) -> dict[str, str]:

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotState, states
+from dpu_agent.cache._store_kernels import shorten
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.arena import SEEN, Arena
 from dpu_agent.tiers.lane_tier import LaneTier
@@ -47,6 +48,24 @@ class SlotBytes:
     def write(self, slot: int, block: NDArray[np.uint8]) -> bool:
         """Trim a slot to a block and fill it; False if device memory has failed."""
         self._store.trim(slot, len(block))
+        return self._fill(slot, block)
+
+    def rewrite(self, slot: int, former: int, block: NDArray[np.uint8], checksum: int) -> bool:
+        """Put a shorter block in the place of one with the checksum ``former``.
+
+        This succeeds only while the caller has its only pin. Other threads wait for the copy.
+        """
+        self._store.slot_offset(slot)  # this waits for a move that began before the pin
+        with self._store.quiet():
+            if not shorten(self._store.arrays, slot, former, len(block), checksum):
+                return False
+            if self._fill(slot, block):
+                return True
+            keys = self._store.arrays.by_key.keys[[slot]].view(np.uint8)
+        self._store.delete(keys)
+        return False
+
+    def _fill(self, slot: int, block: NDArray[np.uint8]) -> bool:
         target = self._view(slot, len(block))
         if self._copy is None:
             target[:] = block

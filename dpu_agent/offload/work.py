@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.data.offloaded import OffloadedCommand
+from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.profile import Accelerators, Way
@@ -31,6 +32,7 @@ from kvlane.errors import (
     AuthenticationError,
     CodecError,
     ConfigError,
+    MissingTablesError,
     OutputTooSmallError,
     StorageError,
 )
@@ -159,6 +161,7 @@ class StoreWork(Work):
         """List the blocks that have a slot."""
         self.ways = [(name, False) for name in self.pipeline.algorithms]
         self._sums = self.command.descriptors["checksum"].tolist()
+        self._tokens = self.command.descriptors["reserved"].tolist()
         for position, source in enumerate(self._ranges):
             if (slot := self.slots[position]) >= 0:
                 item = WorkItem(position, source, HostRange(), self.means.slots.length(slot))
@@ -173,7 +176,10 @@ class StoreWork(Work):
             item.status = KeyStatus.CHECKSUM_MISMATCH
             return
         try:
-            item.length = self.pipeline.encode(self._keys[item.position].tobytes(), source, out)
+            key, token = self._keys[item.position].tobytes(), self._tokens[item.position]
+            item.length = self.pipeline.encode(
+                key, source, out, BlockPast(token - 1 if token else None)
+            )
             item.checksum = crc32_of(out[: item.length].data)
         except OutputTooSmallError:  # only the store's limit makes a slot too short
             item.status, item.length = KeyStatus.BAD_LENGTH, item.room
@@ -199,6 +205,7 @@ class RetrieveWork(Work):
         super().__init__(command, pipeline, means)
         self.ways = [(name, True) for name in reversed(pipeline.algorithms)]
         self._frames: set[int] = set()
+        self._without_tables: set[int] = set()
 
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
@@ -240,10 +247,13 @@ class RetrieveWork(Work):
             item.checksum = crc32_of(out.data)
         except CodecError:
             item.status, item.length = KeyStatus.NOT_FOUND, 0
+        except MissingTablesError:  # the block stays, since they may come back
+            self._without_tables.add(item.position)
+            item.status, item.length = KeyStatus.NOT_FOUND, 0
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Note a block that cannot be decoded. Once it is deleted, a host can store it again."""
-        if item.status is KeyStatus.NOT_FOUND:
+        if item.status is KeyStatus.NOT_FOUND and item.position not in self._without_tables:
             self.unreadable.append(item.position)
             self.means.counts["unreadable_blocks"] += 1
         elif not item.status and item.position in self._frames:

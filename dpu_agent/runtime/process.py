@@ -32,6 +32,7 @@ from dpu_agent.metrics.figures import AgentFigures
 from dpu_agent.metrics.server import MetricsServer
 from dpu_agent.offload.opening import Offload
 from dpu_agent.open_tiers import OpenedTiers, open_tiers, policies_tried
+from dpu_agent.recoding.recoder import start_recoders
 from dpu_agent.runtime.draining import drain, longest_stop_ms
 from dpu_agent.runtime.reload import Reloader
 from dpu_agent.runtime.service_manager import ServiceManager
@@ -55,6 +56,7 @@ from kvlane.verbs.backends import open_device, open_ports
 from kvlane.verbs.protocols import Device
 from kvlane.warm_ups import (
     CLUSTER,
+    CODEC,
     EVENTS,
     OFFLOAD,
     PSP,
@@ -147,7 +149,7 @@ def _run(
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
     tenants = config.tenant_table()
-    offload = Offload(tenants.offload, readable_directories(config.nvme))
+    offload = Offload(tenants.offload, readable_directories(config.nvme), tenants.cold_steps)
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
@@ -193,7 +195,7 @@ def workers_for(processors: int) -> int:
 def compile_ahead(config: AgentConfig) -> bool:
     """Compile the kernels of this configuration; return False if the warm-up commands failed.
     Raises the same errors as ``run_agent``."""
-    compile_sets([*_kernel_sets(config, colder=True, events=True), OFFLOAD], _log.info)
+    compile_sets([*_kernel_sets(config, colder=True, events=True), OFFLOAD, CODEC], _log.info)
     device = open_device(config.device.verbs, config.device.options)
     try:
         return _rehearse(device, config, colder=True, events=True)
@@ -213,6 +215,7 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
         *agent_sets(policies, colder=colder),
         *([PSP] if config.security.tls_directory and config.device.verbs == "emulator" else []),
         *([TENANTS] if config.tenant_table().shares else []),
+        *([CODEC] if config.offload.tables_directory else []),
         *([EVENTS] if events else []),
     ]
 
@@ -274,6 +277,7 @@ async def _serve(
     try:
         keeper = _open_conversations(config, agent, opened.tiers, undo)
         warden = await _open_warden(agent, keeper, opened, undo)
+        upkeep += start_recoders(warden.parts, agent.is_draining)
         control, member, ready = await _listen(config, agent, warden, opened, undo)
         undo.push_async_callback(warden.tasks.stop)  # before the member, which a restore uses
         reloads = opened.reloader.follow(signals, agent, opened.tiers.ports[0], member, keeper)

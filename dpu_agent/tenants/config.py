@@ -7,7 +7,7 @@ from typing import Any
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.fairness.config import TenantQuota
-from kvlane.codecs.steps import parse_pipeline
+from kvlane.codecs.steps import calibrated_step, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.settings.config import BYTES, declaration, setting
 
@@ -20,6 +20,11 @@ def _of_quota(name: str) -> Any:
 def _check_policy(name: str) -> None:
     if name and name not in POLICIES:
         raise ConfigError(f"{name!r} is unknown; one of {', '.join(sorted(POLICIES))}")
+
+
+def _check_cold_step(step: str) -> None:
+    if step and not calibrated_step(step):
+        raise ConfigError(f"{step!r} is no calibrated step; write strong, or one such as strong:4")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,15 @@ class TenantConfig:
     hbm_policy: str = setting("", "Overrides policy in the hbm tier.", check=_check_policy)
     pipeline: str = setting(
         "", "Steps for its stored blocks, such as 'int8,aes-256-gcm'.", check=parse_pipeline
+    )
+    cold_step: str = setting(
+        "",
+        "The stronger step, such as 'strong', that its cold blocks of the step fast change to.",
+        check=_check_cold_step,
+    )
+    cold_after_s: int = setting(3600, "Idle time after which a block is cold.", minimum=1)
+    cold_cores: float = setting(
+        0.25, "Part of one core that recoding may take.", minimum=0.001, maximum=1.0
     )
     weight: int = _of_quota("weight")
     stored_bytes: int = _of_quota("stored_bytes")
@@ -63,7 +77,7 @@ class TenantConfig:
         """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
         has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
         if not self.share > 0 and (
-            has_policy or not (self.pipeline or self.quota or self.held_bytes)
+            has_policy or not (self.pipeline or self.quota or self.held_bytes or self.cold_step)
         ):
             raise ConfigError(
                 f"share ({self.share}) must be more than 0 and at most 1; only an entry with a "

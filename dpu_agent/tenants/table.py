@@ -59,6 +59,17 @@ class Tenants:
         fairness, offload = fairness or FairnessConfig(), offload or OffloadConfig()
         quotas = {name: quota for name, entry in entries.items() if (quota := entry.quota)}
         steps = {name: entry.pipeline for name, entry in entries.items() if entry.pipeline}
+        self.cold_steps = {name: e.cold_step for name, e in entries.items() if e.cold_step}
+        for name in self.cold_steps:
+            if not offload.tables_directory:
+                raise ConfigError(
+                    f"tenants.{name}.cold_step needs offload.tables_directory; set it"
+                )
+            if "/" in name and name not in self._config:
+                raise ConfigError(
+                    f"tenants.{name}.cold_step cannot tell its blocks from its tenant's others; "
+                    f"give the entry a share, or set the step for the whole tenant"
+                )
         self.fairness = replace(
             fairness, tenants=_joined(quotas, fairness.tenants, "fairness.tenants")
         )

@@ -183,16 +183,18 @@ class ColdTier(LowerTier):
         if not self._takes_blocks():
             return np.full(len(keys), -1)
         # Do this first, so that the evictions below cannot choose these copies.
-        aside = self._set_aside(keys)
+        aside, rooms = self._set_aside(keys), lengths.copy()
+        for row, copy in aside.items():  # it needs its slot again if the write fails
+            rooms[row] = max(rooms[row], copy.length)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
             self._evict(nbytes, spares=not persistent)
         displaced = self.store.displaced_blocks
-        slots = super().reserve(keys, lengths, owners)
+        slots = super().reserve(keys, rooms, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
         self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
         for row, copy in aside.items():
-            if slots[row] >= 0 and copy.length == lengths[row]:
+            if slots[row] >= 0 and copy.length == rooms[row]:
                 self._former[int(slots[row])] = copy
                 continue
             if slots[row] < 0:
@@ -232,6 +234,8 @@ class ColdTier(LowerTier):
             was_written = done.statuses[position] is ItemStatus.OK
             former = self._former.pop(slot, None)
             if was_written and not was_deleted:
+                if former is not None:
+                    self.store.trim(slot, done.lengths[position])
                 self._publish(slot, places[position], checksum, now)
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
@@ -290,6 +294,11 @@ class ColdTier(LowerTier):
             self._marks.begin(key_names(keys[is_new]), end)
         else:
             tell()
+
+    def outdate(self, keys: KeyArray, *, are_outdated: bool) -> None:
+        """Have the next write of blocks replace their sound copies, or take that back."""
+        slots = self._slots_of(keys)
+        self.unreadable[slots[slots >= 0]] = are_outdated
 
     def may_be_promised(self, keys: KeyArray) -> Mask:
         """Return which blocks are persistent, or stem from version 1. Thread-safe."""

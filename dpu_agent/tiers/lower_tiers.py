@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -156,6 +157,28 @@ class LowerTiers:
         assert self._thread is not None
         self._thread.call(lambda: self._mover.keep(keys, tell, persistent=False))
         return kept
+
+    def renew(self, keys: KeyArray) -> Future[None]:
+        """Replace the lower copies of blocks that have changed in the top tier, and are pinned."""
+        renewed: Future[None] = Future()
+        renewed.set_running_or_notify_cancel()
+
+        def begin() -> None:
+            had = keys[self._tiers[-1].mover.lower.has(keys)]
+            if self.memory is not None:
+                self.memory.store.delete(keys)
+            if self.nvme is not None:
+                self.nvme.outdate(had, are_outdated=True)
+            self._mover.keep(had, partial(end, had), persistent=False)
+
+        def end(had: KeyArray) -> None:
+            if self.nvme is not None:  # after a failed write, the former copy still counts
+                self.nvme.outdate(had, are_outdated=False)
+            renewed.set_result(None)
+
+        assert self._thread is not None
+        self._thread.call(begin)
+        return renewed
 
     def discard(self, keys: KeyArray) -> Future[int]:
         """Delete the blocks that are not persistent, and give their number.

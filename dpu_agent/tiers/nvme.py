@@ -211,7 +211,7 @@ class NvmeTier:
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
-        self.persistent_bytes = self._tier.kept_bytes
+        self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
         self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
         self.log, self.directories, self.compresses = log, log_config.directories, compresses
         self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)

@@ -21,6 +21,7 @@ from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
+from dpu_agent.offload.tables_directory import TablesDirectory
 from dpu_agent.open_tiers import top_shape
 from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
@@ -104,6 +105,8 @@ def _audit_log(config: AgentConfig) -> None:
 
 def _offload(config: AgentConfig) -> Iterator[_Check]:
     yield "profile", partial(Accelerators, config.offload.profile, model_rates=False)
+    if config.offload.tables_directory:
+        yield "tables", partial(TablesDirectory, config.offload.tables_directory)
     yield "stored keys", partial(_needed_keys, config)
     if config.offload.key_directory:
         yield "keys", partial(_keys, config)

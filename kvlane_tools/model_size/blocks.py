@@ -8,7 +8,15 @@ from dataclasses import dataclass, replace
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.frames import Recipe
 from kvlane.codecs.run import output_bound
-from kvlane.codecs.steps import DTYPES, ENCRYPT, QUANTISE, Step, parse_pipeline
+from kvlane.codecs.steps import (
+    DTYPES,
+    ENCRYPT,
+    QUANTISE,
+    Step,
+    calibrated_step,
+    nominal_bits,
+    parse_pipeline,
+)
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane.text.byte_sizes import format_bytes
@@ -194,7 +202,9 @@ def _stored(
 
 def _frame_bytes(nbytes: int, steps: dict[str, str], group: int) -> int:
     """Return the whole pages that hold a block's frame, even if the block does not compress."""
-    if QUANTISE in steps:
+    if calibrated := calibrated_step(steps.get(QUANTISE, "")):  # a typical size, and no bound
+        nbytes, steps = int(nbytes * nominal_bits(*calibrated) / 16), steps | {QUANTISE: ""}
+    elif QUANTISE in steps:
         nbytes = output_bound([Step(steps[QUANTISE], group=group)], nbytes) or nbytes
     if steps:
         nbytes += Recipe(**steps, dtype=DTYPES[0], group=group).added_bytes

@@ -85,7 +85,13 @@ def _set_leaving(context: int, slot: int, is_leaving: int) -> None:
 
 def moving(context: int, slot: int, what: int, units: int) -> int:
     record = slot_at(shares_at(context, 0).slots, slot)
-    if what in (base.BEGUN, base.TRIMMED):
+    if what == base.SHORTENED:
+        _count(context, slot, -1)
+        _count_published(context, slot, -1)
+        record.units = max(units, 1)
+        _count(context, slot, 1)
+        _count_published(context, slot, 1)
+    elif what in (base.BEGUN, base.TRIMMED):
         if what == base.BEGUN:
             record.owner = _served(context)
         else:

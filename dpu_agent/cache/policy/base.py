@@ -31,10 +31,10 @@ ANYBODY = 0
 NOBODY = -1
 """The owner being served while the agent itself makes room."""
 
-BEGUN, GIVEN_UP, LEAVING, STAYING, TRIMMED = range(5)
+BEGUN, GIVEN_UP, LEAVING, STAYING, TRIMMED, SHORTENED = range(6)
 """Events of ``PolicyCalls.moving``: a slot was reserved for the served owner; the write was
 aborted; the block was chosen for demotion; the block stays after all; the reserved slot needs less
-room."""
+room; the published block needs less room."""
 
 
 class PolicyCalls(NamedTuple):
@@ -69,7 +69,7 @@ class PolicyCalls(NamedTuple):
     serving: int = NOT_INTERESTED
     """(context, owner): later requests, misses, reservations and evictions are for this owner."""
     moving: int = NOT_INTERESTED
-    """(context, slot, what, units): one of the events from ``BEGUN`` to ``TRIMMED``."""
+    """(context, slot, what, units): one of the events from ``BEGUN`` to ``SHORTENED``."""
     planned: int = NOT_INTERESTED
     """(context, blocks, units), before ``missed``: the store holds about so many blocks of the
     present sizes. A store with equal slots never calls it."""

@@ -1,0 +1,1 @@
+"""Gives the cold blocks of a tenant a stronger lossy step, in the background."""
