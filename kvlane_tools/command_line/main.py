@@ -32,6 +32,7 @@ SUBCOMMANDS = {
     "backup": "Make, verify and restore backups.",
     "cluster": "See and change a cluster of agents.",
     "keys": "Manage the keys that encrypt stored blocks.",
+    "codec": "Fit a model's tables, and compare the lossy steps.",
     "certs": "Make certificates for agents and hosts.",
     "audit": "Make the key of an audit log, and check a log.",
     "config": "Show the agent's settings with their documentation.",
@@ -92,6 +93,8 @@ class KvlaneGroup(click.Group):
                 from kvlane_tools.command_line.cluster import cluster as command
             case "keys":
                 from kvlane_tools.command_line.keys import keys as command
+            case "codec":
+                from kvlane_tools.command_line.codec import codec as command
             case "certs":
                 from kvlane_tools.command_line.certs import certs as command
             case "audit":
