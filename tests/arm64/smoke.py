@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -20,9 +21,12 @@ from dpu_agent.cache.store import BlockStore
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from host_driver import Step
+from kvlane.codecs.steps import CALIBRATED
 from kvlane.jit import shipped
 from tests.support.agent_process import AgentProcess
+from tests.support.backups import disks
 from tests.support.clusters import keys_of
+from tests.support.codec_tables import as_floats, blocks_of, coded, read, tables_in, tables_of
 from tests.support.ports import free_port
 from tests.support.secured_agent import SecuredAgent
 from tests.support.waiting import wait_until
@@ -37,13 +41,15 @@ STEPS += [Step("aes-256-gcm", key=bytes(32), nonce=bytes(12))]
 
 
 @contextmanager
-def served(*options: str, native: bool = False, link: str = "udp") -> Iterator[host_driver.SyncDpu]:
+def served(
+    *options: str, native: bool = False, link: str = "udp", **terms: Any
+) -> Iterator[host_driver.SyncDpu]:
     python = os.environ["NATIVE_PYTHON"] if native else sys.executable
     tuning = {"NUMBA_CPU_NAME": "x86-64-v3", "NUMBA_CPU_FEATURES": ""} if native else {}
     config = host_driver.DriverConfig(device_options={"link": link}, **PATIENT)
     agent = AgentProcess(*SMALL, f"--link={link}", *options, environment=tuning)
     with patch.object(sys, "executable", python), agent:
-        with host_driver.connect_sync(agent.control, config=config) as dpu:
+        with host_driver.connect_sync(agent.control, **{"config": config} | terms) as dpu:
             yield dpu
         assert agent.end()[0] == 0
 
@@ -92,6 +98,22 @@ def test_capsules_files_and_jobs_are_the_same_on_both_architectures(tmp_path: Pa
             outputs.append([bytes(dpu.offload(step, NUMBERS[:1]).outputs[0]) for step in STEPS])
     assert all(outputs[0])
     assert outputs[0] == outputs[1]
+
+
+@pytest.mark.parametrize("step", CALIBRATED)
+def test_calibrated_blocks_decode_alike_on_both_architectures(tmp_path: Path, step: str) -> None:
+    """Each writes half of the blocks. An element may differ by its last bit, or 2^-12 near zero."""
+    options = *disks(tmp_path / "files"), tables_in(tmp_path / "tables", tables_of(reach=1))
+    (blocks, positions), decoded = blocks_of(0, 8), []
+    terms = coded(step, device_options={"link": "udp"}, operation_timeout_ms=600_000, **PATIENT)
+    for turn, native in enumerate((True, False, True)):
+        with served(*options, native=native, **terms) as dpu:
+            own = slice(4 * turn, min(4 * turn + 4, 8))
+            dpu.store(KEYS[own], blocks[own], positions=positions[own], persistent=True)
+            decoded.append(as_floats(read(dpu, KEYS[: own.stop])))
+    assert np.std(decoded[1] - as_floats(blocks)) < 0.2
+    assert np.allclose(decoded[1], decoded[2], rtol=2**-7, atol=2**-12)
+    assert np.mean(decoded[1] != decoded[2]) <= (0.01 if step == "strong" else 1e-4)
 
 
 @pytest.mark.parametrize("name", POLICIES)

@@ -27,6 +27,7 @@ DISTRIBUTIONS = {
 """Import name -> distribution, where they differ."""
 
 EXTRAS = (
+    "codec",
     "compression",
     "cuda",
     "etcd",
@@ -38,7 +39,7 @@ EXTRAS = (
     "pytest",
     "s3",
 )
-ENGINES = {"lmcache", "safetensors", "sglang", "torch", "transformers", "vllm"}
+ENGINES = {"lmcache", "safetensors", "sglang", "vllm"}
 """They import us, so they are there; none is ever installed for our sake."""
 
 

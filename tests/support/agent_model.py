@@ -10,7 +10,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - All that holds over two lost directories, and over the loss of all after a backup.
 - With two copies it holds over the loss of a machine.
 
-``chat_model`` adds the claims of conversations.
+``chat_model`` adds the claims of conversations, and ``coded_model`` those of lossy blocks.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -36,6 +36,8 @@ from kvlane_tools.cluster.local import LocalAgent
 from tests.support.backups import run
 from tests.support.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSteps
 from tests.support.clusters import await_repair, shared
+from tests.support.codec_tables import tables_in, tables_of
+from tests.support.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.forks import QuickCluster
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
@@ -67,6 +69,7 @@ HOSTS = (
     Host("team-a/vllm Qwen/Qwen3-8B rank 0", tenant="team-a"),  # the agents' settings encrypt
     Host("team-b", AES, "team-b"),
 )
+CODED = Host("coded", f"fast,{AES}")
 
 
 @dataclass(eq=False)
@@ -87,9 +90,12 @@ class Member:
 
     def dpu(self, host: Host) -> SyncDpu:
         if host not in self.sessions:
-            config = DriverConfig(pipeline=host.pipeline, staging_bytes=1 << 20)
+            config = DriverConfig(
+                pipeline=host.pipeline, staging_bytes=1 << 20, cache_layout=LAYOUT
+            )
+            namespace = Namespace(name=host.namespace, kv_dtype="bfloat16" * (host is CODED))
             self.sessions[host] = host_driver.connect_sync(
-                self.agent.control, namespace=Namespace(name=host.namespace), config=config
+                self.agent.control, namespace=namespace, config=config
             )
         return self.sessions[host]
 
@@ -117,7 +123,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps):
+class Story(ChatSteps, CodedSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -125,7 +131,7 @@ class Story(ChatSteps):
         self.counts: Counter[str] = Counter()
         self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
-        self._chats = {}
+        self._chats, self._coded = {}, {}
         self._members: list[Member] = []
         self._runs = itertools.count()
         self._keys = KeyPlace(folder)
@@ -137,6 +143,8 @@ class Story(ChatSteps):
             "--set=cluster.network=local",
             f"--set=conversations.versions={VERSIONS}",
             *self._keys.agent_options,
+            tables_in(folder / "tables", tables_of()),
+            CODED_TENANT,
             parent_folder=folder,
         )
 
@@ -152,7 +160,7 @@ class Story(ChatSteps):
                         upheavals.sort(key="destroy_keys".__eq__)
                     for upheaval in upheavals:
                         chat_calls = self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN)
-                        self._calls(CALLS_BETWEEN, *chat_calls, *RARE_CALLS)
+                        self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
                         self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
                 self._step("cut_power")
@@ -410,6 +418,9 @@ class Story(ChatSteps):
             return min(entry.right)
         return SECRET + new if host.tenant else new
 
+    def _coded_dpu(self) -> SyncDpu:
+        return self._rng.choice(self._members).dpu(CODED)
+
     def _running(self) -> list[Member]:
         return [member for member in self._members if member.agent is not None]
 
@@ -446,6 +457,7 @@ class Story(ChatSteps):
         self._calls(0, *["store_again"] * 4)  # now, while the blocks are only in the files
         self._check_blocks()
         self._check_chats()
+        self._check_coded()
 
 
 def _keys(host: Host, numbers: list[int]) -> list[bytes]:

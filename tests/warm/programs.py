@@ -15,9 +15,10 @@ from emulator.link.psp import PspLayer
 from host_driver import DriverConfig
 from kvlane.codecs.run import warm_up
 from kvlane.codecs.steps import Step
-from tests.support import clusters
+from tests.support import clusters, codec_tables
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import chain, payload
+from tests.support.waiting import wait_until
 
 BLOCK_BYTES, BLOCKS = 65536, 16
 
@@ -94,8 +95,24 @@ def cluster() -> None:
 
 
 def offload() -> None:
-    """Quantise, which is the only step with a kernel."""
+    """Quantise, which is the only step of a job with a kernel."""
     warm_up([Step("int8")])
+
+
+def codec() -> None:
+    """Store blocks with a calibrated step, have them recoded, and read them."""
+    with TemporaryDirectory() as folder:
+        options = codec_tables.tables_in(Path(folder), codec_tables.tables_of()), "--capacity=8MiB"
+        cold = "--set=tenants.chat={cold_step: strong, cold_after_s: 1}"
+        terms = codec_tables.coded("fast", operation_timeout_ms=300_000)
+        with (
+            AgentProcess(*options, cold, environment=os.environ) as agent,
+            host_driver.connect_sync(agent.control, **terms) as dpu,
+        ):
+            blocks, positions = codec_tables.blocks_of(0, 2)
+            dpu.store(keys := chain(dpu, 2), blocks, positions=positions)
+            wait_until(lambda: dpu.stats().device_counters.get("offload_recoded_blocks") == 2)
+            assert dpu.retrieve(keys, blocks).ok.all()
 
 
 def psp() -> None:
@@ -112,5 +129,7 @@ def policy(name: str) -> None:
 
 
 if __name__ == "__main__":
-    programs = {each.__name__: each for each in (serve, restart, cluster, offload, psp, policy)}
+    programs = {
+        each.__name__: each for each in (serve, restart, cluster, offload, codec, psp, policy)
+    }
     programs[sys.argv[1]](*sys.argv[2:])

@@ -74,6 +74,7 @@ RECIPES = {
     ),
     warm_ups.EVENTS: Recipe((f"{_SERVE} pcie --set=events.endpoint=ipc://events",), without=_START),
     warm_ups.OFFLOAD: Recipe(("tests.warm.programs offload",)),
+    warm_ups.CODEC: Recipe(("tests.warm.programs codec",)),
     warm_ups.PSP: Recipe(("tests.warm.programs psp",)),
     warm_ups.PLAN: Recipe(
         (f"{_KVLANE} plan {_TRACE} --policies=all --capacities=9",), without=_POLICY_SETS

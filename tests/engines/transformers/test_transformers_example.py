@@ -20,5 +20,5 @@ def test_a_second_process_goes_on(tmp_path: Path) -> None:
 def test_codecs_are_compared_by_their_text(tmp_path: Path) -> None:
     make_model(tmp_path)
     said = run_example("codec_quality.py", str(tmp_path), "--tokens=4")
-    forced = dict(re.findall(r"\| (\S+) \| (?:none|group) \| \S+ % \| (\S+) %", said))
+    forced = dict(re.findall(r"(?m)^ *(\S+) +\S+ % +(\S+) %", said))
     assert float(forced["int4"]) < float(forced["int8"]) <= float(forced["zstd"]) == 100
