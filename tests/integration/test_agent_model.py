@@ -4,13 +4,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.agent_model import Story
+import pytest
+
+from tests.support.agent_model import UPHEAVALS, Story
 from tests.support.chat_model import CHAT_CALLS
 
 
-def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(tmp_path: Path) -> None:
-    story = Story(seed=0, folder=tmp_path)
-    story.play(rounds=1)
+@pytest.mark.parametrize("half", range(2))
+def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
+    tmp_path: Path, half: int
+) -> None:
+    """``make model-soak`` has all upheavals in one story, which is too long for a busy machine."""
+    story = Story(seed=half, folder=tmp_path)
+    story.play(rounds=1, chosen=UPHEAVALS[half::2])
     outcomes = ("hits", "misses", "stored OK", "stored EXISTS", "deleted OK")
     outcomes += "versions read", *CHAT_CALLS
     assert [each for each in outcomes if not story.counts[each]] == []

@@ -148,14 +148,14 @@ class Story(ChatSteps, CodedSteps):
             parent_folder=folder,
         )
 
-    def play(self, rounds: int) -> None:
-        """Play each upheaval once in each round, with calls between them."""
+    def play(self, rounds: int, chosen: tuple[str, ...] = UPHEAVALS) -> None:
+        """Play each chosen upheaval once in each round, with calls between them."""
         with closing(self._cluster):
             try:
                 self._members += [self._new_member(), self._new_member()]
                 self._start_all()
                 for number in range(rounds):
-                    upheavals = self._rng.sample(UPHEAVALS, len(UPHEAVALS))
+                    upheavals = self._rng.sample(chosen, len(chosen))
                     if number == 0:  # a second STORE takes another way once a key is destroyed
                         upheavals.sort(key="destroy_keys".__eq__)
                     for upheaval in upheavals:
