@@ -36,7 +36,8 @@ REMEDIES = {
     "copies_missing": "start or add members with files and room, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "keys_refused": "give this agent the present master key, or check the key service",
-    "tables_missing": "put a sound file into offload.tables_directory, or restore a backup",
+    "tables_missing": "put a sound file into offload.tables_directory or restore a backup, and "
+    "remove a damaged one",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
     "cluster_unreachable": "start a seed, or check cluster.seeds and the network",

@@ -204,9 +204,10 @@ def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskO
         renew(True)
         repository.target.put(BACKUPS, name, manifest := backup.emit())
     outcome = TaskOutcome(backup=name, figures=figures | {"manifest_bytes": len(manifest)})
-    if unsent := [e.hex() for e in parts.offload.tables.ids() if e.hex() not in contents.tables]:
+    unsent = {each.hex() for each in parts.offload.tables.ids(missed=True)} - {*contents.tables}
+    if faults := [*(f"the tables {e} are missing" for e in unsent), *parts.offload.tables.faults()]:
         outcome.is_flawed = True
-        outcome.notes.append(f"The tables {unsent[0]} are damaged and left out; copy them again.")
+        outcome.notes.append(f"Blocks may be unreadable: {faults[0]}; see `kvlane status`.")
     if reader.unreadable:
         outcome.is_flawed = True
         outcome.notes.append(

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 import numpy as np
 
 from dpu_agent.durability.repository import Repository
-from dpu_agent.durability.targets import DRAFT
 from dpu_agent.offload.tables_directory import TablesDirectory
 from kvlane.codecs.calibrated.tables import Tables, parse_tables
 from kvlane.errors import StorageError, StorageFormatError
@@ -20,14 +19,16 @@ _NAME = re.compile(r"[0-9a-f]{32}")
 
 
 def send_tables(repository: Repository, directory: TablesDirectory) -> dict[str, int]:
-    """Send the sound tables that the target lacks, and return the size of each by its id."""
-    sizes, there = {}, repository.target.list(TABLES)
+    """Send the sound tables that the target lacks, and return the size of all that it has, by id.
+
+    Only a block's body names its tables, so each backup keeps all that an earlier one had.
+    """
+    sizes = {name: n for name, n in repository.target.list(TABLES).items() if _NAME.fullmatch(name)}
     for tables_id in directory.ids():
         name = tables_id.hex()
-        if name not in there and (tables := directory.read(tables_id, or_memory=True)):
+        if name not in sizes and (tables := directory.read(tables_id, or_memory=True)):
             repository.target.put(TABLES, name, tables.raw.data)
-            there[name] = len(tables.raw)
-        sizes |= {name: there[name]} if name in there else {}
+            sizes[name] = len(tables.raw)
     return sizes
 
 
@@ -68,12 +69,3 @@ def restore_tables(
         except StorageFormatError as error:
             notes.append(str(error))
     return notes
-
-
-def sweep_tables(repository: Repository, ids: Iterable[str]) -> None:
-    """Remove the tables that none of these backups names."""
-    if there := repository.target.list(TABLES):
-        used = {name for each in ids for name in repository.read(each).contents.tables}
-        for name in there.keys() - used:
-            if _NAME.fullmatch(name) or DRAFT.fullmatch(name):
-                repository.target.delete(TABLES, name)

@@ -9,7 +9,7 @@ from hashlib import sha256
 
 import numpy as np
 
-from dpu_agent.durability.kept_tables import sweep_tables, verify_tables
+from dpu_agent.durability.kept_tables import TABLES, verify_tables
 from dpu_agent.durability.manifests import ENTRY, Entries
 from dpu_agent.durability.packs import (
     Bytes,
@@ -100,7 +100,6 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
             target.delete(BACKUPS, each)
         if used is not None:
             _sweep(repository, kept, used, renew)
-            sweep_tables(repository, kept)
 
             def told(done: int, total: int) -> None:
                 renew(False)
@@ -142,9 +141,11 @@ def _sweep(
     renew(True)
     for each in set(repository.ids(VERIFIED)) - set(ids):
         target.delete(VERIFIED, each)
-    for folder in (PACKS, DAMAGED, BACKUPS):
+    for folder in (PACKS, DAMAGED, BACKUPS, TABLES):
         for name in target.list(folder):
-            is_unused = folder != BACKUPS and PACK_NAME.fullmatch(name) and name not in used
+            is_unused = (
+                folder in (PACKS, DAMAGED) and PACK_NAME.fullmatch(name) and name not in used
+            )
             if is_unused or DRAFT.fullmatch(name):
                 renew(False)
                 target.delete(folder, name)

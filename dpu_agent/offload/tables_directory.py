@@ -108,18 +108,19 @@ class TablesDirectory:
                 if not any(misfits) and (tables := self._load(tables_id)) is not None:
                     return tables
                 cause = cause or next(filter(None, misfits), "")
-            name, faults = model_name(layout.model), self._faults()
+            name, faults = model_name(layout.model), self.faults()
         if cause:
             raise ConfigError(f"the tables of {name!r} do not fit, as {cause}; take another step")
         also = f", and {faults[0]}" if faults else ""
         raise ConfigError(f"the agent has no tables for the model {name!r}{also}; {_REMEDY}")
 
-    def ids(self) -> set[bytes]:
-        """Return the ids of the tables in the directory and in memory."""
+    def ids(self, *, missed: bool = False) -> set[bytes]:
+        """Return the ids in the directory and in memory, and perhaps those that blocks lack."""
         with self._lock:
             with suppress(StorageError):
                 self._look()
-            return {file.id for file in self._files.values() if file.id}.union(self._loaded)
+            listed = {file.id for file in self._files.values() if file.id}
+            return listed.union(self._loaded, self._missed if missed else ())
 
     def read(self, tables_id: bytes, *, or_memory: bool) -> Tables | None:
         """Return tables without keeping them; None if no sound file has them."""
@@ -139,15 +140,16 @@ class TablesDirectory:
         """Return the condition while a file is unusable, or blocks lack their tables."""
         if self._lock.acquire(blocking=False):  # loading takes long
             with suppress(StorageError):
-                if self._missed or self._faults():
+                if self._missed or self.faults():
                     self._look()
             self._missed -= {file.id for file in self._files.values()}
             self._lock.release()
         missed = [f"blocks miss for lack of the tables {e.hex()}" for e in self._missed.copy()]
-        causes = ", and ".join(sorted(missed)[:1] + self._faults()[:1])
+        causes = ", and ".join(sorted(missed)[:1] + self.faults()[:1])
         return {"tables_missing": causes} if causes else {}
 
-    def _faults(self) -> list[str]:
+    def faults(self) -> list[str]:
+        """Return the cause for each file that is known as unusable."""
         return [file.fault for file in self._files.copy().values() if file.fault]
 
 

@@ -92,6 +92,17 @@ def test_a_session_without_a_layout_or_with_other_blocks_is_refused(agent):
         )
 
 
+@pytest.mark.parametrize(
+    "layout", [layout_of(tokens=32), layout_of("layer kv head token element"), layout_of(heads=2)]
+)
+def test_a_conversation_whose_rows_are_not_the_layouts_is_refused(agent, layout):
+    with (
+        connect(agent, "fast", layout=layout) as dpu,
+        pytest.raises(errors.ConfigError, match="row"),
+    ):
+        dpu.conversation("odd").append([1], as_bytes(states(2, 1)))
+
+
 def test_rows_of_a_conversation_are_rounded_twice_at_most(agent):
     rows, tokens, errors_seen = as_bytes(states(2, TOKENS)), list(range(TOKENS)), []
     with connect(agent, "strong") as dpu:
@@ -141,7 +152,7 @@ def test_new_tables_code_new_blocks_and_the_former_ones_still_decode_theirs(tmp_
     assert 0 < error_of(former, new) < 0.3
 
 
-def test_a_backup_carries_the_tables_and_sends_damaged_ones_again(tmp_path):
+def test_backups_carry_the_tables_for_good_and_send_damaged_ones_again(tmp_path):
     target, kept = target_in(tmp_path / "target"), tmp_path / "target/tables" / tables_of().id.hex()
     with running(tables_in(tmp_path / "a", tables_of()), target) as agent:
         with connect(agent, "strong") as dpu:
@@ -159,10 +170,11 @@ def test_a_backup_carries_the_tables_and_sends_damaged_ones_again(tmp_path):
         with connect(agent, "strong") as dpu:
             assert np.array_equal(read(dpu, KEYS), decoded)
     shutil.rmtree(tmp_path / "b")
-    with running(target) as agent:
+    with running(tables_in(tmp_path / "b"), target) as agent:
         run(agent, "backup create")
         run(agent, "backup prune --keep 1")
-    assert not kept.exists()
+        run(agent, "backup restore")
+    assert [each.stem for each in (tmp_path / "b").iterdir()] == [kept.name]
 
 
 def test_a_backup_takes_removed_tables_from_memory_and_names_damaged_ones(tmp_path):

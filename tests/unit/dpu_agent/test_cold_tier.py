@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import inspect
 import sys
+import zlib
 from dataclasses import replace
 from types import FrameType
 
 import pytest
 
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.arena import Arena
+from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.promotion import Wish
@@ -228,3 +231,24 @@ def test_a_copy_whose_mark_has_failed_is_not_persistent_until_it_is_written_agai
         rig.step()
         assert rig.tier.has(key_array(1))[0] == is_persistent
         assert rig.tier.may_be_promised(key_array(1))[0] == is_persistent
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_shorter_block_replaces_its_persistent_copy_only_once_it_is_written(fails: bool) -> None:
+    rig, keys = Rig(), key_array(1)
+    rig.store(1)
+    rig.mover.keep(keys, lambda: None)
+    rig.step()
+    slots, memory = rig.hot.pin(keys, 0), SlotBytes(rig.hot, Arena(rig.memory))
+    former, short = int(rig.hot.checksums(slots)[0]), rig.memory[: BLOCK_BYTES // 2].copy()
+    assert not memory.rewrite(int(slots[0]), former + 1, short, 0)
+    rig.hot.pin(keys, 0)
+    assert not memory.rewrite(int(slots[0]), former, short, 0)
+    rig.hot.unpin(slots, rig.hot.generations(slots))
+    assert memory.rewrite(int(slots[0]), former, short, zlib.crc32(short))
+    rig.medium.fails = fails
+    rig.tier.outdate(keys, are_outdated=True)
+    rig.mover.keep(keys, lambda: None, persistent=False)
+    rig.step()
+    assert (len(rig.medium.blocks), rig.tier.may_be_promised(keys).all()) == (1, True)
+    assert rig.tier.kept_bytes() == (BLOCK_BYTES if fails else len(short))
