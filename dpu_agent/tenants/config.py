@@ -7,7 +7,7 @@ from typing import Any
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.fairness.config import TenantQuota
-from kvlane.codecs.steps import calibrated_step, parse_pipeline
+from kvlane.codecs.steps import QUANTISE, calibrated_step, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.settings.config import BYTES, declaration, setting
 
@@ -84,3 +84,9 @@ class TenantConfig:
                 "pipeline or a quota, and without a policy, may leave it out"
             )
         (self.quota or TenantQuota()).validate()
+        first, cold = parse_pipeline(self.pipeline).get(QUANTISE), calibrated_step(self.cold_step)
+        calibrated = calibrated_step(first or "")
+        if first and cold and (not calibrated or nominal_bits(*calibrated) < nominal_bits(*cold)):
+            raise ConfigError(
+                f"cold_step {self.cold_step} recodes no block of {first}; take fast in pipeline"
+            )

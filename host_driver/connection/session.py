@@ -98,7 +98,8 @@ class Session:
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""
         self.pipeline = opened.pipeline
-        self.tells_positions = needs_tables(opened.pipeline)
+        self.coded_layout = config.cache_layout if needs_tables(opened.pipeline) else None
+        """The blocks' layout, if a calibrated step uses it."""
         self.quantised_type = quantised_type(namespace, opened.pipeline)
         self.jobs = OffloadDispatch(self.memory, path.staging, why_ended)
         self.agent_metrics = ""

@@ -27,7 +27,7 @@ from host_driver.conversations.rows import (
 )
 from host_driver.conversations.transfers import retrieve_prefix, write_piece
 from host_driver.operations.buffers import view_of
-from host_driver.operations.typed_buffers import require_stored_type
+from host_driver.operations.typed_buffers import require_coded_rows, require_stored_type
 from kvlane.control.conversations import ListedBlock, blocks_of
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import ConfigError, StaleVersionError
@@ -128,7 +128,9 @@ class SyncConversation:
         """
         ids = token_array(tokens)
         new, typed = rows_of(rows, len(ids))
-        require_stored_type(typed, self._calls.switch.needed_session().quantised_type)
+        require_stored_type(typed, (session := self._calls.switch.needed_session()).quantised_type)
+        if len(ids):
+            require_coded_rows(session.coded_layout, self.block_tokens, new.shape[1])
         with self._lock:
             if not len(ids):
                 return

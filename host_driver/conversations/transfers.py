@@ -81,7 +81,7 @@ def _store_all(tie: SessionTie, plan: Increment, wanted: Sequence[int], *, insis
     session, left = tie.needed_session(), np.array(wanted if plan.keys else (), np.int64)
     while len(left):
         listed = BlockList(plan.rows.addrs[left], plan.rows.lengths[left], plan.rows.owners)
-        if session.tells_positions:
+        if session.coded_layout:
             listed = listed.at([plan.blocks[at].start for at in left.tolist()])
         session.run(
             operation := session.store_listed([plan.keys[at] for at in left.tolist()], listed)

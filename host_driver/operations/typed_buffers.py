@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
@@ -43,3 +44,15 @@ def require_stored_type(arrays: Any, quantised: str) -> None:
     """Check the blocks of a STORE against a ``quantised_type``."""
     if quantised:
         require_type(arrays, "blocks", quantised, "the namespace's kv_dtype")
+
+
+def require_coded_rows(layout: CacheLayout | None, block_tokens: int, row_bytes: int) -> None:
+    """Raise ``ConfigError`` unless a block of such rows has the layout of a calibrated step."""
+    if layout is None:
+        return
+    has_rows = layout.tokens == 1 or layout.keys.token == layout.values.token == layout.channels
+    if not has_rows or (layout.tokens, 2 * layout.channels) != (block_tokens, row_bytes):
+        raise ConfigError(
+            f"cache_layout does not describe {block_tokens} rows of {row_bytes} bytes; give it "
+            f"these sizes, and token as the first axis"
+        )

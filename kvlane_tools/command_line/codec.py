@@ -16,7 +16,7 @@ import click
 from kvlane.codecs.calibrated.files import read_tables, write_tables
 from kvlane.codecs.calibrated.layout import model_name
 from kvlane.codecs.calibrated.tables import SUFFIX, Tables
-from kvlane.codecs.steps import COMPRESS, FAST, QUANTISE, STRONG, parse_pipeline
+from kvlane.codecs.steps import COMPRESS, FAST, KIND_OF, QUANTISE, STRONG, calibrated_step
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_CODEC_CONTEXTS, MAX_CODEC_TOKENS, MAX_LOSSY_PASSES
 from kvlane.report.line_chart import as_svg
@@ -69,6 +69,8 @@ def _teller() -> Callable[[str], None]:
 
 
 def _load(name: str, texts: tuple[Path, ...]) -> TriedModel:
+    if name.startswith(("/", ".")) and not Path(name).is_dir():
+        raise ConfigError(f"{name} is no folder; name a model's folder, or its name on the hub")
     if texts:
         next(passages_of(texts, BLOCK_TOKENS), None)  # a wrong path costs no loading
     try:
@@ -117,10 +119,15 @@ def calibrate(
 def _steps_in(text: str) -> list[str]:
     steps = list(dict.fromkeys(text.lower().replace(",", " ").split()))
     for step in steps or [""]:
-        passes = [] if step in RIVALS else [{*parse_pipeline(each)} for each in step.split("+")]
-        if len(passes) > MAX_LOSSY_PASSES or any(e not in ({QUANTISE}, {COMPRESS}) for e in passes):
-            raise ConfigError(f"--steps has {step!r}; list some such as int8,strong:7,fast+strong")
+        passes = [] if step in RIVALS else step.split("+")
+        are_known = (calibrated_step(e) or KIND_OF.get(e) in (QUANTISE, COMPRESS) for e in passes)
+        if len(passes) > MAX_LOSSY_PASSES or not all(are_known):
+            raise ConfigError(f"--steps has {step!r}; list some of {_STEPS},strong:7,fast+strong")
     return steps
+
+
+def _needs_strong(step: str) -> bool:
+    return STRONG in step or step == "sensing"
 
 
 def _require_fit(tables: Tables, tried: TriedModel, needs_strong: bool) -> None:
@@ -164,14 +171,18 @@ def compare(  # noqa: PLR0913 - one for each option
 ) -> None:
     """Show what each step saves for MODEL, what it does to the text, and how fast it decodes."""
     steps, tell = _steps_in(listed), _teller()
+    if chart and chart.suffix != ".svg":
+        raise ConfigError(f"--chart is {chart}; name a file that ends in .svg")
     if chart:
         check_can_write(chart)
-    needs_strong = any(STRONG in step or step == "sensing" for step in steps)
     path = path or (_usual_path(model) if _usual_path(model).exists() else None)
     tables, tried = path and read_tables(path), _load(model, texts)
     from kvlane_tools.codec.calibration import calibrate as fit
     from kvlane_tools.codec.comparison import Comparison
 
+    if tables and not tables.header.reach and listed == _STEPS:
+        steps = [step for step in steps if not _needs_strong(step)]
+    needs_strong = any(map(_needs_strong, steps))
     if not tables:
         tables = fit(tried, texts, min(contexts, _FITTED_CONTEXTS), tokens, not needs_strong, tell)
     _require_fit(tables, tried, needs_strong)

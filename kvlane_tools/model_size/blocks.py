@@ -6,14 +6,17 @@ import json
 from dataclasses import dataclass, replace
 
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
+from dpu_agent.offload.calibrated import HEAD_BYTES
 from dpu_agent.offload.frames import Recipe
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import (
     DTYPES,
     ENCRYPT,
     QUANTISE,
+    STRONG,
     Step,
     calibrated_step,
+    needs_tables,
     nominal_bits,
     parse_pipeline,
 )
@@ -153,12 +156,9 @@ def _stored(
     if engine == "vllm" and states:  # which enlarges a block until a layer's part holds a state
         times = -(-snapshot // (model.recurrent * layer_bytes * setup.block_tokens))
         setup = replace(setup, block_tokens=times * setup.block_tokens)
-    if QUANTISE in steps and (snapshot or dtype not in DTYPES):
+    if QUANTISE in steps:
         what = "recurrent states" if states else "windows" if snapshot else dtype
-        raise ConfigError(
-            f"{steps[QUANTISE]} quantises only keys and values of {' or '.join(DTYPES)}, not "
-            f"{what}; remove it from --pipeline"
-        )
+        _require_fitting(steps[QUANTISE], what, model, setup)
     parts = 2 if engine == "sglang" and not model.is_latent else 1
     if engine == "vllm" and (size := min(model.full, model.windowed)):
         parts = -(-model.full // size) - (-model.windowed // size)  # vLLM's groups of layers
@@ -171,7 +171,7 @@ def _stored(
         max([block_bytes, *(states if engine == "sglang" else ())]), steps, group
     )
     slot_bytes, limit = (
-        _frame_bytes(block_bytes, steps, group),
+        _frame_bytes(block_bytes, steps, group, is_typical=True),
         longest_block_bytes(setup.capacity_bytes),
     )
     # The limit is stated where the agent's own would refuse the blocks, or waste room on them.
@@ -192,6 +192,8 @@ def _stored(
         notes.append(f"Each saved state takes {taken} from the tokens above.")
     if states and engine == "sglang":
         notes.append("kvlane is not tested with a running model of this kind in SGLang.")
+    if needs_tables(setup.pipeline):
+        notes.append("The size is that of ordinary text. The agent needs `kvlane codec calibrate`.")
     if ENCRYPT in steps:
         notes.append("The agent also needs keys: see `kvlane keys init --help`.")
     settings = _settings(model, setup, dtype, stated)
@@ -200,10 +202,30 @@ def _stored(
     )
 
 
-def _frame_bytes(nbytes: int, steps: dict[str, str], group: int) -> int:
-    """Return the whole pages that hold a block's frame, even if the block does not compress."""
-    if calibrated := calibrated_step(steps.get(QUANTISE, "")):  # a typical size, and no bound
-        nbytes, steps = int(nbytes * nominal_bits(*calibrated) / 16), steps | {QUANTISE: ""}
+def _require_fitting(step: str, content: str, model: ModelLayers, setup: EngineSetup) -> None:
+    """Refuse a lossy step that the engine would refuse at its start."""
+    if content not in DTYPES:
+        raise ConfigError(
+            f"{step} quantises only keys and values of {' or '.join(DTYPES)}, not {content}; "
+            f"remove it from --pipeline"
+        )
+    for misfit, holds in (
+        (setup.engine, setup.engine not in ("vllm", "transformers")),
+        ("windows or latent attention", model.windowed or model.is_latent),
+        ("several ranks", step.startswith(STRONG) and setup.ranks > 1),
+    ):
+        if holds and calibrated_step(step):
+            raise ConfigError(f"{step} does not fit {misfit}; take another step in --pipeline")
+
+
+def _frame_bytes(nbytes: int, steps: dict[str, str], group: int, is_typical: bool = False) -> int:
+    """Return the whole pages that hold a block's frame, even if the block does not compress.
+
+    Only the size after a calibrated step can be ``typical`` instead.
+    """
+    if calibrated := calibrated_step(steps.get(QUANTISE, "")):
+        bits = nominal_bits(*calibrated) if is_typical else 16
+        nbytes, steps = int(nbytes * bits / 16) + HEAD_BYTES, steps | {QUANTISE: calibrated[0]}
     elif QUANTISE in steps:
         nbytes = output_bound([Step(steps[QUANTISE], group=group)], nbytes) or nbytes
     if steps:

@@ -161,6 +161,12 @@ def test_a_layout_that_the_cold_step_does_not_fit_is_refused(tmp_path):
         connect(agent, "fast", "other", layout=layout_of(heads=2)).close()
 
 
+@pytest.mark.parametrize(("pipeline", "step"), [("int8", "strong"), ("strong", "fast")])
+def test_a_cold_step_without_effect_is_refused(pipeline, step):
+    with pytest.raises(errors.ConfigError, match="recodes no block"):
+        TenantConfig(pipeline=pipeline, cold_step=step).validate()
+
+
 def test_a_cold_step_needs_tables():
     with pytest.raises(errors.ConfigError, match=r"needs offload\.tables_directory"):
         Tenants({"chat": TenantConfig(cold_step="strong")})

@@ -152,6 +152,8 @@ def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, r
         (LLAMA_8B, "--capacity 1MiB", "take 2MiB"),
         (LLAMA_8B, "--block-tokens 16384", "lower --block-tokens"),
         (LLAMA_8B, "--kv-dtype fp8 --pipeline int8", "not fp8"),
+        (LLAMA_8B, "--pipeline fast --engine lmcache", "does not fit lmcache"),
+        (LLAMA_8B, "--pipeline strong:9 --ranks 2", "does not fit several ranks"),
         (models.QWEN3_NEXT, "--engine sglang --pipeline int8", "not recurrent states"),
     ],
 )
@@ -159,3 +161,9 @@ def test_a_refusal_names_its_cause(config: Any, options: str, named: str) -> Non
     result = run_size("-", *options.split(), stdin=json.dumps(config))
     assert (result.exit_code, result.stdout) == (2, "")
     assert named in result.stderr
+
+
+def test_a_calibrated_step_counts_its_typical_size_and_states_a_limit_for_the_full_one() -> None:
+    said = run_size("-", "--capacity=8MiB", "--pipeline=strong", stdin=json.dumps(LLAMA_8B)).stdout
+    assert "--block-bytes 2052KiB" in said
+    assert " 384" in said  # tokens; 64 fit without the step
