@@ -293,10 +293,8 @@ class Pipelines:
         try:
             if calibrated := calibrated_step(chosen.get(QUANTISE, "")):
                 chosen[QUANTISE], group = calibrated
-                steps = [
-                    calibrated[0],
-                    *[self.cold_steps[e].partition(":")[0] for e in [cold] if e],
-                ]
+                named = filter(None, (calibrated[0], self.cold_steps.get(cold)))
+                steps = [each.partition(":")[0] for each in named]
                 calibration = self._calibration(steps, namespace, layout)
             recipe = Recipe(**chosen, dtype=dtype, group=group)
             pipeline = Pipeline(recipe, cipher, self.tables, calibration)
