@@ -186,13 +186,13 @@ def test_a_job_says_what_it_was_made_of() -> None:
     addrs, rkeys, lengths = (np.arange(n, n + count, dtype=np.int64) for n in (10, 20, 30))
     batch = JobKeys(keys, full_spans(count), np.zeros(count, KEY_RESULT))
     without = Moves(addrs, rkeys, lengths)
-    summed = without._replace(checksums=np.zeros(count, np.uint32))
+    summed = Moves(addrs, rkeys, lengths, *np.zeros((2, count), np.uint32))
     for moves in (NO_MOVES, without, summed):
         made = Job(Opcode.STORE, batch, moves, CommandFlags.CHECKSUM)
         record = bytes_at(made.address, JOB.itemsize).view(JOB).view(np.recarray)[0]
         assert (record.opcode, record.command_flags) == (Opcode.STORE, CommandFlags.CHECKSUM)
         assert (record.keys, record.results) == (keys.ctypes.data, batch.results.ctypes.data)
-        named = (record.addrs, record.rkeys, record.lengths, record.checksums)
+        named = (record.addrs, record.rkeys, record.lengths, record.checksums, record.tokens)
         assert list(named) == [part.ctypes.data if len(part) else 0 for part in moves]
         assert record.spans == batch.spans.ctypes.data
         assert (record.span_count, record.open_spans) == (1, 1)

@@ -29,7 +29,7 @@ ROOT = b"r" * 32
 class StoringLink(FakeLink):
     """An agent that keeps blocks."""
 
-    def store(self, keys: list[bytes], rows: NDArray[np.uint8]) -> Any:
+    def store(self, keys: list[bytes], rows: NDArray[np.uint8], positions: list[int]) -> Any:
         for key, row in zip(keys, rows, strict=True):
             self.stored.setdefault(key, row.tobytes())
         return np.ones(len(keys), np.bool_)
