@@ -196,8 +196,8 @@ def partitions(options: argparse.Namespace, undo: ExitStack) -> bool:
         try:
             for _ in range(options.partitions * (4 if options.planted_bug else 1)):
                 time.sleep(4)
-                if options.planted_bug and any(chats.figure(e, "forked") for e in cluster.agents):
-                    break  # only some partitions part the conversation from its copy
+                if options.planted_bug and "forked" in next(faults_of([*history], ()), ""):
+                    break  # only in some partitions do both sides come to commit
                 mixed, size = rng.sample(cluster.agents, AGENTS), rng.randint(2, 4)
                 cut(sides := [mixed[:size], mixed[size:]], "add")
                 time.sleep(rng.uniform(12, 20))
