@@ -11,9 +11,11 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array
 from dpu_agent.durability.manifests import Entries
@@ -29,7 +31,7 @@ from kvlane.errors import KvlaneError
 from kvlane.key_names import key_names
 
 T = TypeVar("T")
-_LOOKS_IN_IDLE_TIME, _LONGEST_REST_S = 4, 60.0
+_LOOKS_IN_IDLE_TIME, _LONGEST_REST_S, _TRY_AGAIN_S = 4, 60.0, 1.0
 _DUE, _DONE = -math.inf, math.inf
 _log = logging.getLogger(__name__)
 
@@ -66,12 +68,13 @@ class Recoder:
             while True:
                 self._woken.clear()
                 outside, self._outside = self._outside, set()
-                reader = TierReader(self._parts)
-                due = await self._within_budget(lambda: self._due(reader, outside))  # noqa: B023
+                reader, pause_s = TierReader(self._parts), rest_s
+                due = await self._within_budget(partial(self._due, reader, outside))
                 for at in range(len(due)):
-                    await self._recode(reader, due[at : at + 1].copy())
+                    if await self._recode(reader, due[at : at + 1].copy()):
+                        pause_s = min(rest_s, _TRY_AGAIN_S)
                 with suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self._woken.wait(), rest_s)
+                    await asyncio.wait_for(self._woken.wait(), pause_s)
         finally:
             self._blocks.close()
 
@@ -99,13 +102,14 @@ class Recoder:
         self._idle_since_s = since_s
         return entries[np.fromiter(since_s.values(), float) <= now_s - self._terms.cold_after_s]
 
-    async def _recode(self, reader: TierReader, entry: Entries) -> None:
+    async def _recode(self, reader: TierReader, entry: Entries) -> bool:
+        """Recode one block; return whether to try again soon, because a host was using it."""
         keys, counts = key_array(entry), self._parts.offload.counts
         name, files = keys.tobytes(), self._parts.files
         if self._is_draining() or (name in self._used_s and self._idle_since_s[name] != _DUE):
-            return
+            return False
         if files and not (files.log.takes_appends() and files.log.has_room()):
-            return  # a write would fail, or evict others
+            return False  # a write would fail, or evict others
         frame, is_settled = await self._within_budget(lambda: self._stronger(reader, entry))
         if frame is not None:
             async with self._parts.rewriting:
@@ -114,6 +118,7 @@ class Recoder:
             counts["recoded_saved_bytes"] += is_settled * (int(entry["length"][0]) - len(frame))
         if is_settled:
             self._idle_since_s[name] = _DONE
+        return not is_settled
 
     def _stronger(self, reader: TierReader, entry: Entries) -> tuple[Bytes | None, bool]:
         """Return a block's stronger frame, or else whether another try is of no use."""
@@ -130,7 +135,7 @@ class Recoder:
             return None, True
 
 
-def _ids_under(name: str, tenants: Mapping[str, TenantConfig]) -> np.ndarray:
+def _ids_under(name: str, tenants: Mapping[str, TenantConfig]) -> NDArray[np.uint64]:
     """Return the ids of the blocks for which an entry is the longest with a ``cold_step``."""
 
     def deciding(tenant: str) -> str:
