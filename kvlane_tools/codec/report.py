@@ -72,10 +72,10 @@ def _bars(rows: Sequence[StepFigures]) -> list[str]:
 
 
 def as_chart(model: str, rows: Sequence[StepFigures]) -> Chart:
-    """Return a point for each step; the qualities of one step make a line."""
+    """Return a point for each lossy step; the qualities of one step make a line."""
     points: dict[str, list[tuple[float, float]]] = {}
-    for row in sorted(rows, key=lambda row: row.kl):
+    for row in sorted([row for row in rows if row.kl] or rows, key=lambda row: row.kl):
         name = row.step if "+" in row.step else row.step.partition(":")[0]
         points.setdefault(name, []).append((max(row.kl, _LEAST_KL), 100 * row.saved))
     lines = [Line(name, own) for name, own in points.items()]
-    return Chart(model, "mean KL, nats", "% saved", lines, x_is_log=True, label_ends=True)
+    return Chart(model, "mean KL, nats", "% saved", lines, x_is_log=True)

@@ -47,9 +47,9 @@ BANS = (
         r"time\.time(_ns)?|datetime\.datetime\.(now|utcnow|today)",
         "`now` passed in (kvlane.seams.Clock); time.monotonic_ns at an edge",
         # Completions, KV events, members, reports, certificates and audit records carry a date.
-        # Spans, conversations and OPI's Ping do too, and a condition names the jumps of that clock.
+        # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/test_pyverbs_cq|dpu_agent/(events|cluster)/opening"
-        r"|proto/kvlane/(report/run|tls/__init__|tracing)"
+        r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
         r"|dpu_agent/(security/audit|conditions|opi/services|conversations/keeper))\.py$",
     ),
     Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
