@@ -34,7 +34,6 @@ OFFLOAD_FIGURES = {
     "decoded_blocks": "blocks that were decoded for a RETRIEVE",
     "recoded_blocks": "cold blocks that have changed to a stronger step",
     "recoded_saved_bytes": "bytes that this has saved",
-    "recoding_us": "microseconds of processor time that recoding has taken",
     "unreadable_blocks": "blocks that were deleted because of damage, or after keys destroy",
 }
 
@@ -86,7 +85,10 @@ _MEANINGS = {
         "kvlane_commands_unread": "received commands that wait for an earlier response's delivery",
         "kvlane_lane_busy_seconds_total lane": "time in which a lane has worked, without polling",
     },
-    "Offload": {f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
+    "Offload": {
+        **{f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
+        "kvlane_offload_recoding_seconds_total": "processor time that recoding has taken",
+    },
     "Security and fairness": {
         **{f"kvlane_{name}_total": text for name, text in SECURITY_FIGURES.items()},
         "kvlane_certificate_expiry_timestamp_seconds": (

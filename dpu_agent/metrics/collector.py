@@ -160,8 +160,10 @@ class AgentCollector(Collector):
         for tenant, nbytes in (figures.held_bytes or {}).items():
             page.add("kvlane_tenant_held_bytes", nbytes, tenant)
         _add_durability(page, figures)
+        offload = figures.offload or {}
         for name in OFFLOAD_FIGURES:
-            page.add(f"kvlane_offload_{name}_total", (figures.offload or {}).get(name, 0))
+            page.add(f"kvlane_offload_{name}_total", offload.get(name, 0))
+        page.add("kvlane_offload_recoding_seconds_total", offload.get("recoding_us", 0) / 1e6)
         for name in SECURITY_FIGURES:
             page.add(f"kvlane_{name}_total", (figures.security or {}).get(name, 0))
         if ends := figures.certificate_expires:
