@@ -175,6 +175,7 @@ GRPC_STATUS: dict[type[KvlaneError], str] = {
     OutputTooSmallError: "OUT_OF_RANGE",
     StorageError: "UNAVAILABLE",
     StorageFormatError: "FAILED_PRECONDITION",
+    MissingTablesError: "UNAVAILABLE",
     ProgramFailedError: "ABORTED",
 }
 """The ``grpc.StatusCode`` name of each error class; a test checks that none is missing."""
