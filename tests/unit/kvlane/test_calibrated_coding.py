@@ -52,7 +52,8 @@ def test_prediction_saves_bits_without_a_larger_error():
 @pytest.mark.parametrize("step", CALIBRATED)
 def test_two_levels_of_quality_halve_the_error_for_a_bit(step):
     block = as_bytes(states(3, TOKENS, 160))
-    (usual, bits), (fine, more_bits) = trip(step, block), trip(step, block, quality=7)
+    # The rule holds for steps well below the spread; coarser ones round components to zero.
+    (usual, bits), (fine, more_bits) = (trip(step, block, quality=each) for each in (7, 9))
     assert error_of(fine, block) / error_of(usual, block) == pytest.approx(0.5, abs=0.05)
     assert more_bits - bits == pytest.approx(1, abs=0.15)
 
