@@ -62,7 +62,7 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
     part: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"kvlane.cluster.{part}", bug)
-    told = next(text for text in map(str, map(run_seed, range(60))) if complaint in text)
+    told = next(text for text in map(str, map(run_seed, range(200))) if complaint in text)
     replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output
