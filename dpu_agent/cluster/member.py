@@ -226,6 +226,11 @@ class ClusterMember:
             await self.deletions.save()
         return counts
 
+    async def save_members(self) -> None:
+        """Write the list of members and the journal now, so that a crash undoes no change."""
+        await self._known.save(self.node.roster)
+        await self.deletions.save()
+
     def require_heir(self) -> None:
         """Raise ``CapacityError`` if this agent has blocks, and no member could take them."""
         roster = self.node.roster

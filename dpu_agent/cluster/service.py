@@ -122,6 +122,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         async with errors_as_status(context):
             self._node.write_off(request.address, time.monotonic_ns())
         self._member.edge.flush()
+        await asyncio.shield(self._member.edge.spawn(self._member.save_members()))
         return messages.ForgetResponse()
 
     async def HandOver(

@@ -176,3 +176,27 @@ def test_a_damaged_list_of_members_is_named(tmp_path: Path) -> None:
     (tmp_path / "members.json").write_text('{"format": 1, "members": [[1]]}')
     with cluster_of(0) as cluster, pytest.raises(AgentUnreachableError, match=r"members\.json is"):
         cluster.add(*files_in(tmp_path))
+
+
+@pytest.mark.parametrize("stale", [None, 0, 1])
+def test_a_forgotten_member_stays_forgotten_after_a_crash(tmp_path: Path, stale) -> None:
+    """The crash comes at once, or between the writes of two copies of the list of members."""
+    copies = [tmp_path / name / "members.json" for name in ("a", "b")]
+    for copy in copies:
+        copy.parent.mkdir()
+    options = (*files_in(copies[0].parent), f"--set=state.directory={copies[1].parent}")
+    with cluster_of(1, "--set=cluster.network=local") as cluster:
+        gone, stays = cluster.agents[0], cluster.add(*options)
+        cluster.settle()
+        wait_until(lambda: all(c.exists() and gone.address in c.read_text() for c in copies))
+        before = copies[0].read_text()
+        gone.kill()
+        cluster.settle()
+        command(stays, "forget", gone.address)
+        stays.kill()
+        assert not any(gone.address in copy.read_text() for copy in copies)
+        if stale is not None:
+            copies[stale].write_text(before)
+        again = cluster.add(*options)
+        assert "member_away" not in conditions(again)
+        assert delete_at(again) == NOT_FOUND
