@@ -11,11 +11,12 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from emulator.link.addressing import Addressing
 from emulator.link.faults import FaultPlan
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.links import PCIE, RAW, UDP, LinkPlace, open_link
@@ -30,6 +31,7 @@ from kvlane.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
 from kvlane.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
+from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import (
     QpEndpoint,
     QpOptions,
@@ -259,7 +261,7 @@ def _mask(old: QpState, new: QpState) -> QpMask:
     return QpMask.STATE | REQUIRED[old, new][QpType.RC]
 
 
-def _open_nic(options: NicOptions) -> SharedNic:
+def _open_nic(options: NicOptions, addressing: Addressing | None) -> SharedNic:
     seed = options.seed or secrets.randbits(64)
     endpoint = parse_endpoint(options.listen)
     if options.link == UDP and ":" in endpoint[0]:
@@ -275,7 +277,7 @@ def _open_nic(options: NicOptions) -> SharedNic:
         options.batching,
         options.switch,
     )
-    link, mtu, where = open_link(place)
+    link, mtu, where = open_link(place, addressing)
     parts = NicParts(
         faults=FaultPlan.parse(options.faults),
         pcap=options.pcap,
@@ -298,13 +300,14 @@ class EmulatedDevice:
     max_message_bytes = 1 << 31
     moves_alone = False
 
-    def __init__(self, options: NicOptions) -> None:
-        self._shared = shared_nic(options, lambda: _open_nic(options))
-        self._nic = self._shared.nic
+    def __init__(self, options: NicOptions, addressing: Addressing | None = None) -> None:
+        self._shared = shared_nic(options, lambda: _open_nic(options, addressing))
+        self._nic = self.nic = self._shared.nic
+        self.mtu_bytes = self._shared.mtu_bytes
         self.calls: VerbCalls = self._nic.calls
         self.name = self._shared.name
         self.protection = "psp" if options.link == UDP else "none"
-        self._pd = next(_domains)
+        self._pd = self.pd = next(_domains)
         self._qps: weakref.WeakSet[EmulatedQp] = weakref.WeakSet()
         self._cqs: weakref.WeakSet[EmulatedCq] = weakref.WeakSet()
         self._regions: weakref.WeakSet[EmulatedRegion] = weakref.WeakSet()
@@ -371,6 +374,15 @@ def open_device(options: Mapping[str, object]) -> EmulatedDevice | PcieDevice:
     """Open an emulated NIC; see ``NicOptions`` for what ``options`` may hold."""
     chosen = load_mapping(NicOptions, options, where="device.options")
     return PcieDevice(channels=chosen.channels) if chosen.link == PCIE else EmulatedDevice(chosen)
+
+
+def open_listener(options: Mapping[str, object], host: str, port: int) -> Listener:
+    """Listen on the raw link's NIC, or else on a further one with the udp link."""
+    from emulator.cm.listener import CmPort
+
+    listener = CmPort(load_mapping(NicOptions, options, where="device.options"), host)
+    listener.listen(port)
+    return cast("Listener", listener)
 
 
 def open_ports(

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from kvlane.hardware.binding import load_binding
 from kvlane.hardware.device import HardwareDevice
+from kvlane.hardware.listener import HardwareListener
 from kvlane.hardware.options import HardwareOptions
 from kvlane.settings.config import load_mapping
 
@@ -16,6 +17,11 @@ def open_device(options: Mapping[str, object]) -> HardwareDevice:
     """Open an RDMA device; see ``HardwareOptions`` for what ``options`` may hold."""
     chosen = load_mapping(HardwareOptions, options, where="device.options")
     return HardwareDevice(load_binding(), chosen)
+
+
+def open_listener(options: Mapping[str, object], host: str, port: int) -> HardwareListener:
+    """Open the device, and listen at its address through librdmacm."""
+    return HardwareListener(open_device(options), host, port)
 
 
 def open_ports(options: Mapping[str, object], count: int) -> Sequence[HardwareDevice]:

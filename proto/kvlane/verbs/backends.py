@@ -8,6 +8,7 @@ from typing import Any, Literal, Protocol, cast
 
 from kvlane.errors import ConfigError
 from kvlane.settings.config import setting
+from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import Device
 
 BACKENDS: dict[str, str] = {"emulator": "emulator.backend", "pyverbs": "kvlane.hardware.backend"}
@@ -27,6 +28,9 @@ class Backend(Protocol):
 
     def open_ports(self, options: Mapping[str, object], count: int) -> Sequence[Device]:
         """Open ``count`` equivalent devices, one per thread; at least one if fewer exist."""
+
+    def open_listener(self, options: Mapping[str, object], host: str, port: int) -> Listener:
+        """Open a device and listen at an IP address; port 0 takes a free one."""
 
 
 def traffic_class_setting() -> Any:
@@ -49,6 +53,11 @@ def open_device(backend: str, options: Mapping[str, object]) -> Device:
 def open_ports(backend: str, options: Mapping[str, object], count: int) -> Sequence[Device]:
     """Open ``count`` devices of the named backend, or as many as it has of the kind."""
     return _find(backend).open_ports(options, count)
+
+
+def open_listener(backend: str, options: Mapping[str, object], host: str, port: int) -> Listener:
+    """Open a listener with a device of the named backend, or raise ``ConfigError``."""
+    return _find(backend).open_listener(options, host, port)
 
 
 def options_type(backend: str) -> type:

@@ -1,0 +1,165 @@
+"""A listener of librdmacm for the queue pairs of a ``HardwareDevice``.
+
+It calls the library directly, because the events of pyverbs do not say which ID they concern.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import ExitStack
+from ctypes import POINTER, byref, c_char_p, c_int, c_uint8, c_uint32, c_void_p
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Any
+
+from kvlane.errors import ConfigError, VerbsError
+from kvlane.hardware.device import HardwareDevice
+from kvlane.hardware.queue_pair import HardwareQp
+from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.verbs.enums import Mtu, QpState
+from kvlane.verbs.protocols import QpEndpoint
+
+_TCP_SPACE, _BACKLOG, _READS, _RETRIES = 0x0106, 128, 16, 7
+_CONNECT_REQUEST, _ESTABLISHED = 4, 9
+_ATTRIBUTES = struct.Struct("=8xI8xIII24x16s184x")
+"""Path MTU, both PSNs, the peer's queue pair and its GID in ``struct ibv_qp_attr``."""
+
+
+class _Terms(ctypes.Structure):
+    """``struct rdma_conn_param``."""
+
+    _fields_ = (
+        ("private_data", c_void_p),
+        ("private_data_len", c_uint8),
+        ("responder_resources", c_uint8),
+        ("initiator_depth", c_uint8),
+        ("flow_control", c_uint8),
+        ("retry_count", c_uint8),
+        ("rnr_retry_count", c_uint8),
+        ("srq", c_uint8),
+        ("qp_num", c_uint32),
+    )
+
+
+class _Event(ctypes.Structure):
+    """The start of ``struct rdma_cm_event``."""
+
+    _fields_ = (
+        ("id", c_void_p),
+        ("listen_id", c_void_p),
+        ("event", c_int),
+        ("status", c_int),
+        ("terms", _Terms),
+    )
+
+
+def _require(result: int, doing: str) -> None:
+    if result:
+        raise VerbsError(f"{doing} has failed: {os.strerror(ctypes.get_errno())}")
+
+
+def _socket_address(host: str, port: int) -> bytes:
+    address = ip_address(host)
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    flow = bytes(4 if address.version == 6 else 0)
+    return (struct.pack("=H", family) + port.to_bytes(2, "big") + flow + address.packed).ljust(
+        28, b"\0"
+    )
+
+
+class HardwareCaller:
+    """Implements ``Caller``."""
+
+    def __init__(self, library: Any, event: _Event, forget: Callable[[int], object]) -> None:
+        self._library, self._id, self._forget = library, c_void_p(event.id), forget
+        terms = event.terms
+        self.private_data = ctypes.string_at(terms.private_data or 0, terms.private_data_len)
+        # librdmacm has swapped both counts, so that they fit the call that accepts.
+        self.reads, self._answered_reads = int(terms.initiator_depth), terms.responder_resources
+        self.on_leave: Callable[[], None] = lambda: None
+
+    def _attributes(self, state: QpState) -> tuple[Any, ...]:
+        attributes, mask = ctypes.create_string_buffer(_ATTRIBUTES.size), c_int()
+        struct.pack_into("=I", attributes, 0, state)
+        _require(self._library.rdma_init_qp_attr(self._id, attributes, byref(mask)), "connecting")
+        return _ATTRIBUTES.unpack(attributes.raw)
+
+    def accept(self, qp: HardwareQp, private_data: bytes) -> None:
+        """Connect the queue pair by the negotiated attributes, and answer the peer."""
+        mtu, psn, _, qp_num, gid = self._attributes(QpState.RTR)
+        qp.endpoint = replace(qp.endpoint, psn=self._attributes(QpState.RTS)[2])
+        qp.connect(QpEndpoint(gid, ROCE_V2_UDP_PORT, qp_num, psn, Mtu(mtu).nbytes))
+        reads = min(self._answered_reads, self.reads, _READS), min(self.reads, _READS)
+        data = ctypes.cast(c_char_p(private_data), c_void_p), len(private_data)
+        terms = _Terms(*data, *reads, 1, 0, _RETRIES, 0, qp.endpoint.qp_num)
+        _require(self._library.rdma_accept(self._id, byref(terms)), "accepting a connection")
+
+    def reject(self, private_data: bytes) -> None:
+        """Refuse the request, unless the peer has given up."""
+        self._library.rdma_reject(self._id, private_data, c_uint8(len(private_data)))
+
+    def close(self) -> None:
+        """Destroy the ID, which disconnects."""
+        self._forget(self._id.value or 0)
+        self._library.rdma_destroy_id(self._id)
+
+
+class HardwareListener:
+    """Implements ``Listener``; the address must be that of the device's GID."""
+
+    def __init__(self, device: HardwareDevice, host: str, port: int) -> None:
+        """Listen, or close the device and raise ``ConfigError``."""
+        self.device, self._callers = device, dict[int, HardwareCaller]()
+        with ExitStack() as undo:
+            undo.callback(device.close)
+            try:
+                self._listen(host, port, undo)
+            except (OSError, VerbsError) as error:
+                raise ConfigError(
+                    f"cannot listen at {host} port {port} ({error}); install librdmacm, load the "
+                    f"module rdma_ucm, and name an address of the RDMA device with a free port"
+                ) from error
+            self._resources = undo.pop_all()
+
+    def _listen(self, host: str, port: int, undo: ExitStack) -> None:
+        library = self._library = ctypes.CDLL("librdmacm.so.1", use_errno=True)
+        library.rdma_create_event_channel.restype = POINTER(c_int)
+        library.rdma_get_src_port.restype = ctypes.c_uint16
+        channel = self._channel = library.rdma_create_event_channel()
+        _require(not channel, "opening the connection manager")
+        undo.callback(library.rdma_destroy_event_channel, channel)
+        self.fd, own = int(channel[0]), c_void_p()
+        os.set_blocking(self.fd, False)
+        _require(library.rdma_create_id(channel, byref(own), None, _TCP_SPACE), "creating an ID")
+        undo.callback(library.rdma_destroy_id, own)
+        _require(library.rdma_bind_addr(own, _socket_address(host, port)), "binding")
+        _require(library.rdma_listen(own, _BACKLOG), "listening")
+        self.port = socket.ntohs(library.rdma_get_src_port(own))
+
+    def next_caller(self) -> HardwareCaller | None:
+        """Handle events until one is a new request."""
+        found = POINTER(_Event)()
+        while self._library.rdma_get_cm_event(self._channel, byref(found)) == 0:
+            kind, concerned = found[0].event, found[0].id
+            if kind == _CONNECT_REQUEST:
+                self._callers[concerned] = HardwareCaller(
+                    self._library, found[0], self._callers.pop
+                )
+            self._library.rdma_ack_cm_event(found)  # or destroying the ID would wait for ever
+            if kind == _CONNECT_REQUEST:
+                return self._callers[concerned]
+            if kind != _ESTABLISHED and concerned in self._callers:
+                self._callers[concerned].on_leave()
+        return None
+
+    def wait(self, timeout_ms: float, wake_fd: int) -> None:
+        """Sleep as the device does."""
+        self.device.wait(timeout_ms, wake_fd)
+
+    def close(self) -> None:
+        """Stop listening, and close the device."""
+        self._resources.close()
