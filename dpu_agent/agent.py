@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,6 +23,7 @@ from dpu_agent.conditions import Conditions
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer
+from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import (
@@ -50,7 +52,7 @@ from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.verbs.protocols import Device, QpEndpoint
 
 _QUIET_S = 0.05
 _log = logging.getLogger(__name__)
@@ -108,11 +110,13 @@ class Agent:
         """Counts the members of the agent's cluster by state."""
         self.count_conversations: Callable[[], Awaitable[dict[str, int]]] | None = None
         self.count_backups: Callable[[], dict[str, int]] = dict
+        self.count_nvmeof: Callable[[], dict[str, int]] = dict
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
         self._start_parts(ports, spin_us)
+        self._nvme_lane: Lane | None = None
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
 
     def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
@@ -147,6 +151,14 @@ class Agent:
         if self.guard.is_active:
             lane.server.report_to(self.guard.note_command)
 
+    def add_lane(self, device: Device, blocks: Blocks) -> Lane:
+        """Start the lane for NVMe hosts, before anything is set up in all lanes."""
+        pool = PayloadPool(device, blocks.pool.arena)
+        self._nvme_lane = lane = self._new_lane(replace(blocks, pool=pool), spin_us=0)
+        self._lanes.append(lane)
+        self._equip(lane)
+        return lane
+
     async def open_session(
         self,
         client_name: str,
@@ -169,7 +181,7 @@ class Agent:
         self.conditions.require_memory()
         depth = min(queue_depth, self.max_queue_depth)
         session_id = self._table.attach(client_name, namespace).session_id
-        lane = self._take_lane(session_id)
+        lane = self._take_lane(session_id, applicant)
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
         owner = self._owner_of(namespace)
@@ -191,9 +203,10 @@ class Agent:
             lane.worker.call(lambda: lane.server.close(session_id))
             raise
         self._unmatched.note(namespace.name)
-        self._graces[session_id] = self._loop.call_later(
-            self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
-        )
+        if not applicant.is_nvme_host:
+            self._graces[session_id] = self._loop.call_later(
+                self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
+            )
         _log.info(
             "sessions/%d open: %s, namespace %s, %d commands in flight",
             session_id,
@@ -249,7 +262,7 @@ class Agent:
         self._limits = config.sessions
         self.watch_entries(config)
         for lane in self._lanes:
-            lane.worker.spin_ns = config.data.spin_us * 1_000
+            lane.worker.spin_ns = config.data.spin_us * 1_000 * (lane is not self._nvme_lane)
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
@@ -322,7 +335,7 @@ class Agent:
         if self._lower is not None:
             counters.update(await asyncio.to_thread(self._lower.counters))
         counters.update({f"offload_{name}": n for name, n in self._offload_counts().items()})
-        counters.update(self._security_counts() | self.count_backups())
+        counters.update(self._security_counts() | self.count_backups() | self.count_nvmeof())
         if self._without_descriptors:
             counters["refused_without_descriptors"] = self._without_descriptors
         words = np.sum([lane.server.counts.tenants for lane in self._lanes], axis=0)
@@ -376,6 +389,7 @@ class Agent:
             memory=figures_of_lower(memory) if memory is not None else None,
             nvme=figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
+            nvmeof=self.count_nvmeof(),
         )
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
@@ -431,9 +445,10 @@ class Agent:
                     await asyncio.to_thread(self._lower.write_out)
                 await asyncio.to_thread(self._lower.close)
 
-    def _take_lane(self, session_id: int) -> Lane:
-        """Assign a session to the lane with the fewest sessions."""
-        lane = min(self._lanes, key=lambda lane: lane.sessions)
+    def _take_lane(self, session_id: int, who: Applicant) -> Lane:
+        """Assign a session to the lane of its kind with the fewest sessions."""
+        lanes = (lane for lane in self._lanes if (lane is self._nvme_lane) == who.is_nvme_host)
+        lane = min(lanes, key=lambda lane: lane.sessions)
         lane.sessions += 1
         self._lane_of[session_id] = lane
         return lane

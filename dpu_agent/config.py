@@ -9,9 +9,11 @@ from pathlib import PurePath
 
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.fairness.config import FairnessConfig
+from dpu_agent.nvmeof_config import NvmeofConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
+from dpu_agent.tenant_names import tenant_of
 from dpu_agent.tenants.config import TenantConfig as TenantConfig
 from dpu_agent.tenants.table import Tenants
 from kvlane.errors import ConfigError
@@ -310,6 +312,7 @@ class AgentConfig:
     tracing: TracingConfig = TracingConfig()
     conversations: ConversationsConfig = ConversationsConfig()
     backup: BackupConfig = BackupConfig()
+    nvmeof: NvmeofConfig = NvmeofConfig()  # noqa: RUF009 - it is frozen
 
     def tenant_table(self) -> Tenants:
         """Join all sections that name tenants, or raise ``ConfigError``."""
@@ -327,10 +330,32 @@ class AgentConfig:
         """Raise ``ConfigError`` if sections contradict each other."""
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
-        self.tenant_table()
+        self._check_nvmeof(self.tenant_table().fairness)
         for directory in filter(None, self.nvme.directories.split(":")):
             if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):
                 raise ConfigError(
                     f"backup.target lies in {directory}, and would be lost with it; name a folder "
                     f"on another device"
+                )
+
+    def _check_nvmeof(self, fairness: FairnessConfig) -> None:
+        nvmeof = self.nvmeof
+        demands_tls = self.security.tls_directory or self.security.require_tls
+        if nvmeof.listen and demands_tls and not (nvmeof.keys_file or nvmeof.allow_unauthenticated):
+            raise ConfigError(
+                "nvmeof.listen would open a port without authentication on an agent with TLS; set "
+                "nvmeof.keys_file, or nvmeof.allow_unauthenticated"
+            )
+        for name, namespace in nvmeof.served().items():
+            if namespace.persistent and not self.nvme.directories:
+                raise ConfigError(f"nvmeof.namespaces.{name} is persistent; set nvme.directories")
+            tenant = tenant_of(name, fairness.tenants)
+            if (
+                "/" in tenant
+                and tenant in fairness.tenants
+                and fairness.tenants[tenant].stored_bytes
+            ):
+                raise ConfigError(
+                    f"nvmeof.namespaces.{name} counts only for a quota of stored_bytes of "
+                    f"{name.partition('/')[0]}; give it to that tenant, and not to {tenant}"
                 )

@@ -37,6 +37,8 @@ class Applicant:
     namespace: str
     service_class: str = ""
     offers_psp: bool = False
+    is_nvme_host: bool = False
+    """The NVMe target has admitted it by its own lists, and makes its keys."""
 
 
 @dataclass(frozen=True, slots=True)

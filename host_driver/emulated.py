@@ -143,6 +143,8 @@ class EmulatedAgent:
             """``host:port`` of the agent's control plane."""
             self.metrics = ready.get("metrics", "")
             """``host:port`` of the agent's metrics; empty if they are off."""
+            self.nvmeof = ready.get("nvmeof", "").replace(",", " ").split()
+            """The addresses of the agent's NVMe over Fabrics target."""
         except BaseException:
             self.close()
             raise

@@ -31,7 +31,7 @@ def isolation_of(terms: SessionTerms, fairness: FairnessConfig) -> tuple[bool, i
     # A tally knows its tenant by the low word. Under a policy, the high one parts namespaces.
     low = tenant_digest(tenant if is_tallied else terms.tenant)[0]
     high = tenant_digest(terms.tenant if terms.isolates_keys else tenant)[1]
-    return terms.isolates_keys or is_tallied, low, high
+    return terms.isolates_keys or (is_tallied and not terms.keeps_keys), low, high
 
 
 class LaneTerms:

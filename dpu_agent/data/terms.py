@@ -30,6 +30,8 @@ class SessionTerms:
     may_delete: bool = True
     isolates_keys: bool = False
     """Whether keys are rewritten on arrival, so that they name only this namespace's blocks."""
+    keeps_keys: bool = False
+    """Whether keys arrive in the form that a quota of stored bytes would give them."""
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""

@@ -181,6 +181,15 @@ _MEANINGS = {
         "kvlane_segment_log_errors_total kind": "device errors: `checksum` or `io`",
         "kvlane_segment_log_failed_directories": "directories that are not written to any more",
     },
+    "NVMe over Fabrics": {
+        "kvlane_nvmeof_controllers": "controllers of NVMe hosts; absent without the target",
+        "kvlane_nvmeof_connections": "open connections, one for each queue",
+        "kvlane_nvmeof_refused_hosts_total": "hosts that were unknown, had a wrong key or found no "
+        "free controller",
+        "kvlane_nvmeof_failed_connections_total": "connections that were refused, or ended by bad "
+        "input, a stall or a missed keep-alive",
+        "kvlane_nvmeof_failed_commands_total": "commands that ended with a status that may pass",
+    },
     "Parity and backups": {
         "kvlane_parity_directories": "the setting `nvme.parity`; absent without parity",
         "kvlane_parity_lost_directories": "directories that wait for a rebuild",

@@ -181,6 +181,9 @@ def _add_durability(page: Page, figures: AgentFigures) -> None:
         page.add("kvlane_parity_directories", parity["parity"])
         page.add("kvlane_parity_lost_directories", parity["lost_directories"])
         page.add("kvlane_parity_repaired_pages_total", parity["repaired_pages"])
+    for name, count in (figures.nvmeof or {}).items():
+        if name != "nvmeof_authenticates":
+            page.add(f"kvlane_{name}{'_total' * ('refused' in name or 'failed' in name)}", count)
     if ages := figures.backups:
         for name in ("backup_age_s", "backup_verified_age_s"):
             page.add(f"kvlane_{name.removesuffix('_s')}_seconds", ages.get(name, math.inf))

@@ -96,5 +96,6 @@ class AgentFigures:
     held_bytes: Mapping[str, int] | None = None
     """The held bytes of each tenant that the settings name, and of all others."""
     backups: Mapping[str, int] | None = None
+    nvmeof: Mapping[str, int] | None = None
     evicted_ages: Sequence[tuple[int, float]] = ()
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""

@@ -30,6 +30,7 @@ from dpu_agent.events.opening import compile_events, open_events
 from dpu_agent.fairness.shares import Fairness
 from dpu_agent.metrics.figures import AgentFigures
 from dpu_agent.metrics.server import MetricsServer
+from dpu_agent.nvmeof_config import RDMA
 from dpu_agent.offload.opening import Offload
 from dpu_agent.open_tiers import OpenedTiers, open_tiers, policies_tried
 from dpu_agent.recoding.recoder import start_recoders
@@ -60,6 +61,7 @@ from kvlane.warm_ups import (
     EVENTS,
     OFFLOAD,
     PSP,
+    PYVERBS,
     TENANTS,
     agent_sets,
     agent_warm_up,
@@ -68,6 +70,7 @@ from kvlane.warm_ups import (
 
 if TYPE_CHECKING:
     from dpu_agent.cluster.member import ClusterMember
+    from dpu_agent.nvmeof.target import NvmeTarget
 
 _STOP_GRACE_S = 1.0
 _NO_OWNER = "end of standard input"
@@ -89,6 +92,8 @@ class Ready:
     """``host:port`` of the metrics, as bound; empty if they are off."""
     cluster: str = ""
     """``host:port`` at which other members reach it; empty for an agent that works alone."""
+    nvmeof: tuple[str, ...] = ()
+    """The addresses of the NVMe over Fabrics target, as bound."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +214,9 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
     for tenant in config.tenants.values():
         policies += map(tenant.policy_in, ("store", "hbm", "nvme"))
     cluster = [CLUSTER, *device_sets(config.device.verbs, config.cluster.device_options)]
+    has_rdma = any(port.transport == RDMA for port in config.nvmeof.ports())
     return [
+        *([*device_sets("emulator", {}), PYVERBS] * (config.device.verbs == "emulator") * has_rdma),
         *(cluster if config.cluster.listen else []),
         *device_sets(config.device.verbs, config.device.options),
         *agent_sets(policies, colder=colder),
@@ -273,8 +280,10 @@ async def _serve(
     agent.watch_entries(config)
     upkeep = _begin_upkeep(agent, opened.learnt)
     undo = AsyncExitStack()
+    after_stop = undo.enter_context(ExitStack())
     undo.push_async_callback(agent.stop)
     try:
+        target = _open_nvmeof(config, agent, opened, after_stop) if config.nvmeof.listen else None
         keeper = _open_conversations(config, agent, opened.tiers, undo)
         warden = await _open_warden(agent, keeper, opened, undo)
         upkeep += start_recoders(warden.parts, agent.is_draining)
@@ -283,6 +292,8 @@ async def _serve(
         reloads = opened.reloader.follow(signals, agent, opened.tiers.ports[0], member, keeper)
         upkeep += map(asyncio.create_task, (reloads, keeper.keep_collecting(agent.has_session)))
         upkeep.append(asyncio.create_task(warden.follow_schedule()))
+        if target is not None:
+            ready = replace(ready, nvmeof=target.start())
         descriptors.warn_of_few(config.sessions.max_sessions)
         stop = _stop_reason(signals, stop_at_stdin_eof)
         gc.freeze()  # a full collection would walk numba's objects, and stall calls for 70 ms
@@ -314,6 +325,12 @@ def _begin_upkeep(agent: Agent, learnt: PolicyMemory) -> list[asyncio.Task[None]
         follow_rejections(agent.guard, agent.nic_counters),
     )
     return list(map(asyncio.create_task, works))
+
+
+def _open_nvmeof(config: AgentConfig, agent: Agent, opened: _Opened, undo: ExitStack) -> NvmeTarget:
+    from dpu_agent.nvmeof.target import NvmeTarget
+
+    return undo.enter_context(closing(NvmeTarget(config, agent, opened.tiers, opened.offload)))
 
 
 def _open_conversations(

@@ -66,7 +66,7 @@ class Guard:
 
     def check_address(self, listen: str) -> str:
         """Return a warning if ``listen`` is open to a network without TLS, or refuse that."""
-        if self.tls is not None or not listen or _is_loopback(parse_endpoint(listen)[0]):
+        if self.tls is not None or not listen or is_loopback(parse_endpoint(listen)[0]):
             return ""
         warning = (
             f"the agent listens at {listen} without TLS, so its blocks are open to that network; "
@@ -100,6 +100,8 @@ class Guard:
 
     def terms_of(self, who: Applicant) -> SessionTerms:
         """Return a session's terms under the present policy, or raise ``PermissionDeniedError``."""
+        if who.is_nvme_host:
+            return SessionTerms(who.namespace, keeps_keys=True, audit_every=self._audit_every)
         granted = self.policy.operations(who.identity, who.namespace)
         if not granted:
             raise PermissionDeniedError(
@@ -173,7 +175,8 @@ def prepare_protection(device: Device, config: SecurityConfig) -> str:
     return protection
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach a name or address."""
     try:
         found = socket.getaddrinfo(host, 0)
     except (OSError, UnicodeError):

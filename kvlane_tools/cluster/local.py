@@ -34,6 +34,7 @@ class LocalAgent:
     address: str = ""
     """Its name in the cluster."""
     metrics: str = ""
+    nvmeof: Sequence[str] = ()
 
     def figures(self) -> dict[str, float]:
         """The figures of ``kvlane cluster status``."""
@@ -54,6 +55,7 @@ def _read_addresses(agent: LocalAgent) -> None:
     ready = json.loads(line)
     agent.control, agent.address = ready["control"], ready["cluster"]
     agent.metrics = ready.get("metrics", "")
+    agent.nvmeof = ready.get("nvmeof", "").replace(",", " ").split()
 
 
 class LocalCluster:

@@ -73,6 +73,8 @@ def log_ready(ready: Ready) -> None:
     """Log the addresses at which an agent has begun to serve."""
     log = logging.getLogger(__name__)
     log.info("serving at %s on %s, boot id %s", ready.control, ready.device, ready.boot_id.hex())
+    if ready.nvmeof:
+        log.info("NVMe over Fabrics at %s", ", ".join(ready.nvmeof))
     if ready.metrics:
         log.info("metrics at http://%s/metrics", ready.metrics)
 

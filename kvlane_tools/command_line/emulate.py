@@ -34,6 +34,12 @@ def _flag(short_name: str, path: str) -> click.Option:
 
 @click.command(params=[_flag(name, path) for name, path in SHORT_NAMES.items()])
 @click.option(
+    "--nvmeof",
+    multiple=True,
+    metavar="URL",
+    help="Be an NVMe over Fabrics target at tcp://IP:PORT or rdma://IP:PORT.  [nvmeof.listen]",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -58,6 +64,8 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
     for name, path in SHORT_NAMES.items():
         if flags[name] is not None:
             put_setting(mapping, path, flags[name])
+    if flags.get("nvmeof"):
+        put_setting(mapping, "nvmeof.listen", ",".join(flags["nvmeof"]))
     add_settings(mapping, flags["settings"])
     return load_mapping(AgentConfig, mapping, "command line")
 
@@ -65,4 +73,5 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
 def _print_json(ready: Ready) -> None:
     line = {"control": ready.control, "boot_id": ready.boot_id.hex(), "device": ready.device}
     optional = {"metrics": ready.metrics, "cluster": ready.cluster}
+    optional["nvmeof"] = ",".join(ready.nvmeof)
     click.echo(json.dumps(line | {name: address for name, address in optional.items() if address}))

@@ -130,6 +130,10 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     if (chats := report.conversations).get("kept"):
         held = f"{chats['held']:,} held with {bytes_text(chats['held_bytes'])}"
         yield "conversations", f"{chats['kept']:,}, of which {held}"
+    if "nvmeof_controllers" in (counters := report.device_counters):
+        hosts, queues = (number(counters, f"nvmeof_{n}") for n in ("controllers", "connections"))
+        proof = "DH-HMAC-CHAP" if counters["nvmeof_authenticates"] else "no authentication"
+        yield "NVMe-oF", f"{hosts:,} controllers, {queues:,} connections; {proof}; not encrypted"
     stored, retrieved = _moved(report.traffic)
     yield "moved", f"{stored} stored, {retrieved} retrieved"
     yield (

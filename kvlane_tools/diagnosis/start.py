@@ -17,6 +17,7 @@ from dpu_agent.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
 from dpu_agent.conversations.catalogue import catalogue_path
 from dpu_agent.durability.targets import open_target
+from dpu_agent.nvmeof.target import read_chap_keys
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
@@ -80,6 +81,8 @@ def _security(config: AgentConfig) -> Iterator[_Check]:
     if audit.file:
         yield "audit key", partial(read_signing_key, Path(audit.signing_key_file))
         yield "audit log", partial(_audit_log, config)
+    if config.nvmeof.listen:
+        yield "NVMe keys", partial(read_chap_keys, config.nvmeof)
 
 
 def _certificate(config: AgentConfig) -> Finding:

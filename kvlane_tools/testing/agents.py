@@ -1,4 +1,4 @@
-"""The fixtures ``kvlane_agent``, ``kvlane_cluster`` and ``dpu``."""
+"""The fixtures ``kvlane_agent``, ``kvlane_cluster``, ``kvlane_nvmeof`` and ``dpu``."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
+from dpu_agent.nvmeof_config import DEFAULT_NQN
 from emulator.link.pcap import bounded_target
 from host_driver import DriverConfig, SyncDpu, connect_sync
 from host_driver.emulated import (
@@ -35,6 +36,9 @@ from kvlane_tools.testing.workspace import (
     end_of,
     require_count,
 )
+
+if TYPE_CHECKING:
+    from kvlane_tools.nvme_host import NvmeHost
 
 _PCAP = f"{NIC_SECTION}.pcap="
 
@@ -103,6 +107,25 @@ class AgentUnderTest(EmulatedAgent):
     def connect(self, **arguments: Any) -> SyncDpu:
         """Open a connection that ends with the test; arguments are those of ``connect_sync``."""
         return self._setup.connect(self.control, **arguments)
+
+
+class NvmeTargetUnderTest(AgentUnderTest):
+    """An agent with an NVMe over Fabrics target; ``tcp`` and ``rdma`` are its addresses."""
+
+    def __init__(self, workspace: FixtureWorkspace, **options: object) -> None:
+        defaults = {"nvmeof.listen": "tcp://127.0.0.1:0,rdma://127.0.0.1:0"}
+        super().__init__(workspace, **{**defaults, **options})
+        self.nqn = str(options.get("nvmeof.nqn", DEFAULT_NQN))
+        by_transport = {address.partition(":")[0]: address for address in self.nvmeof}
+        self.tcp, self.rdma = by_transport.get("tcp", ""), by_transport.get("rdma", "")
+        self._undo = workspace.undo
+
+    def host(self, address: str = "", **arguments: Any) -> NvmeHost:
+        """Connect an ``NvmeHost`` that ends with the test, by default to the first address."""
+        from kvlane_tools.nvme_host import NvmeHost
+
+        host = NvmeHost(address or self.nvmeof[0], **{"nqn": self.nqn, **arguments})
+        return self._undo.enter_context(host)
 
 
 class ClusterUnderTest(LocalCluster):

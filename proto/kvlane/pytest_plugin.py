@@ -150,6 +150,15 @@ def kvlane_agent(
 
 
 @pytest.fixture
+def kvlane_nvmeof(
+    request: pytest.FixtureRequest, _kvlane_agents: Any, _kvlane_workspace: Any
+) -> Any:
+    """An agent that is an NVMe over Fabrics target with a Key Value namespace, on TCP and RDMA."""
+    options = _nic_options(request, "kvlane_agent")
+    return _kvlane_agents.NvmeTargetUnderTest(_kvlane_workspace, **options)
+
+
+@pytest.fixture
 def kvlane_cluster(
     request: pytest.FixtureRequest, _kvlane_agents: Any, _kvlane_workspace: Any
 ) -> Any:

@@ -1,0 +1,223 @@
+"""A host's end of one queue, over TCP or over RDMA on an emulated NIC."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import deque
+from contextlib import closing
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.nvmeof import wire
+from dpu_agent.nvmeof.limits import IN_CAPSULE_BYTES
+from dpu_agent.nvmeof.tcp import digest_of
+from dpu_agent.nvmeof.wire import COMMAND, COMPLETION, DATA_FIELDS, PDU_HEADER, Command, Pdu
+from dpu_agent.nvmeof_config import PortAddress
+from emulator.cm.listener import CmPort
+from kvlane.errors import TransferError
+from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.verbs.protocols import QpOptions
+from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+
+Memory = NDArray[np.uint8]
+PATIENCE_S = 60.0
+_ENDED = "the NVMe target has ended the connection or does not answer; see its log"
+_SEND_ID = 1 << 32
+
+
+class Completion(NamedTuple):
+    """The end of a command."""
+
+    id: int
+    status: int
+    result: int
+
+    @classmethod
+    def parse(cls, entry: bytes | memoryview) -> Completion:
+        """Read a completion queue entry."""
+        result, _, _, command_id, status = COMPLETION.unpack(entry)
+        return cls(command_id, status >> 1 & 0x7FF, result)
+
+
+class HostQueue(Protocol):
+    """A queue with one buffer for each command id. A lost connection raises ``TransferError``."""
+
+    buffers: Memory
+
+    def submit(self, command: Command, nbytes: int) -> None:
+        """Queue a command whose data is the start of its buffer; the SGL is filled in here."""
+
+    def completions(self) -> list[Completion]:
+        """Send the queued commands, and wait until at least one has ended."""
+
+    def close(self) -> None:
+        """End the connection."""
+
+
+class TcpQueue:
+    """Implements ``HostQueue``."""
+
+    def __init__(self, port: PortAddress, depth: int, buffer_bytes: int, *, digests: bool) -> None:
+        self.buffers: Memory = np.zeros((depth, buffer_bytes), np.uint8)
+        try:
+            self.stream = socket.create_connection(port[1:], PATIENCE_S)
+        except OSError as error:
+            raise TransferError(
+                f"{port} takes no connection ({error}); check the address"
+            ) from error
+        self.stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._inbox, self._at, self._end = memoryview(bytearray(2 * IN_CAPSULE_BYTES)), 0, 0
+        self._unsent: list[bytes | memoryview] = []
+        self._digests = 0
+        self._put(Pdu.IC_REQUEST, wire.IC_FIELDS.pack(0, 0, 3 * digests, 0))
+        self._flush()
+        self._digests = self._read(PDU_HEADER.size + wire.IC_FIELDS.size)[11]
+
+    def submit(self, command: Command, nbytes: int) -> None:
+        """Queue a command; short data travels with it."""
+        direction = command.nsid if command.opcode == wire.FABRICS else command.opcode
+        is_inline = direction & 1 and 0 < nbytes <= IN_CAPSULE_BYTES
+        descriptor = (wire.IN_CAPSULE if is_inline else wire.BY_TRANSPORT) << 56 | nbytes
+        entry = COMMAND.pack(*command[:5], 0, descriptor, *command[7:])
+        self._put(Pdu.COMMAND, entry, self.buffers[command.id, :nbytes] if is_inline else None)
+
+    def completions(self) -> list[Completion]:
+        """Read PDUs until a command has ended and no more bytes wait."""
+        ended: list[Completion] = []
+        while not ended or self._at < self._end:
+            if self._at == self._end:
+                self._flush()
+            kind, _, length, offset, _ = PDU_HEADER.unpack(head := self._read(PDU_HEADER.size))
+            fields = self._read(length - PDU_HEADER.size)
+            if kind == Pdu.TERMINATION:
+                raise TransferError(f"the NVMe target has found the fatal error {fields[0]}")
+            self._check(head + fields)
+            if kind == Pdu.RESPONSE:
+                ended.append(Completion.parse(fields))
+                continue
+            command_id, tag, first, nbytes = DATA_FIELDS.unpack(fields)
+            data = self.buffers[command_id, first : first + nbytes]
+            if kind == Pdu.READY_TO_TRANSFER:
+                self._put(Pdu.HOST_DATA, DATA_FIELDS.pack(command_id, tag, first, nbytes), data)
+            else:
+                self._read(offset - length - wire.DIGEST_BYTES * bool(self._digests))
+                self._fill(data.data)
+                self._check(data)
+        return ended
+
+    def close(self) -> None:
+        """End the connection."""
+        self.stream.close()
+
+    def _put(self, kind: Pdu, fields: bytes, data: Memory | None = None) -> None:
+        length, extra = PDU_HEADER.size + len(fields), wire.DIGEST_BYTES * bool(self._digests)
+        flags, offset, total = self._digests & wire.HEADER_DIGEST, 0, length + extra
+        if data is not None:
+            flags = self._digests | wire.LAST_PDU * (kind == Pdu.HOST_DATA)
+            offset, total = total, total + len(data) + extra
+        header = PDU_HEADER.pack(kind, flags, length, offset, total) + fields
+        self._unsent.append(header + digest_of(header) if extra else header)
+        if data is not None:
+            self._unsent += (data.data, digest_of(data)) if extra else (data.data,)
+
+    def _flush(self) -> None:
+        parts, self._unsent = deque(self._unsent), []
+        while parts:
+            try:
+                nbytes = self.stream.sendmsg(parts)
+            except OSError as error:
+                raise TransferError(_ENDED) from error
+            while parts and len(parts[0]) <= nbytes:
+                nbytes -= len(parts.popleft())
+            if nbytes:
+                parts[0] = parts[0][nbytes:]
+
+    def _check(self, data: bytes | Memory) -> None:
+        if self._digests and self._read(wire.DIGEST_BYTES) != digest_of(data):
+            raise TransferError("a PDU of the NVMe target has a wrong digest; check the network")
+
+    def _receive(self, space: memoryview) -> int:
+        try:
+            if nbytes := self.stream.recv_into(space):
+                return nbytes
+        except OSError as error:
+            raise TransferError(_ENDED) from error
+        raise TransferError(_ENDED)
+
+    def _read(self, nbytes: int) -> bytes:
+        while (left := self._end - self._at) < nbytes:
+            self._inbox[:left] = self._inbox[self._at : self._end]
+            self._at, self._end = 0, left + self._receive(self._inbox[left:])
+        self._at += nbytes
+        return bytes(self._inbox[self._at - nbytes : self._at])
+
+    def _fill(self, target: memoryview) -> None:
+        done = min(len(target), self._end - self._at)
+        target[:done], self._at = self._inbox[self._at : self._at + done], self._at + done
+        while done < len(target):
+            done += self._receive(target[done:])
+
+
+class RdmaQueue:
+    """Implements ``HostQueue``."""
+
+    def __init__(
+        self, nic: CmPort, port: PortAddress, depth: int, buffer_bytes: int, request: bytes
+    ) -> None:
+        self._nic, device = nic, nic.device
+        self._commands_at = depth * buffer_bytes
+        self._answers_at = self._commands_at + depth * COMMAND.size
+        memory = device.alloc(self._answers_at + depth * COMPLETION.size)
+        self.buffers, self._view = memory[: self._commands_at].reshape(depth, -1), memory.data
+        access = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
+        self._region, self._cq = device.register(memory, access), device.create_cq(4 * depth)
+        self.qp = device.create_qp(self._cq, QpOptions(2 * depth, depth))
+        self._records, self._unsent = new_records(WC, 2 * depth), list[tuple[int, ...]]()
+        self._has_ended = False
+        self._post_receives(list(range(depth)))
+        self._comm_id = nic.dial(self.qp, port.port, request, self._note_end)
+
+    def submit(self, command: Command, nbytes: int) -> None:
+        """Queue a command with a keyed SGL."""
+        region, at = self._region, self._commands_at + command.id * COMMAND.size
+        address = region.addr + command.id * self.buffers.shape[1]
+        descriptor = wire.KEYED << 56 | region.rkey << 24 | min(nbytes, 0xFF_FFFF)
+        COMMAND.pack_into(self._view, at, *command[:5], address, descriptor, *command[7:])
+        facts = WrOpcode.SEND, SendFlags.SIGNALED, 0, region.addr + at, COMMAND.size, region.lkey
+        self._unsent.append((_SEND_ID, *facts, 0, 0, 0))
+
+    def completions(self) -> list[Completion]:
+        """Drive the NIC until a command has ended."""
+        if self._unsent:
+            self.qp.post_send(np.array(self._unsent, SEND_WR))
+            self._unsent.clear()
+        give_up_s, rows = time.monotonic() + PATIENCE_S, np.asarray(self._records)
+        while True:
+            has_worked = self._nic.device.progress()
+            done = rows[: self._cq.poll(self._records)].tolist()
+            if any(row[1] for row in done):
+                raise TransferError(_ENDED)
+            if slots := [row[0] for row in done if row[0] != _SEND_ID]:
+                starts = (self._answers_at + slot * COMPLETION.size for slot in slots)
+                ended = [Completion.parse(self._view[at : at + COMPLETION.size]) for at in starts]
+                self._post_receives(slots)
+                return ended
+            if not has_worked:
+                if self._has_ended or time.monotonic() > give_up_s:
+                    raise TransferError(_ENDED)
+                self._nic.wait(1000, -1)
+
+    def close(self) -> None:
+        """End the connection."""
+        with closing(self._region), closing(self._cq), closing(self.qp):
+            self._nic.abandon(self._comm_id)
+
+    def _note_end(self) -> None:
+        self._has_ended = True
+
+    def _post_receives(self, slots: list[int]) -> None:
+        first, size, lkey = self._region.addr + self._answers_at, COMPLETION.size, self._region.lkey
+        self.qp.post_recv(np.array([(n, first + n * size, size, lkey) for n in slots], RECV_WR))
