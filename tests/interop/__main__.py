@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.interop import network
-from tests.interop.cases import connections, datagrams, kv, reliable, trouble
+from tests.interop.cases import connections, datagrams, kv, nvme, reliable, trouble
 from tests.interop.ends import ENDPOINT, Ends
 from tests.interop.guest import initramfs, packages
 from tests.interop.guest.packages import GuestError
@@ -36,9 +36,15 @@ PARTS: dict[str, Callable[[Ends, Report], None]] = {
     "trouble": trouble.run,
     "connections": connections.run,
     "kv": kv.run,
+    "nvme": nvme.run,
+    "nvme-pyverbs": nvme.run_on_pyverbs,
+    "mooncake": nvme.run_mooncake,
+    "nvme-keys": nvme.run_authentication,
 }
+KERNEL_SUITES = {"nvme-keys": packages.NEWER_SUITE}
 
 CELLS = {"reliable": 448, "datagrams": 28, "trouble": 88, "connections": 4, "kv": 84}
+CELLS |= {"nvme": 12, "nvme-pyverbs": 1, "mooncake": 1, "nvme-keys": 7}
 """How many there must be, so that none is lost by a mistake."""
 
 
@@ -77,24 +83,33 @@ def endpoint_program() -> str:
     return f"exec /usr/bin/python3 {ENDPOINT} {network.HOST_IPV4} {CONTROL_PORT}\n"
 
 
+def parts_by_kernel(opts: argparse.Namespace) -> dict[str, list[str]]:
+    """The parts that were asked for, by the suite of their guest's kernel."""
+    parts: dict[str, list[str]] = {}
+    for name in opts.part or PARTS:
+        parts.setdefault(KERNEL_SUITES.get(name, ""), []).append(name)
+    return parts
+
+
 def run_matrix(opts: argparse.Namespace, records: Path) -> Report:
-    """Boot, run the parts that were asked for, power off."""
-    files = packages.obtain(packages.cache_folder())
+    """For each kernel: boot, run its parts, power off."""
     report = Report()
-    exchange = records / "guest"
-    exchange.mkdir()
     network.set_up()
-    with (
-        socket.create_server((network.HOST_IPV4, CONTROL_PORT)) as listener,
-        running(files, network.GUEST, exchange, endpoint_program()) as guest,
-        captured(records / "wire.pcap"),
-    ):
-        ends = Ends(guest, listener, records, files)
-        try:
-            for name in opts.part or PARTS:
-                PARTS[name](ends, report)
-        finally:
-            ends.close()
+    for suite, names in parts_by_kernel(opts).items():
+        files = packages.obtain(packages.cache_folder(), suite)
+        exchange = records / f"guest{suite and '-'}{suite}"
+        exchange.mkdir()
+        with (
+            socket.create_server((network.HOST_IPV4, CONTROL_PORT)) as listener,
+            running(files, network.GUEST, exchange, endpoint_program()) as guest,
+            captured(records / f"wire{suite and '-'}{suite}.pcap"),
+        ):
+            ends = Ends(guest, listener, records, files)
+            try:
+                for name in names:
+                    PARTS[name](ends, report)
+            finally:
+                ends.close()
     return report
 
 
@@ -151,8 +166,10 @@ def main() -> int:
         network.stop_on_sigterm()
         return inside(opts)
     try:
-        files = packages.obtain(packages.cache_folder())
-        initramfs.build(files)
+        for suite in parts_by_kernel(opts):
+            initramfs.build(packages.obtain(packages.cache_folder(), suite))
+        if "mooncake" in (opts.part or PARTS):
+            nvme.install_mooncake()
         return network.run_inside("tests.interop", sys.argv[1:])
     except (GuestError, OSError) as error:
         print(f"interop: no result: {error}", file=sys.stderr)

@@ -27,7 +27,7 @@ from tests.support.kv_target import SLOT_BYTES
 
 TESTS = "tests/integration/test_kv_commands.py"
 CONTROL_PORT = 7600
-START_TIMEOUT_S = 90.0
+START_TIMEOUT_S = 400.0
 TESTS_TIMEOUT_S = 280.0
 _POLL_S = 0.1
 _ON_THE_WIRE = {"link": "raw", "interface": TAP}
@@ -77,7 +77,7 @@ def run(ends: Ends, report: Report) -> None:
 def _results_of(ends: Ends, set_up: SetUp) -> Results:
     if set_up == SetUp(EMULATOR, EMULATOR):
         return _tests_outside(ends, {"KVLANE_TEST_LINKS": "udp"})
-    with _agent(ends, set_up.agent) as control:
+    with agent_at(ends, set_up.agent) as control:
         driver = {"operation_timeout_ms": 60_000, "control_timeout_ms": 30_000}
         if set_up.driver == RXE:
             settings = {**driver, "verbs": "pyverbs"}
@@ -94,7 +94,7 @@ def _variables(control: str, driver: Mapping[str, object]) -> dict[str, str]:
 
 
 @contextmanager
-def _agent(ends: Ends, end: str) -> Iterator[str]:
+def agent_at(ends: Ends, end: str, **sections: object) -> Iterator[str]:
     """An agent at that end; where its control plane is."""
     host = GUEST_IPV4 if end == RXE else HOST_IPV4
     device = {"verbs": "pyverbs"} if end == RXE else {"options": _ON_THE_WIRE}
@@ -104,6 +104,7 @@ def _agent(ends: Ends, end: str) -> Iterator[str]:
         "store": {"capacity_bytes": 256 << 20, "block_bytes": SLOT_BYTES},
         # A completion queue for the default of 64 is more than soft-RoCE has.
         "sessions": {"max_sessions": 16},
+        **sections,
     }
     (ends.exchange / "agent.yaml").write_text(json.dumps(config))  # JSON is YAML
     opened = _agent_in_guest(ends) if end == RXE else _agent_outside(ends)

@@ -27,7 +27,9 @@ def build(files: GuestFiles) -> None:
         shutil.copy(files.tree / "bin/busybox", root / "bin/busybox")
         shutil.copy(_FIRST_PROGRAM, root / "init")
         (root / "init").chmod(0o755)
-        order = load_order((files.modules / "modules.dep").read_text(), _MODULES)
+        built_in = (files.modules / "modules.builtin").read_text().split()
+        wanted = tuple(m for m in _MODULES if not any(_is_called(path, m) for path in built_in))
+        order = load_order((files.modules / "modules.dep").read_text(), wanted)
         for path in order:
             shutil.copy(files.modules / path, root / "modules")
         (root / "modules/order").write_text("".join(f"{Path(path).name}\n" for path in order))

@@ -17,7 +17,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import zstandard
+
 KERNEL_META_PACKAGE = "linux-image-amd64"
+NEWER_SUITE = "trixie"
+"""Its Linux 6.12 has NVMe's authentication."""
 PACKAGES = (
     "rdma-core",
     "ibverbs-providers",
@@ -35,6 +39,9 @@ PACKAGES = (
     "libkmod2",
     "iproute2",
     "busybox-static",
+    "nvme-cli",
+    "libnvme1",
+    "libjson-c5",
 )
 """The guest's packages, in addition to this machine's files, which it sees read-only."""
 
@@ -83,30 +90,47 @@ def cache_folder() -> Path:
     return (Path(root) if root else Path.home() / ".cache") / "kvlane" / "interop"
 
 
-def obtain(cache: Path) -> GuestFiles:
+def obtain(cache: Path, kernel_suite: str = "") -> GuestFiles:
     """Files of the guest except its initramfs, from the cache or fetched into it.
 
     Other packages or another release of Debian make another folder; a folder appears when it is
-    complete. Raises GuestError when apt cannot get the packages.
+    complete. ``kernel_suite`` takes the kernel from that release of Debian. Raises GuestError when
+    apt cannot get the packages.
     """
     release = platform.freedesktop_os_release().get("VERSION_ID", "")
-    facts = "\n".join((*PACKAGES, release)).encode()
+    facts = "\n".join((*PACKAGES, release + kernel_suite)).encode()
     folder = cache / f"guest-{hashlib.sha256(facts).hexdigest()[:12]}"
     if not folder.is_dir():
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache) as name:
             made = Path(name) / "guest"
-            _build(GuestFiles(made, _kernel_package().removeprefix("linux-image-")))
+            apt = _apt_options(kernel_suite, Path(name)) if kernel_suite else []
+            _build(GuestFiles(made, _kernel_package(apt).removeprefix("linux-image-")), apt)
             with suppress(OSError):  # another run was faster
                 made.rename(folder)
     return GuestFiles(folder, (folder / "kernel-version").read_text().strip())
 
 
-def _build(files: GuestFiles) -> None:
+def _apt_options(suite: str, folder: Path) -> list[str]:
+    """Fetch the lists of another suite of this machine's mirror; return the options to use them."""
+    targets = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
+    mirror = next(iter(_run(targets).split()), "")
+    keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
+    (folder / "sources.list").write_text(f"deb [signed-by={keyring}] {mirror} {suite} main\n")
+    (folder / "lists/partial").mkdir(parents=True)
+    places = {"Etc::SourceList": "sources.list", "Etc::SourceParts": "none", "Cache": "."}
+    options = [f"-oDir::{name}={folder / place}" for name, place in places.items()]
+    options += f"-oDir::State::Lists={folder / 'lists'}", "-oAPT::Sandbox::User=root"
+    _run(["apt-get", "-q", *options, "update"])
+    return options
+
+
+def _build(files: GuestFiles, kernel_options: Sequence[str]) -> None:
     archives = files.folder / "archives"
     archives.mkdir(parents=True)
     kernel_package = f"linux-image-{files.kernel_version}"
-    _run(["apt-get", "-q", "download", kernel_package, *PACKAGES], archives)
+    _run(["apt-get", "-q", *kernel_options, "download", kernel_package], archives)
+    _run(["apt-get", "-q", "download", *PACKAGES], archives)
     _unpack(sorted(archives.glob("*.deb")), files.tree)
     bzimage = (files.tree / "boot" / f"vmlinuz-{files.kernel_version}").read_bytes()
     files.kernel.write_bytes(elf_of(bzimage))
@@ -128,6 +152,8 @@ def elf_of(bzimage: bytes) -> bytes:
         elf = lzma.LZMADecompressor().decompress(payload)
     elif payload.startswith(b"\x1f\x8b"):
         elf = zlib.decompressobj(wbits=31).decompress(payload)
+    elif payload.startswith(zstandard.FRAME_HEADER):
+        elf = zstandard.ZstdDecompressor().decompressobj().decompress(payload)
     else:
         raise GuestError(f"the kernel is packed by a method that is unknown here: {payload[:6]!r}")
     if not elf.startswith(b"\x7fELF"):
@@ -135,9 +161,9 @@ def elf_of(bzimage: bytes) -> bytes:
     return elf
 
 
-def _kernel_package() -> str:
+def _kernel_package(options: Sequence[str]) -> str:
     """The newest kernel package, to which the meta package points."""
-    text = _run(["apt-cache", "depends", KERNEL_META_PACKAGE])
+    text = _run(["apt-cache", *options, "depends", KERNEL_META_PACKAGE])
     match = re.search(r"Depends: (linux-image-[0-9]\S+)", text)
     if match is None:
         raise GuestError(
