@@ -10,7 +10,8 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - All that holds over two lost directories, and over the loss of all after a backup.
 - With two copies it holds over the loss of a machine.
 
-``chat_model`` adds the claims of conversations, and ``coded_model`` those of lossy blocks.
+``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks, and
+``nvme_model`` those of NVMe values.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -39,6 +40,7 @@ from tests.support.clusters import await_repair, shared
 from tests.support.codec_tables import tables_in, tables_of
 from tests.support.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.forks import QuickCluster
+from tests.support.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
@@ -123,7 +125,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps):
+class Story(ChatSteps, CodedSteps, NvmeSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -131,7 +133,7 @@ class Story(ChatSteps, CodedSteps):
         self.counts: Counter[str] = Counter()
         self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
-        self._chats, self._coded = {}, {}
+        self._chats, self._coded, self._values, self._nvme_rng = {}, {}, {}, Random(seed)
         self._members: list[Member] = []
         self._runs = itertools.count()
         self._keys = KeyPlace(folder)
@@ -145,6 +147,7 @@ class Story(ChatSteps, CodedSteps):
             *self._keys.agent_options,
             tables_in(folder / "tables", tables_of()),
             CODED_TENANT,
+            *NVME_OPTIONS,
             parent_folder=folder,
         )
 
@@ -160,6 +163,7 @@ class Story(ChatSteps, CodedSteps):
                         upheavals.sort(key="destroy_keys".__eq__)
                     for upheaval in upheavals:
                         chat_calls = self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN)
+                        self._calls(0, *NVME_CALLS)
                         self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
                         self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
@@ -458,6 +462,7 @@ class Story(ChatSteps, CodedSteps):
         self._check_blocks()
         self._check_chats()
         self._check_coded()
+        self._check_nvme()
 
 
 def _keys(host: Host, numbers: list[int]) -> list[bytes]:

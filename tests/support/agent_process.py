@@ -59,6 +59,7 @@ class AgentProcess:
         self.boot_id = bytes.fromhex(ready["boot_id"])
         self.device: str = ready["device"]
         self.metrics: str = ready.get("metrics", "")
+        self.nvmeof: list[str] = ready.get("nvmeof", "").split(",")
         return self
 
     def end(self) -> tuple[int, str, str]:

@@ -24,7 +24,7 @@ _ZERO_CHECKSUM = "udp.ignore_ipv6_zero_checksum:TRUE"
 
 
 def packet_fields(
-    capture: Path, fields: tuple[str, ...], display_filter: str = ""
+    capture: Path, fields: tuple[str, ...], display_filter: str = "", options: tuple[str, ...] = ()
 ) -> list[dict[str, str]]:
     """The fields of each packet that passes the filter, as tshark writes them; first occurrences.
 
@@ -33,7 +33,7 @@ def packet_fields(
     if PATH is None:
         lacking(_ABSENT)
     command = [PATH, "-n", "-r", str(capture), "-T", "fields", "-E", "separator=/t"]
-    command += ["-E", "occurrence=f", "--disable-heuristic", _GUESS, "-o", _ZERO_CHECKSUM]
+    command += ["-E", "occurrence=f", "--disable-heuristic", _GUESS, "-o", _ZERO_CHECKSUM, *options]
     if display_filter:
         command += ["-Y", display_filter]
     for field in fields:

@@ -1,0 +1,302 @@
+"""A real agent as an NVMe over Fabrics target, and where that meets its other features."""
+
+import json
+import struct
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from random import Random
+
+import pytest
+from click.testing import CliRunner
+
+import host_driver
+from dpu_agent.config import AgentConfig
+from dpu_agent.nvmeof.wire import Admin
+from dpu_agent.nvmeof_config import DEFAULT_NQN, DISCOVERY_NQN
+from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
+from kvlane.settings.config import load_mapping
+from kvlane_tools.command_line.main import main
+from kvlane_tools.nvme_host import Command, Kv, NvmeHost, Status, kv_command
+from kvlane_tools.nvme_host.host import HOST_NQN, execute
+from tests.support.agent_process import AgentProcess
+from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
+from tests.support.nvme import chap_key, status_of
+from tests.support.pipelines import AES, KeyPlace
+from tests.support.waiting import wait_until
+
+TCP, RDMA = "--nvmeof=tcp://127.0.0.1:0", "--nvmeof=rdma://127.0.0.1:0"
+OTHER = "nqn.2026-12.local.kvlane:other"
+PERSISTENT = "--set=nvmeof.namespaces={nvme: {hosts: any, persistent: true}}"
+
+
+@contextmanager
+def target(*options):
+    with AgentProcess("--workers=1", TCP, *options) as agent:
+        yield agent
+        if agent.process.poll() is None:
+            status, _, log = agent.end()
+            assert (status, "Traceback" in log) == (0, False), log
+
+
+@pytest.fixture(scope="module")
+def shared_agent():
+    with target(RDMA, "--capacity=256MiB") as agent:
+        yield agent
+
+
+@pytest.fixture(params=["tcp", "tcp with digests", "rdma"])
+def host(request, shared_agent):
+    address = shared_agent.nvmeof[request.param == "rdma"]
+    with NvmeHost(address, digests="digests" in request.param, depth=4) as host:
+        yield host
+        for key in host.list_keys(nbytes=1 << 16):
+            host.delete(key)
+
+
+def test_values_of_any_length_are_stored_and_overwritten(host):
+    for nbytes in 1, 0, 0, 8192, 8193, 0, (16 << 20) - 1, 5:
+        host.store(b"key", value := Random(nbytes).randbytes(nbytes))
+        assert host.retrieve(b"key") == (value, nbytes)
+        for room in 0, 3, 9000:
+            assert host.retrieve(b"key", room) == (value[:room], nbytes)
+        assert (host.exist(b"key"), host.list_keys()) == (True, [b"key"])
+    assert [host.delete(b"key"), host.delete(b"key"), host.exist(b"key")] == [True, False, False]
+    assert status_of(host.retrieve, b"key") == Status.KEY_DOES_NOT_EXIST
+
+
+def test_a_store_may_demand_presence_or_absence(host):
+    assert status_of(host.store, b"k", b"1", if_present=True) == Status.KEY_DOES_NOT_EXIST
+    host.store(b"k", b"2", if_absent=True)
+    assert status_of(host.store, b"k", b"3", if_absent=True) == Status.KEY_EXISTS
+    assert host.retrieve(b"k") == (b"2", 1)
+    host.store(b"k", b"4", if_present=True)
+    assert host.retrieve(b"k") == (b"4", 1)
+
+
+def test_keys_have_1_to_16_bytes_and_are_listed_in_pages(host):
+    keys = sorted(fill * length for length in range(1, 17) for fill in (b"\0", b"\xff"))
+    for key in keys:
+        host.store(key, key)
+    assert [host.retrieve(key)[0] for key in keys] == keys == host.list_keys()
+    assert host.list_keys(keys[1], 4 + 4 + 8 + 7) == keys[1:3]
+    assert host.list_keys(b"\1", 8) == [b"\xff"]
+    for key in b"", bytes(17):
+        assert status_of(host.store, key, b"v") == Status.INVALID_KEY_SIZE
+
+
+def test_readers_see_whole_values_while_others_overwrite(shared_agent):
+    def work(number):
+        with NvmeHost(shared_agent.nvmeof[number % 2], buffer_bytes=1 << 18) as host:
+            for turn in range(40):
+                host.store(b"contested", bytes([mark := 40 * number + turn + 1]) * 1000 * mark)
+                value, length = host.retrieve(b"contested", 1 << 18)
+                assert value == value[:1] * length == value[:1] * 1000 * value[0]
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(work, range(4)))
+    with NvmeHost(shared_agent.nvmeof[0]) as host:
+        assert host.delete(b"contested")
+
+
+def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
+    queues = [host.open_queue(number, 100, 4096) for number in (2, 3)]
+    for number, queue in enumerate(queues):
+        for at in range(100):
+            queue.buffers[at] = at
+            queue.submit(kv_command(Kv.STORE, bytes([number, at]), 4096, command_id=at), 4096)
+    for queue in queues:
+        ended = []
+        while len(ended) < 100:
+            ended += queue.completions()
+        assert sorted(ended) == [(at, 0, 0) for at in range(100)]
+    assert host.retrieve(b"\1\7")[0] == b"\7" * 4096
+
+
+def test_discovery_names_each_port(shared_agent):
+    with NvmeHost(shared_agent.nvmeof[0], nqn=DISCOVERY_NQN) as host:
+        _, page = execute(
+            host.admin, Command(Admin.GET_LOG_PAGE, dword10=767 << 16 | 0x70), b"", 3072
+        )
+    entries = struct.iter_unpack("<B31x32s192x256s256s256x", page[1024:])
+    found = [(kind, nqn.rstrip(b"\0"), ip.strip(), port.strip()) for kind, port, nqn, ip in entries]
+    ports = [address.rpartition(":")[2].encode() for address in shared_agent.nvmeof]
+    rows = zip((3, 1), ports, strict=True)
+    assert found == [(kind, DEFAULT_NQN.encode(), b"127.0.0.1", port) for kind, port in rows]
+
+
+def test_a_wrong_remote_key_ends_only_its_rdma_connection(shared_agent):
+    with NvmeHost(shared_agent.nvmeof[1]) as host, NvmeHost(shared_agent.nvmeof[1]) as other:
+        other.store(b"k", b"old")
+        host.io._region.rkey ^= 1
+        with pytest.raises(TransferError):
+            host.store(b"k", b"new")
+        assert (other.retrieve(b"k"), other.delete(b"k")) == ((b"old", 3), True)
+
+
+def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
+    with target("--set=nvmeof.profile=cmx") as agent, NvmeHost(agent.nvmeof[0]) as host:
+        for value in b"first", bytes(8 << 20):
+            host.store(b"k", value)
+        assert status_of(host.store, b"k", bytes((8 << 20) + 1)) == Status.INVALID_VALUE_SIZE
+        assert {status_of(host.delete, b"k"), status_of(host.list_keys)} == {Status.INVALID_OPCODE}
+        identify = Command(Admin.IDENTIFY, nsid=1, dword10=5, dword11=1 << 24)
+        _, page = execute(host.admin, identify, b"", 4096)
+        assert struct.unpack_from("<HI", page, 8) == struct.unpack_from("<H2xI", page, 72)
+        assert struct.unpack_from("<HI", page, 8) == (16, 8 << 20)
+
+
+def test_namespaces_are_apart_and_only_for_their_hosts():
+    namespaces = {"a": {"hosts": [HOST_NQN]}, "b": {"id": 7, "hosts": [HOST_NQN, OTHER]}}
+    with target(f"--set=nvmeof.namespaces={json.dumps(namespaces)}") as agent:
+        [address] = agent.nvmeof
+        assert status_of(NvmeHost, address, host_nqn="nqn.third") == Status.INVALID_HOST
+        with (
+            NvmeHost(address) as first,
+            NvmeHost(address, host_nqn=OTHER) as other,
+            host_driver.connect_sync(
+                agent.control, namespace=host_driver.Namespace(name="a")
+            ) as dpu,
+        ):
+            dpu.store([padded := b"k".ljust(32, b"\0")], [b"of the driver"])
+            assert (first.exist(b"k"), first.delete(b"k"), first.list_keys()) == (False, False, [])
+            first.store(b"k", b"of a")
+            assert status_of(other.retrieve, b"k") == Status.INVALID_NAMESPACE
+            assert execute(other.admin, Command(Admin.IDENTIFY, dword10=2), b"", 4096)[1][:8] == (
+                struct.pack("<II", 7, 0)
+            )
+            other.nsid = 7
+            assert (other.exist(b"k"), other.delete(b"k"), other.list_keys()) == (False, False, [])
+            assert (first.retrieve(b"k")[0], dpu.exist([padded]).all()) == (b"of a", True)
+
+
+def test_a_namespace_has_its_tenants_quota_pipeline_and_metrics(tmp_path):
+    options = [*KeyPlace(tmp_path).agent_options, *files_in(tmp_path / "files")]
+    options += (f"--set=tenants.team={{stored_bytes: 1MiB, share: 0.5, pipeline: '{AES}'}}",)
+    options += ("--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}",)
+    with target(*options, "--metrics=127.0.0.1:0") as agent, NvmeHost(agent.nvmeof[0]) as host:
+        value = b"a secret" * 20_000
+        statuses = [status_of(host.store, bytes([number]), value) for number in range(8)]
+        assert (statuses[0], statuses[-1]) == (0, Status.CAPACITY_EXCEEDED)
+        assert (host.retrieve(b"\0")[0], host.retrieve(b"\0", 5)) == (value, (b"a sec", len(value)))
+        assert not any(b"a secret" in path.read_bytes() for path in tmp_path.glob("files/segment*"))
+        status = CliRunner().invoke(main, ["status", agent.control]).output
+        assert "1 controllers, 2 connections; no authentication" in status
+        assert "team/kv" in status
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{agent.metrics}/metrics") as page:
+            text = page.read().decode()
+        assert "kvlane_nvmeof_connections 2.0" in text
+        assert '"team/kv"' in text
+
+
+@pytest.mark.parametrize("option", [PERSISTENT, "--set=hbm.capacity_bytes=1MiB"])
+def test_an_old_value_never_returns_from_the_files(tmp_path, option):
+    options = (*files_in(tmp_path), "--capacity=1MiB", "--block-bytes=64KiB")
+    keys = [bytes([number]) for number in range(60)]
+    with target(*options, PERSISTENT) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        for key in keys:
+            host.store(key, b"old" * 20_000)
+    with target(*options, option) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        assert host.list_keys() == keys
+        for number, key in enumerate(keys):
+            for _ in range(1 + number % 2):
+                host.store(key, key * 60_000)
+        assert all(host.retrieve(key)[0] == key * 60_000 for key in keys)
+        host.delete(keys[0])
+        agent.process.kill()
+        agent.process.wait()
+    with target(*options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        left = host.list_keys()
+        assert left == keys[1:] or (option != PERSISTENT and keys[0] not in left)
+        assert all(host.retrieve(key)[0] == key * 60_000 for key in left)
+
+
+def test_an_old_value_never_returns_from_another_members_copy(tmp_path):
+    def value_at(member):
+        with NvmeHost(member.nvmeof[0]) as host:
+            wait_until(lambda: not status_of(host.retrieve, b"k"))
+            return host.retrieve(b"k")[0]
+
+    with cluster_of(0, TCP, PERSISTENT, shared(copies=2), "--set=cluster.network=local") as cluster:
+        members = cluster.add_together([list(files_in(tmp_path / name)) for name in "abc"])
+        await_repair(cluster)
+        for turn in range(6):
+            with NvmeHost(members[turn % 3].nvmeof[0]) as host:
+                wait_until(lambda turn=turn: not status_of(host.store, b"k", b"%d" % turn))
+            assert {value_at(member) for member in members[: 1 + turn % 3]} == {b"%d" % turn}
+        destroy(members[2], tmp_path / "c")
+        await_repair(cluster)
+        assert value_at(members[0]) == b"5"
+
+
+def test_only_the_right_key_connects_and_a_refusal_is_audited(tmp_path):
+    (keys := tmp_path / "keys").write_text(f"{HOST_NQN} {chap_key(1)}\n")
+    log, signing = tmp_path / "audit.log", tmp_path / "signing.key"
+    assert CliRunner().invoke(main, ["audit", "keygen", str(signing)]).exit_code == 0
+    settings = f"file={log}", f"signing_key_file={signing}", "data_every=1"
+    audit = [f"--set=audit.{setting}" for setting in settings]
+    with target(RDMA, f"--set=nvmeof.keys_file={keys}", *audit) as agent:
+        for address in agent.nvmeof:
+            with pytest.raises(PermissionDeniedError):
+                NvmeHost(address, key=chap_key(2))
+            assert status_of(NvmeHost, address) == Status.AUTHENTICATION_REQUIRED
+            with NvmeHost(address, key=chap_key(1)) as host:
+                host.store(b"k", b"v")
+    lines = [line for line in log.read_text().splitlines() if HOST_NQN in line]
+    assert [sum(word in line for line in lines) for word in ("WRONG_KEY", '"STORE"')] == [2, 2]
+
+
+def test_a_draining_agent_refuses_new_hosts_and_a_stopping_one_ends_its_queues():
+    with target(RDMA) as agent, NvmeHost(agent.nvmeof[1]) as host:
+        host.store(b"k", b"v")
+        with closing(host_driver.control.ControlClient(agent.control)) as control:
+            control.drain()
+        assert status_of(NvmeHost, agent.nvmeof[0]) == Status.CONTROLLER_BUSY
+        assert host.exist(b"k")
+        assert agent.end()[0] == 0
+        with pytest.raises(TransferError):
+            host.exist(b"k")
+
+
+def test_the_fixture_gives_a_target_on_both_transports(kvlane_nvmeof):
+    kvlane_nvmeof.host(kvlane_nvmeof.tcp).store(b"key", b"value")
+    assert kvlane_nvmeof.host(kvlane_nvmeof.rdma).retrieve(b"key") == (b"value", 5)
+
+
+@pytest.mark.parametrize(
+    ("nvmeof", "others", "text"),
+    [
+        ({"listen": "127.0.0.1:4420"}, {}, "write tcp://IP:PORT"),
+        ({"listen": "tcp://localhost:4420"}, {}, "write tcp://IP:PORT"),
+        ({"listen": "rdma://127.0.0.1:1 rdma://127.0.0.1:2"}, {}, "one for rdma"),
+        ({"nqn": "kv"}, {}, "is no NQN"),
+        ({"namespaces": {"a": {"id": 2}}}, {}, "hosts is empty"),
+        ({"namespaces": {"a": {"hosts": "any"}, "b": {"hosts": "any"}}}, {}, "have the id 1"),
+        ({"namespaces": {"a": {"hosts": "any", "persistent": True}}}, {}, "set nvme.directories"),
+        ({}, {"security": {"tls_directory": "/tls"}}, "nvmeof.allow_unauthenticated"),
+        (
+            {"namespaces": {"a/b": {"hosts": "any"}}},
+            {"tenants": {"a/b": {"stored_bytes": 1 << 20}}},
+            "give it to that tenant",
+        ),
+    ],
+)
+def test_bad_settings_are_refused_with_a_remedy(nvmeof, others, text):
+    with pytest.raises(ConfigError, match=text):
+        load_mapping(AgentConfig, {"nvmeof": {"listen": "tcp://127.0.0.1:0", **nvmeof}, **others})
+
+
+@pytest.mark.parametrize("setting", [{"allow_unauthenticated": True}, {"keys_file": "/keys"}])
+def test_an_agent_with_tls_opens_the_port_with_keys_or_on_request(setting):
+    nvmeof = {"listen": "tcp://127.0.0.1:0", **setting}
+    config = load_mapping(AgentConfig, {"nvmeof": nvmeof, "security": {"tls_directory": "/tls"}})
+    assert list(config.nvmeof.served()) == ["nvme"]
+
+
+def test_a_taken_port_or_a_missing_file_of_keys_stops_the_start(shared_agent):
+    options = [*(f"--nvmeof={address}" for address in shared_agent.nvmeof)]
+    texts = "cannot listen", "cannot listen", "cannot be read"
+    for option, text in zip([*options, "--set=nvmeof.keys_file=/none"], texts, strict=True):
+        with pytest.raises(AssertionError, match=text), target(option):
+            pass
