@@ -12,6 +12,7 @@ These were no faster: TCP (0.75), a larger send buffer at the server (1.0), and 
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -31,8 +32,11 @@ _GETS_AHEAD = 3
 class RedisStore(UnixServer):
     """A server without persistence and a client on one raw socket."""
 
-    def __init__(self, name: str = REDIS, program: str = "redis-server") -> None:
-        super().__init__(name, program, _arguments)
+    def __init__(
+        self, name: str = REDIS, program: str = "redis-server", *, over_tcp: bool = False
+    ) -> None:
+        port = free_port() if over_tcp else 0
+        super().__init__(name, program, partial(_arguments, port=port), port)
         self._replies = RespReplies(self._reader)
 
     def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
@@ -81,10 +85,19 @@ class RedisStore(UnixServer):
         self._replies.ok()
 
 
-def _arguments(folder: Path, socket: Path) -> list[str]:
-    """Disable TCP, persistence and defragmentation."""
+def _arguments(folder: Path, socket: Path, port: int) -> list[str]:
+    """Disable persistence and defragmentation, and without a port TCP."""
     return [
-        *("--port", "0", "--unixsocket", str(socket), "--dir", str(folder)),
+        *(
+            "--port",
+            str(port),
+            "--bind",
+            "127.0.0.1",
+            "--unixsocket",
+            str(socket),
+            "--dir",
+            str(folder),
+        ),
         *("--save", "", "--appendonly", "no", "--activedefrag", "no"),
     ]
 

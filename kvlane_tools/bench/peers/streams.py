@@ -104,14 +104,22 @@ class UnixServer(Store):
     """A server on a Unix socket with one connected client; subclasses add the protocol."""
 
     def __init__(
-        self, name: str, program: str, arguments: Callable[[Path, Path], Sequence[str]]
+        self,
+        name: str,
+        program: str,
+        arguments: Callable[[Path, Path], Sequence[str]],
+        port: int = 0,
     ) -> None:
-        """``arguments(folder, socket)`` returns the server's command line arguments."""
+        """``arguments(folder, socket)`` gives the command line; a ``port`` is for TCP."""
         self.name = name
         path = find_program(program, f"install {program} (make bench-peers)")
         with self._starting():
             server = PeerProcess(name, lambda folder: [path, *arguments(folder, folder / "socket")])
             self._own(server)
-            self._socket = self._undo.enter_context(server.connect(str(server.folder / "socket")))
-        deepen(self._socket)
+            address = ("127.0.0.1", port) if port else str(server.folder / "socket")
+            self._socket = self._undo.enter_context(server.connect(address))
+        if port:  # Linux tunes the buffers of TCP by itself
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        else:
+            deepen(self._socket)
         self._reader = ReplyReader(self._socket)
