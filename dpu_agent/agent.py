@@ -13,11 +13,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequ
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from dpu_agent import descriptors
+from dpu_agent import part_figures as parts
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.conditions import Conditions
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
@@ -29,7 +30,6 @@ from dpu_agent.fairness.shares import Fairness
 from dpu_agent.interface import (
     AgentStats,
     Applicant,
-    NamespaceStats,
     OpenedSession,
     RemoteRegion,
     SessionNews,
@@ -41,7 +41,6 @@ from dpu_agent.metrics.tenants import TenantRows, traffic_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
-from dpu_agent.part_figures import counts_of, figures_of_lanes, figures_of_lower, figures_of_nvme
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.sessions import HostSession, SessionTable
 from dpu_agent.tenant_names import UnmatchedEntries
@@ -56,7 +55,6 @@ from kvlane.verbs.protocols import Device, QpEndpoint
 
 _QUIET_S = 0.05
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Agent:
@@ -193,7 +191,7 @@ class Agent:
             return lane.server.open(session_id, endpoint, regions, depth, *facts)
 
         try:
-            local = await _in_worker(lane, open_in_lane)
+            local = await lane.run(open_in_lane)
         except BaseException:
             self._table.abandon(session_id)
             self.guard.sessions.pop(session_id, None)
@@ -249,7 +247,7 @@ class Agent:
             except PermissionDeniedError as error:
                 await self._close_if_open(session_id, str(error))
                 continue
-            await _in_worker(lane, partial(lane.server.set_terms, session_id, terms))
+            await lane.run(partial(lane.server.set_terms, session_id, terms))
 
     def watch_entries(self, config: AgentConfig) -> None:
         """Show the settings' tenants, and name those that no session has matched."""
@@ -272,13 +270,13 @@ class Agent:
     async def trace_to(self, take_marks: Callable[[Any], None]) -> None:
         """Have all lanes pass the marks of traced commands to ``take_marks``."""
         for lane in self._lanes:
-            await _in_worker(lane, partial(lane.server.trace_to, take_marks))
+            await lane.run(partial(lane.server.trace_to, take_marks))
 
     async def nic_counters(self) -> Counter[str]:
         """Return the sums of all ports' counters."""
         counters: Counter[str] = Counter()
         for lane in self._lanes:
-            counters.update(await _in_worker(lane, lane.device.counters))
+            counters.update(await lane.run(lane.device.counters))
         return counters
 
     async def close_session(self, session_id: int, reason: str) -> None:
@@ -292,7 +290,7 @@ class Agent:
         """Add regions; see ``AgentCore.register_memory``."""
         self._table.get(session_id)
         lane = self._lane_of[session_id]
-        await _in_worker(lane, lambda: lane.server.register(session_id, regions))
+        await lane.run(lambda: lane.server.register(session_id, regions))
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
@@ -303,7 +301,7 @@ class Agent:
         def tell() -> None:
             self._loop.call_soon_threadsafe(ended.set)
 
-        await _in_worker(lane, lambda: lane.server.deregister(session_id, rkeys, tell))
+        await lane.run(lambda: lane.server.deregister(session_id, rkeys, tell))
         await ended.wait()
 
     async def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
@@ -329,12 +327,13 @@ class Agent:
         commands: Counter[str] = Counter()
         counters: Counter[str] = Counter()
         for lane in self._lanes:
-            executed, counted = await _in_worker(lane, partial(counts_of, lane))
+            executed, counted = await lane.run(partial(parts.counts_of, lane))
             commands.update(executed)
             counters.update(counted)
         if self._lower is not None:
             counters.update(await asyncio.to_thread(self._lower.counters))
-        counters.update({f"offload_{name}": n for name, n in self._offload_counts().items()})
+        offloaded = parts.offload_counts(self._lanes, self._offload.counts)
+        counters.update({f"offload_{name}": n for name, n in offloaded.items()})
         counters.update(self._security_counts() | self.count_backups() | self.count_nvmeof())
         if self._without_descriptors:
             counters["refused_without_descriptors"] = self._without_descriptors
@@ -344,7 +343,7 @@ class Agent:
             sessions=len(self._table),
             draining=self._table.draining,
             store=self._store.stats(),
-            namespaces=self._namespace_stats(words),
+            namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),
             traffic=traffic_of(words.sum(axis=0)),
             commands=dict(commands),
             device_counters=dict(counters),
@@ -357,18 +356,6 @@ class Agent:
     def _security_counts(self) -> dict[str, int]:
         return self.guard.counters() | (self._fairness.counters() if self._fairness else {})
 
-    def _offload_counts(self) -> Counter[str]:
-        copies = (Counter(dict(lane.offload.counts)) for lane in self._lanes if lane.offload)
-        return sum(copies, Counter(dict(self._offload.counts)))
-
-    def _namespace_stats(self, words: Any) -> list[NamespaceStats]:
-        stats = []
-        for namespace, sessions in self._table.namespaces():
-            row = self._tenants.own_row_of(namespace.name)
-            traffic = None if row is None else traffic_of(words[row])
-            stats.append(NamespaceStats(namespace, sessions, traffic))
-        return stats
-
     def figures(self) -> AgentFigures:
         """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""
         memory = self._lower.memory if self._lower is not None else None
@@ -380,14 +367,14 @@ class Agent:
             sessions=len(self._table),
             draining=self._table.draining,
             tenants=self._tenants.names(),
-            data=figures_of_lanes(self._lanes),
-            offload=self._offload_counts(),
+            data=parts.figures_of_lanes(self._lanes),
+            offload=parts.offload_counts(self._lanes, self._offload.counts),
             security=self._security_counts(),
             conditions=tuple(self.conditions.present),
             certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
             reached=StoreFigures.of(self._store),
-            memory=figures_of_lower(memory) if memory is not None else None,
-            nvme=figures_of_nvme(nvme) if nvme is not None else None,
+            memory=parts.figures_of_lower(memory) if memory is not None else None,
+            nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
             nvmeof=self.count_nvmeof(),
         )
@@ -395,7 +382,7 @@ class Agent:
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
         """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""
         for lane in self._lanes:
-            await _in_worker(lane, partial(lane.defer_to, defer, board))
+            await lane.run(partial(lane.defer_to, defer, board))
 
     async def purge_by(self, purge: Callable[[KeyArray], Coroutine[Any, Any, bool]]) -> None:
         """Let each STORE of a known key wait for ``purge``; see ``FramePurge``."""
@@ -405,7 +392,7 @@ class Agent:
             return asyncio.run_coroutine_threadsafe(purge(keys), self._loop)
 
         for lane in self._lanes:
-            await _in_worker(lane, partial(lane.purge_by, begin))
+            await lane.run(partial(lane.purge_by, begin))
 
     async def drain(self) -> int:
         """Refuse new sessions from now on; return how many are open."""
@@ -468,7 +455,7 @@ class Agent:
 
     async def _finish_closing(self, session: HostSession, reason: str) -> None:
         lane = self._leave_lane(session.session_id)
-        await _in_worker(lane, lambda: lane.server.close(session.session_id))
+        await lane.run(lambda: lane.server.close(session.session_id))
         self.guard.note_end(session.session_id, reason)
         _log.info("sessions/%d closed: %s", session.session_id, reason)
         session.tell(SessionNews.CLOSED, reason)
@@ -507,7 +494,3 @@ class Agent:
     def _worker_died(self, error: BaseException) -> None:
         if not self.worker_death.done():
             self.worker_death.set_result(error)
-
-
-async def _in_worker(lane: Lane, function: Callable[[], T]) -> T:
-    return await asyncio.wrap_future(lane.worker.call(function))

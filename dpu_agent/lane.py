@@ -5,12 +5,14 @@ Each lane has its own queue pairs, completion queue and regions. Lanes share onl
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import SessionsConfig
@@ -27,6 +29,7 @@ from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 
 _log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 
 class Lane:
@@ -66,6 +69,10 @@ class Lane:
         if tier is not None:
             tier.attach(self.server, self.worker)
         self.worker.start()
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Run a function in the lane's thread, and return its result."""
+        return await asyncio.wrap_future(self.worker.call(function))
 
     def add_offload(self, offload: Offload) -> None:
         """Give the lane an offload server, before its first session."""

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
+from dpu_agent.interface import NamespaceStats
 from dpu_agent.lane import Lane
 from dpu_agent.metrics.figures import DataFigures, NvmeFigures, StoreFigures, TierBelowFigures
+from dpu_agent.metrics.tenants import TenantRows, traffic_of
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
+from kvlane.namespace import Namespace
 
 
 def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
@@ -34,6 +38,24 @@ def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
 def counts_of(lane: Lane) -> tuple[dict[str, int], dict[str, int]]:
     """Commands by opcode and counters of the port; call this in the lane's worker."""
     return lane.server.executed, lane.device.counters()
+
+
+def offload_counts(lanes: Sequence[Lane], own: Mapping[str, int]) -> Counter[str]:
+    """The sums of the agent's and all lanes' counters of offload."""
+    copies = (Counter(dict(lane.offload.counts)) for lane in lanes if lane.offload)
+    return sum(copies, Counter(dict(own)))
+
+
+def namespace_stats(
+    namespaces: Iterable[tuple[Namespace, int]], rows: TenantRows, words: Any
+) -> list[NamespaceStats]:
+    """Each namespace's sessions, and its traffic if it has a row in ``words``."""
+    stats = []
+    for namespace, sessions in namespaces:
+        row = rows.own_row_of(namespace.name)
+        traffic = None if row is None else traffic_of(words[row])
+        stats.append(NamespaceStats(namespace, sessions, traffic))
+    return stats
 
 
 def figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.link.addressing import Addressing
+from emulator.link.addressing import Addressing, VirtualAddressing
 from emulator.link.faults import FaultPlan
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.links import PCIE, RAW, UDP, LinkPlace, open_link
@@ -31,8 +31,8 @@ from kvlane.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
 from kvlane.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
-from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import (
+    Device,
     QpEndpoint,
     QpOptions,
     require_registrable,
@@ -41,6 +41,7 @@ from kvlane.verbs.protocols import (
 from kvlane.verbs.records import RecordArray
 
 if TYPE_CHECKING:
+    from emulator.cm.listener import CmPort
     from emulator.link.psp import PspLayer
 
 Place = tuple[str, int]
@@ -376,13 +377,28 @@ def open_device(options: Mapping[str, object]) -> EmulatedDevice | PcieDevice:
     return PcieDevice(channels=chosen.channels) if chosen.link == PCIE else EmulatedDevice(chosen)
 
 
-def open_listener(options: Mapping[str, object], host: str, port: int) -> Listener:
-    """Listen on the raw link's NIC, or else on a further one with the udp link."""
+def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
+    """Open the raw link's NIC, or else a further one with the udp link, with queue pair 1."""
     from emulator.cm.listener import CmPort
 
-    listener = CmPort(load_mapping(NicOptions, options, where="device.options"), host)
+    chosen = load_mapping(NicOptions, options, where="device.options")
+    if not (is_raw := chosen.link == RAW):
+        if ":" in host:
+            raise ConfigError(
+                f"{host} is IPv6, and the udp link has IPv4 only; name an IPv4 address"
+            )
+        listen = f"{'127.0.0.1' if host == '0.0.0.0' else host}:0"
+        chosen = replace(chosen, link=UDP, listen=listen, channels=0, pcap="", trace="")
+    device = EmulatedDevice(chosen, None if is_raw else VirtualAddressing())
+    facts = device.nic, device.pd, device.mtu_bytes, host
+    return CmPort(cast(Device, device), *facts, is_raw=is_raw)
+
+
+def open_listener(options: Mapping[str, object], host: str, port: int) -> CmPort:
+    """Listen at an IP address through the connection manager."""
+    listener = open_cm_port(options, host)
     listener.listen(port)
-    return cast("Listener", listener)
+    return listener
 
 
 def open_ports(

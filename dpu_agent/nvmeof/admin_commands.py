@@ -9,7 +9,7 @@ from dpu_agent.nvmeof.exchange import Exchange
 from dpu_agent.nvmeof.limits import MAX_EVENT_REQUESTS, MAX_IO_QUEUES, MAX_QUEUE_ENTRIES
 from dpu_agent.nvmeof.subsystem import Controller
 from dpu_agent.nvmeof.values import Values
-from dpu_agent.nvmeof.wire import Admin, Command, NvmeStatusError, Property, Status
+from dpu_agent.nvmeof.wire import Admin, NvmeCommand, NvmeStatusError, Property, Status
 from dpu_agent.nvmeof_config import PortAddress
 
 _CAPABILITIES = 1 << 43 | 1 << 37 | 30 << 24 | 1 << 16 | MAX_QUEUE_ENTRIES - 1
@@ -23,7 +23,7 @@ _HEALTH_PAGE = struct.pack("<BHB508x", 0, 0, 100)
 """No warning, no temperature, and all spare capacity (Base 5.16.1.3)."""
 
 
-def get_property(controller: Controller, command: Command) -> int:
+def get_property(controller: Controller, command: NvmeCommand) -> int:
     """Property Get (Base 6.5)."""
     configuration = controller.configuration
     known: dict[int, int] = {
@@ -38,7 +38,7 @@ def get_property(controller: Controller, command: Command) -> int:
     return known[command.dword11]
 
 
-def set_property(controller: Controller, command: Command) -> int:
+def set_property(controller: Controller, command: NvmeCommand) -> int:
     """Property Set (Base 6.6); only the configuration can be set."""
     if command.dword11 != Property.CONFIGURATION or command.dword10 & 7:
         raise NvmeStatusError(Status.INVALID_FIELD)
@@ -49,7 +49,7 @@ def set_property(controller: Controller, command: Command) -> int:
     return 0
 
 
-def namespace_of(controller: Controller, command: Command) -> Values:
+def namespace_of(controller: Controller, command: NvmeCommand) -> Values:
     """Return the command's namespace; one that the host may not use does not exist."""
     if (values := controller.namespaces.get(command.nsid)) is None:
         raise NvmeStatusError(Status.INVALID_NAMESPACE)
@@ -85,7 +85,7 @@ async def run_admin(controller: Controller, exchange: Exchange, port: PortAddres
     return 0
 
 
-def _identify(controller: Controller, command: Command, port: PortAddress) -> bytes:
+def _identify(controller: Controller, command: NvmeCommand, port: PortAddress) -> bytes:
     """Base 5.17, by the CNS value."""
     subsystem, is_kv = controller.subsystem, command.dword11 >> 24 == pages.KV_COMMAND_SET
     match command.dword10 & 0xFF:
@@ -112,7 +112,7 @@ def _identify(controller: Controller, command: Command, port: PortAddress) -> by
     raise NvmeStatusError(Status.INVALID_FIELD)
 
 
-def _log_page(controller: Controller, command: Command, port: PortAddress) -> bytes:
+def _log_page(controller: Controller, command: NvmeCommand, port: PortAddress) -> bytes:
     page, is_kv = command.dword10 & 0xFF, command.key_high[3] == pages.KV_COMMAND_SET
     if controller.discovers:
         if page == _DISCOVERY:
@@ -124,7 +124,7 @@ def _log_page(controller: Controller, command: Command, port: PortAddress) -> by
     raise NvmeStatusError(Status.INVALID_LOG_PAGE)
 
 
-def _feature(controller: Controller, command: Command) -> int:
+def _feature(controller: Controller, command: NvmeCommand) -> int:
     feature = command.dword10 & 0xFF
     if feature == _KV_CONFIGURATION:
         return int(namespace_of(controller, command).config.id not in controller.forgiving)
@@ -139,7 +139,7 @@ def _feature(controller: Controller, command: Command) -> int:
     return known[feature]
 
 
-def _set_feature(controller: Controller, command: Command) -> None:
+def _set_feature(controller: Controller, command: NvmeCommand) -> None:
     feature, value = command.dword10 & 0xFF, command.dword11
     _feature(controller, command)
     if command.dword10 & _SAVE:

@@ -40,7 +40,7 @@ def _ffdhe2048() -> int:
 PRIME = _ffdhe2048()
 
 
-class Failure(IntEnum):
+class ChapFailure(IntEnum):
     """The explanations of AUTH_Failure1 (Base 8.13.4.2)."""
 
     WRONG_KEY = 1
@@ -115,7 +115,7 @@ class Transaction(NamedTuple):
 
 
 class _FailedError(Exception):
-    """Carries a ``Failure``."""
+    """Carries a ``ChapFailure``."""
 
 
 class Authentication:
@@ -130,18 +130,18 @@ class Authentication:
         self.answer = b""
         """The message for the host's next Authentication Receive."""
         self.has_passed = False
-        self.failure: Failure | None = None
+        self.failure: ChapFailure | None = None
 
     def take(self, message: bytes) -> None:
         """Take in the data of an Authentication Send."""
         kind, number = message[:2], int.from_bytes(message[4:6], "little")
         try:
             if self.failure or len(message) < _DESCRIPTORS_AT:
-                raise _FailedError(self.failure or Failure.INCORRECT_PAYLOAD)
+                raise _FailedError(self.failure or ChapFailure.INCORRECT_PAYLOAD)
             if kind == NEGOTIATE:
                 self._negotiate(message, number)
             elif (kind, number) != (self._awaited, self._transaction.number):
-                raise _FailedError(Failure.INCORRECT_MESSAGE)
+                raise _FailedError(ChapFailure.INCORRECT_MESSAGE)
             elif kind == REPLY:
                 self._check_reply(message)
             else:
@@ -154,19 +154,19 @@ class Authentication:
         end = _DESCRIPTORS_AT + message[7] * _DESCRIPTOR_BYTES
         if message[6] or len(message) < end:
             raise _FailedError(
-                Failure.SECURE_CHANNEL_MISMATCH if message[6] else Failure.INCORRECT_PAYLOAD
+                ChapFailure.SECURE_CHANNEL_MISMATCH if message[6] else ChapFailure.INCORRECT_PAYLOAD
             )
         starts = range(_DESCRIPTORS_AT, end, _DESCRIPTOR_BYTES)
         offer = next(
             (message[at:][:_DESCRIPTOR_BYTES] for at in starts if message[at] == _CHAP), b""
         )
         if not offer:
-            raise _FailedError(Failure.PROTOCOL_UNUSABLE)
+            raise _FailedError(ChapFailure.PROTOCOL_UNUSABLE)
         hashes, groups = offer[4:][:_LIST_BYTES][: offer[2]], offer[4 + _LIST_BYTES :][: offer[3]]
         hash_id = next((each for each in HASHES if each in hashes), None)
         group = next((each for each in (FFDHE2048, NO_GROUP) if each in groups), None)
         if hash_id is None or group is None:
-            raise _FailedError(Failure.GROUP_UNUSABLE if hash_id else Failure.HASH_UNUSABLE)
+            raise _FailedError(ChapFailure.GROUP_UNUSABLE if hash_id else ChapFailure.HASH_UNUSABLE)
         self._awaited, self._transaction = REPLY, Transaction(number, HASHES[hash_id])
         self._challenge = self._random_bytes(hashlib.new(HASHES[hash_id]).digest_size)
         self._sequence = int.from_bytes(self._random_bytes(4), "big") or 1
@@ -179,22 +179,22 @@ class Authentication:
         size, body = len(self._challenge), message[MESSAGE.size :]
         dh_bytes = _DH_BYTES * bool(self._exponent)
         if len(body) < 2 * size + dh_bytes:
-            raise _FailedError(Failure.INCORRECT_PAYLOAD)
+            raise _FailedError(ChapFailure.INCORRECT_PAYLOAD)
         _, number, length, challenges, _, stated_bytes, sequence = MESSAGE.unpack_from(message)
         response, challenge = body[:size], body[size : 2 * size]
         public, transaction = int.from_bytes(body[2 * size :][:dh_bytes], "big"), self._transaction
         if (length, stated_bytes) != (size, dh_bytes) or (dh_bytes and not 1 < public < PRIME - 1):
-            raise _FailedError(Failure.INCORRECT_PAYLOAD)
+            raise _FailedError(ChapFailure.INCORRECT_PAYLOAD)
         if dh_bytes:
             shared = pow(public, self._exponent, PRIME).to_bytes(_DH_BYTES, "big")
             transaction = transaction._replace(shared=shared)
         right = transaction.response(self._host, HOST, self._nqn, self._challenge, self._sequence)
         if not hmac.compare_digest(response, right):
-            raise _FailedError(Failure.WRONG_KEY)
+            raise _FailedError(ChapFailure.WRONG_KEY)
         self.answer = MESSAGE.pack(SUCCESS1, number, size, bool(challenges), 0, 0, 0)
         if challenges:
             if self._own is None or challenge == self._challenge:
-                raise _FailedError(Failure.WRONG_KEY)
+                raise _FailedError(ChapFailure.WRONG_KEY)
             facts = self._host.nqn, challenge, sequence
             self.answer += transaction.response(self._own, CONTROLLER, *facts)
         # Some hosts send a Success2 although they have not challenged the controller.

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dpu_agent.data.arena import SEEN, Arena
 from dpu_agent.interface import RemoteRegion
 from dpu_agent.nvmeof.exchange import Buffer, QueueEndedError
-from dpu_agent.nvmeof.tasks import Allowance, Pending
+from dpu_agent.nvmeof.tasks import Allowance, Promise
 from dpu_agent.nvmeof.wire import NvmeStatusError, Status
 from kvlane.capsule import COMMAND_MAGIC, HEADER_BYTES, CommandStatus, Opcode
 from kvlane.errors import VerbsError
@@ -30,7 +30,8 @@ from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpEndpoint, QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, RecordArray
+from kvlane.verbs.pump import COMPLETION_ROW, RECEIVE_ROW, SEND_ROW
+from kvlane.verbs.records import RecordArray
 
 ALL_BUFFERS = RemoteRegion(addr=0, length=1 << 63, rkey=1)
 """Only the target writes descriptors, and they name its own buffers."""
@@ -39,9 +40,6 @@ _DESCRIPTOR = struct.Struct("<QII8x")
 _RESPONSE = struct.Struct("<6xHI")
 """The status and the command id."""
 _RESULT = struct.Struct("<B3xI")
-_SEND, _RECEIVE, _COMPLETION = (
-    struct.Struct(f"{t.itemsize // 8}q") for t in (SEND_WR, RECV_WR, WC)
-)
 _RESPOND, _READ = int(WrOpcode.SEND), int(WrOpcode.RDMA_READ)
 _ARENA_KEY, _OTHER_KEY = 1, 2
 assert _HEADER.size == HEADER_BYTES
@@ -59,15 +57,15 @@ class _Region(NamedTuple):
 
 
 class BridgeSession:
-    """One session: a queue pair for the lane, and a ``Session`` for the target."""
+    """One session: a queue pair for the lane, and a ``LaneSession`` for the target."""
 
     state = QpState.RTS
 
-    def __init__(self, bridge: Bridge, handle: int) -> None:
+    def __init__(self, bridge: NvmeBridge, handle: int) -> None:
         self._bridge, self.handle = bridge, handle
         self.endpoint = QpEndpoint(bytes(16), 0, handle, 0, 0)
         self.receives: deque[tuple[int, ...]] = deque()
-        self.awaited: dict[int, Pending[bytes]] = {}
+        self.awaited: dict[int, Promise[bytes]] = {}
         self.id, self._credits = 0, Allowance(0)
         self._on_end: Callable[[], None] = lambda: None
         self._numbers = itertools.cycle(range(1 << 16))
@@ -101,7 +99,7 @@ class BridgeSession:
             work_id, address, _, _ = self.receives.popleft()
             ctypes.memmove(address, header + body, length)
             self._bridge.complete(work_id, length)
-            response = await self.awaited.setdefault(number, Pending())
+            response = await self.awaited.setdefault(number, Promise())
         finally:
             self._credits.give_back(1)
         if status := _RESPONSE.unpack_from(response)[0]:
@@ -132,7 +130,7 @@ class BridgeSession:
         self._on_end()
 
 
-class Bridge:
+class NvmeBridge:
     """A ``Device`` and its only completion queue. ``step(now)`` does the target's pending work, and
     ``sleep(timeout_ns, wake_fd)`` waits for more."""
 
@@ -153,10 +151,11 @@ class Bridge:
 
     def complete(self, work_id: int, nbytes: int, status: int = 0) -> None:
         """Queue a completion for the lane."""
-        self._completions.append(_COMPLETION.pack(work_id, status, 0, nbytes, 0, 0, 0, 0))
+        self._completions.append(COMPLETION_ROW.pack(work_id, status, 0, nbytes, 0, 0, 0, 0))
 
     def _progress(self, _context: int, now: int, _second: int, _third: int) -> int:
-        return self._step(now)
+        # While the lane has completions, a step would only find its own work unfinished.
+        return bool(self._completions) or self._step(now)
 
     def _doze(self, _context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
         if not self._completions:
@@ -170,13 +169,13 @@ class Bridge:
         return count
 
     def _post_recv(self, _context: int, handle: int, requests: int, count: int) -> int:
-        rows = _RECEIVE.iter_unpack(ctypes.string_at(requests, count * _RECEIVE.size))
+        rows = RECEIVE_ROW.iter_unpack(ctypes.string_at(requests, count * RECEIVE_ROW.size))
         self.sessions[handle].receives += rows
         return 0
 
     def post_send(self, _context: int, handle: int, requests: int, count: int) -> int:
         """Carry out the ``SEND_WR`` records at an address."""
-        rows = _SEND.iter_unpack(ctypes.string_at(requests, count * _SEND.size))
+        rows = SEND_ROW.iter_unpack(ctypes.string_at(requests, count * SEND_ROW.size))
         for work_id, opcode, is_signaled, _, local, nbytes, lkey, remote, _, _ in rows:
             ends = (local, remote) if opcode == _READ else (remote, local)
             if opcode == _RESPOND:
@@ -202,7 +201,7 @@ class Bridge:
         key = _ARENA_KEY if buffer is self._arena.buffer else _OTHER_KEY
         return _Region(int(buffer.ctypes.data), buffer.nbytes, key, key, buffer)
 
-    def create_cq(self, depth: int) -> Bridge:  # noqa: ARG002
+    def create_cq(self, depth: int) -> NvmeBridge:  # noqa: ARG002
         """Return the completion queue."""
         return self
 

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from dpu_agent.nvmeof.limits import IDLE_BUFFER_BYTES, IN_CAPSULE_BYTES, MAX_ADMIN_DATA_BYTES
 from dpu_agent.nvmeof.tasks import Allowance
-from dpu_agent.nvmeof.wire import Command, NvmeStatusError, Status
+from dpu_agent.nvmeof.wire import NvmeCommand, NvmeStatusError, Status
 from dpu_agent.nvmeof_config import PortAddress
 from kvlane.errors import TransferError
 from kvlane.system.anonymous_pages import anonymous_memory
@@ -56,7 +56,7 @@ class Buffers:
                 region.close()
 
 
-class Link(Protocol):
+class QueueLink(Protocol):
     """The connection of one queue. Its waits raise ``QueueEndedError`` once it is closed."""
 
     port: PortAddress
@@ -80,11 +80,13 @@ class Exchange:
 
     __slots__ = ("_allowance", "_buffers", "_link", "buffer", "command", "inline", "reply_bytes")
 
-    def __init__(self, link: Link, buffers: Buffers, command: Command, inline: bytes) -> None:
+    def __init__(
+        self, link: QueueLink, buffers: Buffers, command: NvmeCommand, inline: bytes
+    ) -> None:
         self.command, self.inline = command, inline
         self.buffer: Buffer | None = None
         self.reply_bytes = 0
-        """So many bytes of the buffer go to the host."""
+        """The number of the buffer's bytes that go to the host."""
         self._link, self._buffers = link, buffers
         self._allowance: Allowance | None = None
 

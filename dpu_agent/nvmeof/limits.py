@@ -5,7 +5,7 @@ MAX_VALUE_BYTES, MAX_CMX_VALUE_BYTES = 16 << 20, 8 << 20
 MAX_LISTED_KEYS = 1 << 16
 
 MAX_CONNECTIONS, MAX_RDMA_CONNECTIONS = 256, 128
-"""Each queue has a connection. Those over RDMA must fit one completion queue of soft-RoCE."""
+"""Each queue has a connection. RDMA connections must fit one completion queue of soft-RoCE."""
 MAX_CONTROLLERS = 64
 MAX_IO_QUEUES = 8
 MAX_QUEUE_ENTRIES = 128

@@ -84,7 +84,8 @@ class Ports:
         """Do all that is pending; return whether there was anything."""
         subsystem, rdma = self._subsystem, self._rdma
         subsystem.now = now
-        has_worked = rdma is not None and rdma.step(self.connection_count < MAX_CONNECTIONS)
+        has_room, is_idle = self.connection_count < MAX_CONNECTIONS, not subsystem.tasks.ready
+        has_worked = rdma is not None and rdma.step(has_room=has_room, may_spin=is_idle)
         events = self._poller.poll(0) if self._servers else []
         for fd, happened in events:
             if fd in self._servers:

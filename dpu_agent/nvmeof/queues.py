@@ -9,10 +9,10 @@ from enum import Enum, auto
 from dpu_agent.nvmeof import limits, wire
 from dpu_agent.nvmeof.admin_commands import get_property, run_admin, set_property
 from dpu_agent.nvmeof.authentication import Authentication
-from dpu_agent.nvmeof.exchange import Exchange, Link, QueueEndedError
+from dpu_agent.nvmeof.exchange import Exchange, QueueEndedError, QueueLink
 from dpu_agent.nvmeof.io_commands import run_io
 from dpu_agent.nvmeof.subsystem import Controller, Subsystem
-from dpu_agent.nvmeof.wire import Command, Fabrics, NvmeStatusError, Status
+from dpu_agent.nvmeof.wire import Fabrics, NvmeCommand, NvmeStatusError, Status
 from dpu_agent.nvmeof_config import DISCOVERY_NQN, is_nqn
 
 _QUEUE_ID_AT, _SIZE_AT, _IN_DATA = 42, 44, 1 << 16
@@ -48,7 +48,7 @@ _ACCEPTED: dict[QueueState, tuple[set[int | str], Status]] = {
 class Queue:
     """A submission queue and its completion queue, over one connection."""
 
-    def __init__(self, subsystem: Subsystem, link: Link) -> None:
+    def __init__(self, subsystem: Subsystem, link: QueueLink) -> None:
         self._subsystem, self._link = subsystem, link
         self.state, self._opened_at = QueueState.NEW, subsystem.now
         self._controller: Controller | None = None
@@ -70,7 +70,7 @@ class Queue:
 
     def take(self, entry: bytes, inline: bytes = b"", *, is_damaged: bool = False) -> None:
         """Begin with a command of 64 bytes and the data of its capsule."""
-        command = Command._make(wire.COMMAND.unpack(entry))
+        command = NvmeCommand._make(wire.COMMAND.unpack(entry))
         self._open, self._taken = self._open + 1, self._taken + 1
         if self._controller is not None and self.state is QueueState.READY:
             self._controller.heard_at = self._subsystem.now

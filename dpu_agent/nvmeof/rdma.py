@@ -7,25 +7,25 @@ import logging
 import struct
 from collections import deque
 
-import numpy as np
-
 from dpu_agent.nvmeof import wire
 from dpu_agent.nvmeof.exchange import Buffer, Exchange, QueueEndedError
 from dpu_agent.nvmeof.limits import MAX_QUEUE_ENTRIES, MAX_RDMA_CONNECTIONS, STALL_NS
 from dpu_agent.nvmeof.queues import Queue
 from dpu_agent.nvmeof.subsystem import Subsystem
-from dpu_agent.nvmeof.tasks import Allowance, Pending
+from dpu_agent.nvmeof.tasks import Allowance, Promise
 from dpu_agent.nvmeof.wire import COMMAND, COMPLETION, NvmeStatusError, Status
 from dpu_agent.nvmeof_config import PortAddress
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.listening import Caller, Listener
+from kvlane.verbs.listening import Listener, RdmaCaller
 from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.verbs.pump import Pump
 
 _POSTED = 32
 """The most transfers and answers that one queue has with the NIC; each takes two requests."""
-_POLL_BATCH, _MOST_READS = 64, 16
+_MOST_READS = 16
+_SPIN_NS = 50_000
+"""The port waits so long for the NIC after it has posted, because a sleep costs more."""
 _SLOT_BITS = 16
 _SEND_SLOT = (1 << _SLOT_BITS) - 1
 """A work id is a link's number and a receive buffer, or this."""
@@ -38,11 +38,11 @@ _log = logging.getLogger(__name__)
 class RdmaLink:
     """The queue pair of one queue."""
 
-    def __init__(self, port: RdmaPort, caller: Caller, number: int, entries: int) -> None:
+    def __init__(self, port: RdmaPort, caller: RdmaCaller, number: int, entries: int) -> None:
         self._port, self._caller, self._number, self.port = port, caller, number, port.address
         self.queue, self._subsystem = Queue(port.subsystem, self), port.subsystem
         self._room, self._answers = Allowance(_POSTED), itertools.cycle(range(_POSTED))
-        self._posted: deque[Pending[None]] = deque()
+        self._posted: deque[Promise[None]] = deque()
         self._sends: list[tuple[int, ...]] = []
         self._receives: list[tuple[int, ...]] = []
         self._heard_at, self._answers_at = port.subsystem.now, entries * COMMAND.size
@@ -80,10 +80,7 @@ class RdmaLink:
     def flush(self) -> None:
         """Post the queued requests. Receives go first, because an answer lets the host send."""
         receives, sends, self._receives, self._sends = self._receives, self._sends, [], []
-        if receives:
-            self._qp.post_recv(np.array(receives, RECV_WR))
-        if sends:
-            self._qp.post_send(np.array(sends, SEND_WR))
+        self._port.pump.post(self._qp, receives, sends)
 
     def tick(self) -> None:
         """Check the deadlines. An empty WRITE finds out whether a silent host's NIC is there."""
@@ -142,7 +139,7 @@ class RdmaLink:
 
     def _transfer(
         self, opcode: WrOpcode, exchange: Exchange, buffer: Buffer, nbytes: int
-    ) -> Pending[None]:
+    ) -> Promise[None]:
         if buffer.region is None:
             device = self._port.listener.device
             buffer.region = device.register(buffer.memory, AccessFlags.LOCAL_WRITE)
@@ -152,7 +149,7 @@ class RdmaLink:
 
     def _post(
         self, opcode: int, address: int, lkey: int, nbytes: int, remote: tuple[int, int] = (0, 0)
-    ) -> Pending[None]:
+    ) -> Promise[None]:
         if self._number not in self._port.links:
             raise QueueEndedError
         if not self._posted:
@@ -160,7 +157,7 @@ class RdmaLink:
         work_id = self._number << _SLOT_BITS | _SEND_SLOT
         self._sends.append((work_id, opcode, _SIGNALED, 0, address, nbytes, lkey, *remote, 0))
         self._port.due.add(self)
-        self._posted.append(Pending())
+        self._posted.append(Promise())
         return self._posted[-1]
 
 
@@ -174,31 +171,30 @@ class RdmaPort:
         self.links: dict[int, RdmaLink] = {}
         self.due: set[RdmaLink] = set()
         """The links that have requests to post."""
-        self._completions = new_records(WC, _POLL_BATCH)
-        self._rows = np.asarray(self._completions)
+        self.pump, self._has_posted = Pump(listener.device, self.cq), False
         self._numbers = itertools.count(1)
 
-    def step(self, has_room: bool) -> bool:
+    def step(self, *, has_room: bool, may_spin: bool) -> bool:
         """Drive the NIC, and take in completions and new hosts; return whether there was work."""
-        has_worked = self.listener.device.progress()
-        count = self.cq.poll(self._completions)
-        for work_id, status, _, nbytes, *_ in self._rows[:count].tolist():
+        completions = self.pump.turn(_SPIN_NS * (may_spin and self._has_posted))
+        self._has_posted &= completions is not None or not may_spin
+        for work_id, status, _, nbytes, *_ in completions or ():
             if (link := self.links.get(work_id >> _SLOT_BITS)) is not None:
                 link.complete(work_id & _SEND_SLOT, status, nbytes)
         if (caller := self.listener.next_caller()) is not None:
             self._greet(caller, has_room)
-        return has_worked or count > 0 or caller is not None
+        return completions is not None or caller is not None
 
     def flush(self) -> None:
         """Post the requests of all links."""
         while self.due:
-            link = self.due.pop()
+            link, self._has_posted = self.due.pop(), True
             try:
                 link.flush()
             except VerbsError as error:
                 link.queue.close(str(error))
 
-    def _greet(self, caller: Caller, has_room: bool) -> None:
+    def _greet(self, caller: RdmaCaller, has_room: bool) -> None:
         data = caller.private_data
         form, _, _, last, _ = wire.RDMA_REQUEST.unpack_from(data.ljust(wire.RDMA_REQUEST.size))
         checks = {

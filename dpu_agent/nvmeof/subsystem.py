@@ -12,7 +12,7 @@ from dpu_agent.nvmeof.authentication import ChapKey
 from dpu_agent.nvmeof.exchange import Buffers
 from dpu_agent.nvmeof.limits import CONTROLLER_BUFFER_BYTES, MAX_IO_QUEUES
 from dpu_agent.nvmeof.tasks import Allowance, Tasks
-from dpu_agent.nvmeof.values import AgentFacts, Session, Values
+from dpu_agent.nvmeof.values import AgentFacts, LaneSession, Values
 from dpu_agent.nvmeof.wire import Kv, NvmeStatusError, Status
 from dpu_agent.nvmeof_config import CMX, NvmeofConfig, PortAddress
 from kvlane.errors import KvlaneError
@@ -31,10 +31,12 @@ class AgentSide(Protocol):
     def random_bytes(self, count: int) -> bytes:
         """Return bytes that no host can foresee."""
 
-    async def open_session(self, host: str, namespace: str, on_end: Callable[[], None]) -> Session:
+    async def open_session(
+        self, host: str, namespace: str, on_end: Callable[[], None]
+    ) -> LaneSession:
         """Open a session, or raise ``KvlaneError``; ``on_end`` tells that the agent closed it."""
 
-    def close_session(self, session: Session) -> None:
+    def close_session(self, session: LaneSession) -> None:
         """Close a session that has no capsule in flight."""
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Awaitable[list[bytes]]:
@@ -107,7 +109,7 @@ class Controller:
         self.allowance = Allowance(CONTROLLER_BUFFER_BYTES)
         self.running = 0
         """The number of commands that may still use a session."""
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, LaneSession] = {}
         self._opening = Allowance(1)
         subsystem.controllers[self.id] = self
 
@@ -116,7 +118,7 @@ class Controller:
         """Whether the host has enabled the controller, and has not shut it down."""
         return self.configuration & 0xC001 == 1
 
-    async def session(self, values: Values) -> Session:
+    async def session(self, values: Values) -> LaneSession:
         """Return the session for a namespace, which its first command opens."""
         if values.name not in self._sessions:
             await self._opening.take(1)

@@ -16,12 +16,12 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.interface import Applicant, OpenedSession
 from dpu_agent.nvmeof.authentication import ChapKey, parse_keys
-from dpu_agent.nvmeof.bridge import ALL_BUFFERS, Bridge, BridgeSession
+from dpu_agent.nvmeof.bridge import ALL_BUFFERS, BridgeSession, NvmeBridge
 from dpu_agent.nvmeof.limits import MAX_CMX_VALUE_BYTES, MAX_VALUE_BYTES
 from dpu_agent.nvmeof.ports import Ports
 from dpu_agent.nvmeof.subsystem import Subsystem
-from dpu_agent.nvmeof.tasks import Pending
-from dpu_agent.nvmeof.values import AgentFacts, Session, Values
+from dpu_agent.nvmeof.tasks import Promise
+from dpu_agent.nvmeof.values import AgentFacts, LaneSession, Values
 from dpu_agent.nvmeof_config import CMX, NvmeofConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.open_tiers import OpenedTiers
@@ -75,7 +75,7 @@ class NvmeTarget:
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
         self._ports = Ports(self._subsystem, settings.ports(), config.device)
         self._is_started = False
-        self._bridge = Bridge(top.pool.arena, self._step, self._sleep)
+        self._bridge = NvmeBridge(top.pool.arena, self._step, self._sleep)
         self._lane = agent.add_lane(self._bridge, top)
         agent.count_nvmeof = self.figures
         if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
@@ -113,7 +113,9 @@ class NvmeTarget:
         """Return bytes that no host can foresee."""
         return secrets.token_bytes(count)
 
-    async def open_session(self, host: str, namespace: str, on_end: Callable[[], None]) -> Session:
+    async def open_session(
+        self, host: str, namespace: str, on_end: Callable[[], None]
+    ) -> LaneSession:
         """Open a session in the target's lane."""
         opened = await self._on_loop(self._open(host, namespace))
         if (session := self._bridge.sessions.get(opened.endpoint.qp_num)) is None:
@@ -126,13 +128,13 @@ class NvmeTarget:
         facts = Namespace(name=namespace), _NO_PEER, [ALL_BUFFERS], agent.max_queue_depth
         return await agent.open_session(host, *facts, applicant=who)
 
-    def close_session(self, session: Session) -> None:
+    def close_session(self, session: LaneSession) -> None:
         """Close a session that has no capsule in flight."""
         assert isinstance(session, BridgeSession)
         if session.handle in self._bridge.sessions:
             self._on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
 
-    def list_keys(self, values: Values, first: bytes, most: int) -> Pending[list[bytes]]:
+    def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:
         """Look through all tiers in another thread, for one command at a time."""
 
         async def listed() -> list[bytes]:
@@ -146,8 +148,8 @@ class NvmeTarget:
         """Audit a refused host."""
         self._agent.guard.note("refused_calls", host, "NvmeConnect", reason, "permission_denied")
 
-    def _on_loop(self, work: Coroutine[Any, Any, T]) -> Pending[T]:
-        pending: Pending[Any] = Pending()
+    def _on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
+        pending: Promise[Any] = Promise()
 
         def hand_over(future: Future[T]) -> None:
             if future.cancelled():

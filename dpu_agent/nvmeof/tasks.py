@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
-Work = Coroutine["Pending[Any]", None, None]
+Work = Coroutine["Promise[Any]", None, None]
 
 
-class Pending(Generic[T]):
+class Promise(Generic[T]):
     """A result that one coroutine awaits. The first outcome counts."""
 
     __slots__ = ("_error", "_value", "is_done", "wake")
@@ -28,7 +28,7 @@ class Pending(Generic[T]):
             if self.wake is not None:
                 self.wake()
 
-    def __await__(self) -> Generator[Pending[T], None, T]:
+    def __await__(self) -> Generator[Promise[T], None, T]:
         if not self.is_done:
             yield self
         if self._error is not None:
@@ -37,7 +37,7 @@ class Pending(Generic[T]):
 
 
 class Tasks:
-    """Runs coroutines that await only ``Pending``, in the order in which they get ready."""
+    """Runs coroutines that await only ``Promise``, in the order in which they get ready."""
 
     def __init__(self) -> None:
         self.ready: deque[Work] = deque()
@@ -61,12 +61,12 @@ class Allowance:
 
     def __init__(self, amount: int) -> None:
         self.left = amount
-        self._waiting: deque[tuple[int, Pending[None]]] = deque()
+        self._waiting: deque[tuple[int, Promise[None]]] = deque()
 
     async def take(self, amount: int) -> None:
         """Wait until the earlier takers are served, and so much is left."""
         if self._waiting or self.left < amount:
-            self._waiting.append((amount, turn := Pending[None]()))
+            self._waiting.append((amount, turn := Promise[None]()))
             await turn
         else:
             self.left -= amount

@@ -16,7 +16,7 @@ from dpu_agent.nvmeof.exchange import Buffer, Exchange, QueueEndedError
 from dpu_agent.nvmeof.limits import IN_CAPSULE_BYTES, MAX_VALUE_BYTES, STALL_NS
 from dpu_agent.nvmeof.queues import Queue, QueueState
 from dpu_agent.nvmeof.subsystem import Subsystem
-from dpu_agent.nvmeof.tasks import Pending
+from dpu_agent.nvmeof.tasks import Promise
 from dpu_agent.nvmeof.wire import (
     DATA_DIGEST,
     DATA_FIELDS,
@@ -65,7 +65,7 @@ class _Transfer:
     command_id: int
     buffer: Buffer
     nbytes: int
-    done: Pending[bool]
+    done: Promise[bool]
     """Tells whether all digests were right."""
     arrived: int = 0
     is_sound: bool = True
@@ -89,7 +89,7 @@ class TcpLink:
         self._moved_at = subsystem.now
         self._inbox, self._filled = memoryview(bytearray(_INBOX_BYTES)), 0
         self._queued_bytes = self._sent_bytes = 0
-        self._leaving: deque[tuple[int, Pending[None]]] = deque()
+        self._leaving: deque[tuple[int, Promise[None]]] = deque()
         self._transfers: dict[int, _Transfer] = {}
         self._tags = itertools.cycle(range(1 << 16))
         self._digests, self._alignment, self._header = 0, 0, b""
@@ -172,7 +172,7 @@ class TcpLink:
             buffer.view[:nbytes] = exchange.inline[command.address : command.address + nbytes]
             return
         tag = next(each for each in self._tags if each not in self._transfers)
-        transfer = self._transfers[tag] = _Transfer(command.id, buffer, nbytes, Pending())
+        transfer = self._transfers[tag] = _Transfer(command.id, buffer, nbytes, Promise())
         self._send(Pdu.READY_TO_TRANSFER, DATA_FIELDS.pack(command.id, tag, 0, nbytes))
         if not await transfer.done:
             raise NvmeStatusError(Status.TRANSIENT_TRANSPORT_ERROR)
@@ -188,7 +188,7 @@ class TcpLink:
             if self._digests & DATA_DIGEST:
                 self._put(digest_of(buffer.memory[:nbytes]))
         self._send(Pdu.RESPONSE, completion)
-        left: Pending[None] = Pending()
+        left: Promise[None] = Promise()
         self._leaving.append((self._queued_bytes, left))
         await left
 

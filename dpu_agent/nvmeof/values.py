@@ -32,7 +32,7 @@ _RETRIEVE_STATUS = {
 _EMPTY_BLOCK_BYTES = 1
 
 
-class Session(Protocol):
+class LaneSession(Protocol):
     """A session with the lane. A refused capsule raises ``NvmeStatusError``."""
 
     async def ask(self, opcode: Opcode, keys: list[bytes]) -> bytes:
@@ -66,7 +66,7 @@ class Values:
     async def in_turn(
         self,
         key: bytes,
-        session: Callable[[Values], Awaitable[Session]],
+        session: Callable[[Values], Awaitable[LaneSession]],
         method: Callable[..., Coroutine[Any, Any, T]],
         *arguments: object,
     ) -> T:
@@ -80,7 +80,7 @@ class Values:
             if turn.left:
                 del self._turns[key]
 
-    async def _find(self, session: Session, places: list[bytes]) -> int | None:
+    async def _find(self, session: LaneSession, places: list[bytes]) -> int | None:
         """Return the place of the value, without counting a lookup."""
         statuses = await session.ask(Opcode.EXIST, [HEARTBEAT_KEY, *places])
         taken = [place for place in PLACES if statuses[1 + place] == _OK]
@@ -89,14 +89,14 @@ class Values:
             await self._remove(session, [places[place] for place in taken[1:]])
         return taken[0] if taken else None
 
-    async def _remove(self, session: Session, blocks: list[bytes]) -> bool:
+    async def _remove(self, session: LaneSession, blocks: list[bytes]) -> bool:
         statuses = await session.ask(Opcode.DELETE, blocks)
         if _ABORTED in statuses:
             raise NvmeStatusError(Status.INTERNAL_ERROR)
         return _OK in statuses
 
     async def store(
-        self, session: Session, places: list[bytes], buffer: Buffer, nbytes: int, options: int
+        self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int, options: int
     ) -> None:
         """Store a value, unless a condition in ``options`` fails (KV 3.2.5)."""
         old = await self._find(session, places)
@@ -120,7 +120,7 @@ class Values:
             await self._remove(session, [places[old]])
 
     async def retrieve(
-        self, session: Session, places: list[bytes], buffer: Buffer, nbytes: int
+        self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int
     ) -> int:
         """Fill the buffer with up to ``nbytes`` of the value; return its length (KV 3.2.3)."""
         place = await self._find(session, places) or FIRST
@@ -133,7 +133,7 @@ class Values:
         return 0 if place == EMPTY else length
 
     async def _read(
-        self, session: Session, block: bytes, buffer: Buffer, nbytes: int
+        self, session: LaneSession, block: bytes, buffer: Buffer, nbytes: int
     ) -> tuple[int, int]:
         nbytes = max(nbytes, _EMPTY_BLOCK_BYTES)
         status, length = await session.move(Opcode.RETRIEVE, block, buffer, nbytes)
@@ -141,11 +141,11 @@ class Values:
             status, _ = await session.move(Opcode.RETRIEVE, block, buffer, nbytes, _PART)
         return status, length
 
-    async def exist(self, session: Session, places: list[bytes]) -> bool:
+    async def exist(self, session: LaneSession, places: list[bytes]) -> bool:
         """Return whether the key has a value, and count that as one lookup."""
         place = await self._find(session, places) or FIRST
         return _OK in await session.ask(Opcode.EXIST, [places[place]])
 
-    async def delete(self, session: Session, places: list[bytes]) -> bool:
+    async def delete(self, session: LaneSession, places: list[bytes]) -> bool:
         """Delete the value; return whether there was one."""
         return await self._remove(session, places)

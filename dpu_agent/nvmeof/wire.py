@@ -122,7 +122,7 @@ class NvmeStatusError(ProtocolError):
         return f"the NVMe command has ended with status {self.status:#x}, {name}"
 
 
-class Command(NamedTuple):
+class NvmeCommand(NamedTuple):
     """The 64 bytes of a submission queue entry (Base 3.3.3.1)."""
 
     opcode: int

@@ -59,9 +59,9 @@ from kvlane.warm_ups import (
     CLUSTER,
     CODEC,
     EVENTS,
+    NVME_RDMA,
     OFFLOAD,
     PSP,
-    PYVERBS,
     TENANTS,
     agent_sets,
     agent_warm_up,
@@ -216,7 +216,7 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
     cluster = [CLUSTER, *device_sets(config.device.verbs, config.cluster.device_options)]
     has_rdma = any(port.transport == RDMA for port in config.nvmeof.ports())
     return [
-        *([*device_sets("emulator", {}), PYVERBS] * (config.device.verbs == "emulator") * has_rdma),
+        *([*device_sets(config.device.verbs, {}), NVME_RDMA] if has_rdma else []),
         *(cluster if config.cluster.listen else []),
         *device_sets(config.device.verbs, config.device.options),
         *agent_sets(policies, colder=colder),

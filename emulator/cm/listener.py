@@ -11,22 +11,20 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from ipaddress import ip_address
+from typing import Any
 
-from emulator.backend import EmulatedDevice, EmulatedQp
 from emulator.cm import events
 from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import ConnectionManager
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, address_book, claim_any
-from emulator.link.addressing import VirtualAddressing
 from emulator.link.gid import gid_ip
-from emulator.nic.links import RAW, UDP
-from emulator.nic.options import NicOptions
+from emulator.nic.softnic import SoftNic
 from emulator.wire import cm
 from emulator.wire.ip_cm import HEADER_BYTES, IpCmHeader, PortSpace, service_id
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import Mtu
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.verbs.protocols import Device, QpEndpoint
 
 _BACKLOG, _READS, _RETRIES, _ACK_TIMEOUT_CODE = 128, 16, 7, 15
 _SHARED_WAIT_MS = 5.0
@@ -36,14 +34,14 @@ _LOOK_EVERY_NS = 1_000_000
 _log = logging.getLogger(__name__)
 
 
-def _connect(qp: EmulatedQp, gid: bytes, theirs: cm.Req | cm.Rep, own_psn: int, mtu: int) -> None:
+def _connect(qp: Any, gid: bytes, theirs: cm.Req | cm.Rep, own_psn: int, mtu: int) -> None:
     """Each end sends from the PSN that the other has named (IBTA 1.7 section 12.7.31)."""
     qp.endpoint = replace(qp.endpoint, psn=theirs.starting_psn)
     qp.connect(QpEndpoint(gid, ROCE_V2_UDP_PORT, theirs.local_qpn, own_psn, Mtu(mtu).nbytes))
 
 
 class EmulatedCaller:
-    """Implements ``Caller``."""
+    """Implements ``RdmaCaller``."""
 
     def __init__(self, port: CmPort, request: events.ConnectRequest) -> None:
         self._port, self._request = port, request
@@ -51,7 +49,7 @@ class EmulatedCaller:
         self.reads = request.req.responder_resources
         self.on_leave: Callable[[], None] = lambda: None
 
-    def accept(self, qp: EmulatedQp, private_data: bytes) -> None:
+    def accept(self, qp: Any, private_data: bytes) -> None:
         """Connect the queue pair, and send the REP."""
         request, psn = self._request, qp.endpoint.psn
         _connect(qp, request.gid, request.req, psn, request.req.path_mtu)
@@ -75,20 +73,15 @@ class CmPort:
 
     fd = -1
 
-    def __init__(self, options: NicOptions, host: str) -> None:
-        self._is_raw, self._host = options.link == RAW, ip_address(host)
-        if not self._is_raw and self._host.version != 4:
-            raise ConfigError(
-                f"{host} is IPv6, and the udp link has IPv4 only; name an IPv4 address"
-            )
-        if not self._is_raw:
-            local = "127.0.0.1" if self._host.is_unspecified else host
-            options = replace(options, link=UDP, listen=f"{local}:0", channels=0, pcap="", trace="")
+    def __init__(
+        self, device: Device, nic: SoftNic, pd: int, mtu_bytes: int, host: str, *, is_raw: bool
+    ) -> None:
+        """Take over a device, given with its NIC, protection domain and MTU."""
+        self.device, self._mtu_bytes, self._host = device, mtu_bytes, ip_address(host)
         self.port, self._resources = 0, ExitStack()
-        self.device = EmulatedDevice(options, None if self._is_raw else VirtualAddressing())
-        self._resources.callback(self.device.close)
-        self._gsi = GsiQueuePair(self.device.nic, self.device.pd)
-        self._gid = self.device.nic.link.gid
+        self._resources.callback(device.close)
+        self._gsi, self._gid = GsiQueuePair(nic, pd), nic.link.gid
+        self._is_raw = is_raw
         self._book = address_book(gids_are_addresses=self._is_raw)
         self.manager = ConnectionManager(random.Random(secrets.randbits(64)))
         self._due_at = self._look_at = 0
@@ -114,7 +107,7 @@ class CmPort:
         self.manager.listen(service_id(PortSpace.TCP, port), _BACKLOG)
         self.port = port
 
-    def dial(self, qp: EmulatedQp, port: int, data: bytes, on_leave: Callable[[], None]) -> int:
+    def dial(self, qp: Any, port: int, data: bytes, on_leave: Callable[[], None]) -> int:
         """Connect a new queue pair to a listener, or raise ``VerbsError``; return the id."""
         if (gid := self._book.resolve(PortSpace.TCP, self._host, port)) is None:
             raise VerbsError(f"nothing listens at {self._host} port {port}; check the address")
@@ -165,7 +158,7 @@ class CmPort:
     def _greet(self, request: events.ConnectRequest, now: int) -> None:
         if (
             request.req.path_mtu not in list(Mtu)
-            or Mtu(request.req.path_mtu).nbytes > self.device.mtu_bytes
+            or Mtu(request.req.path_mtu).nbytes > self._mtu_bytes
         ):
             _log.warning("%s proposes a larger MTU than this NIC's", gid_ip(request.gid))
             self.manager.reject(request.comm_id, b"", now, cm.RejectReason.INVALID_PATH_MTU)

@@ -12,12 +12,10 @@ import numpy as np
 from dpu_agent.nvmeof import authentication as chap
 from dpu_agent.nvmeof import wire
 from dpu_agent.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
-from dpu_agent.nvmeof.wire import Command, Fabrics, Kv, NvmeStatusError, Property, Status
+from dpu_agent.nvmeof.wire import Fabrics, Kv, NvmeCommand, NvmeStatusError, Property, Status
 from dpu_agent.nvmeof_config import DEFAULT_NQN, DISCOVERY_NQN, TCP, parse_port
-from emulator.cm.listener import CmPort
-from emulator.nic.options import NicOptions
+from emulator.backend import open_cm_port
 from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.settings.config import load_mapping
 from kvlane_tools.nvme_host.transports import HostQueue, RdmaQueue, TcpQueue
 
 HOST_NQN = "nqn.2026-12.local.kvlane:host"
@@ -35,14 +33,14 @@ def kv_command(
     *,
     nsid: int = 1,
     command_id: int = 0,
-) -> Command:
+) -> NvmeCommand:
     """Build a Key Value command; a key that is too long keeps its length, to be refused."""
     key_facts = key[:8], 0, 0, nbytes, min(len(key), 0xFF) | options, 0, 0, key[8:16]
-    return Command(opcode, wire.USES_SGL, command_id, nsid, *key_facts)
+    return NvmeCommand(opcode, wire.USES_SGL, command_id, nsid, *key_facts)
 
 
 def execute(
-    queue: HostQueue, command: Command, data: bytes = b"", nbytes: int = 0
+    queue: HostQueue, command: NvmeCommand, data: bytes = b"", nbytes: int = 0
 ) -> tuple[int, bytes]:
     """Run a command with ``data`` for the target, or with room for ``nbytes`` from it. Return its
     result and that room, or raise ``NvmeStatusError``."""
@@ -57,9 +55,9 @@ def execute(
     return done.result, buffer[:nbytes].tobytes()
 
 
-def fabrics(kind: Fabrics, *dwords: int) -> Command:
+def fabrics(kind: Fabrics, *dwords: int) -> NvmeCommand:
     """Build a fabrics command from its dwords 10 and up."""
-    return Command(wire.FABRICS, wire.USES_SGL, 0, kind, b"", 0, 0, *dwords)  # type: ignore[arg-type]
+    return NvmeCommand(wire.FABRICS, wire.USES_SGL, 0, kind, b"", 0, 0, *dwords)  # type: ignore[arg-type]
 
 
 class NvmeHost:
@@ -89,8 +87,8 @@ class NvmeHost:
         self._resources = ExitStack()
         try:
             if self._port.transport != TCP:
-                options = load_mapping(NicOptions, device_options or {}, "device_options")
-                self._nic = self._resources.enter_context(closing(CmPort(options, self._port.host)))
+                nic = open_cm_port(device_options or {}, self._port.host)
+                self._nic = self._resources.enter_context(closing(nic))
             self.admin = self.open_queue(0, 1, _ADMIN_BYTES)
             execute(self.admin, fabrics(Fabrics.PROPERTY_SET, 0, Property.CONFIGURATION, _ENABLED))
             if nqn != DISCOVERY_NQN:

@@ -14,21 +14,21 @@ from numpy.typing import NDArray
 from dpu_agent.nvmeof import wire
 from dpu_agent.nvmeof.limits import IN_CAPSULE_BYTES
 from dpu_agent.nvmeof.tcp import digest_of
-from dpu_agent.nvmeof.wire import COMMAND, COMPLETION, DATA_FIELDS, PDU_HEADER, Command, Pdu
+from dpu_agent.nvmeof.wire import COMMAND, COMPLETION, DATA_FIELDS, PDU_HEADER, NvmeCommand, Pdu
 from dpu_agent.nvmeof_config import PortAddress
 from emulator.cm.listener import CmPort
 from kvlane.errors import TransferError
 from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.verbs.pump import Pump, Row
 
 Memory = NDArray[np.uint8]
 PATIENCE_S = 60.0
 _ENDED = "the NVMe target has ended the connection or does not answer; see its log"
-_SEND_ID = 1 << 32
+_SEND_ID, _SPIN_NS = 1 << 32, 200_000
 
 
-class Completion(NamedTuple):
+class NvmeCompletion(NamedTuple):
     """The end of a command."""
 
     id: int
@@ -36,7 +36,7 @@ class Completion(NamedTuple):
     result: int
 
     @classmethod
-    def parse(cls, entry: bytes | memoryview) -> Completion:
+    def parse(cls, entry: bytes | memoryview) -> NvmeCompletion:
         """Read a completion queue entry."""
         result, _, _, command_id, status = COMPLETION.unpack(entry)
         return cls(command_id, status >> 1 & 0x7FF, result)
@@ -47,10 +47,10 @@ class HostQueue(Protocol):
 
     buffers: Memory
 
-    def submit(self, command: Command, nbytes: int) -> None:
+    def submit(self, command: NvmeCommand, nbytes: int) -> None:
         """Queue a command whose data is the start of its buffer; the SGL is filled in here."""
 
-    def completions(self) -> list[Completion]:
+    def completions(self) -> list[NvmeCompletion]:
         """Send the queued commands, and wait until at least one has ended."""
 
     def close(self) -> None:
@@ -76,7 +76,7 @@ class TcpQueue:
         self._flush()
         self._digests = self._read(PDU_HEADER.size + wire.IC_FIELDS.size)[11]
 
-    def submit(self, command: Command, nbytes: int) -> None:
+    def submit(self, command: NvmeCommand, nbytes: int) -> None:
         """Queue a command; short data travels with it."""
         direction = command.nsid if command.opcode == wire.FABRICS else command.opcode
         is_inline = direction & 1 and 0 < nbytes <= IN_CAPSULE_BYTES
@@ -84,9 +84,9 @@ class TcpQueue:
         entry = COMMAND.pack(*command[:5], 0, descriptor, *command[7:])
         self._put(Pdu.COMMAND, entry, self.buffers[command.id, :nbytes] if is_inline else None)
 
-    def completions(self) -> list[Completion]:
+    def completions(self) -> list[NvmeCompletion]:
         """Read PDUs until a command has ended and no more bytes wait."""
-        ended: list[Completion] = []
+        ended: list[NvmeCompletion] = []
         while not ended or self._at < self._end:
             if self._at == self._end:
                 self._flush()
@@ -96,7 +96,7 @@ class TcpQueue:
                 raise TransferError(f"the NVMe target has found the fatal error {fields[0]}")
             self._check(head + fields)
             if kind == Pdu.RESPONSE:
-                ended.append(Completion.parse(fields))
+                ended.append(NvmeCompletion.parse(fields))
                 continue
             command_id, tag, first, nbytes = DATA_FIELDS.unpack(fields)
             data = self.buffers[command_id, first : first + nbytes]
@@ -175,12 +175,15 @@ class RdmaQueue:
         access = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
         self._region, self._cq = device.register(memory, access), device.create_cq(4 * depth)
         self.qp = device.create_qp(self._cq, QpOptions(2 * depth, depth))
-        self._records, self._unsent = new_records(WC, 2 * depth), list[tuple[int, ...]]()
-        self._has_ended = False
-        self._post_receives(list(range(depth)))
+        self._pump, self._unsent, self._has_ended = (
+            Pump(device, self._cq),
+            list[Row](),
+            False,
+        )
+        self._free_slots = list(range(depth))
         self._comm_id = nic.dial(self.qp, port.port, request, self._note_end)
 
-    def submit(self, command: Command, nbytes: int) -> None:
+    def submit(self, command: NvmeCommand, nbytes: int) -> None:
         """Queue a command with a keyed SGL."""
         region, at = self._region, self._commands_at + command.id * COMMAND.size
         address = region.addr + command.id * self.buffers.shape[1]
@@ -189,23 +192,21 @@ class RdmaQueue:
         facts = WrOpcode.SEND, SendFlags.SIGNALED, 0, region.addr + at, COMMAND.size, region.lkey
         self._unsent.append((_SEND_ID, *facts, 0, 0, 0))
 
-    def completions(self) -> list[Completion]:
+    def completions(self) -> list[NvmeCompletion]:
         """Drive the NIC until a command has ended."""
-        if self._unsent:
-            self.qp.post_send(np.array(self._unsent, SEND_WR))
-            self._unsent.clear()
-        give_up_s, rows = time.monotonic() + PATIENCE_S, np.asarray(self._records)
+        first, size, lkey = self._region.addr + self._answers_at, COMPLETION.size, self._region.lkey
+        receives: list[Row] = [(slot, first + slot * size, size, lkey) for slot in self._free_slots]
+        self._pump.post(self.qp, receives, self._unsent)
+        self._free_slots, self._unsent, give_up_s = [], [], time.monotonic() + PATIENCE_S
         while True:
-            has_worked = self._nic.device.progress()
-            done = rows[: self._cq.poll(self._records)].tolist()
-            if any(row[1] for row in done):
+            done = self._pump.turn(_SPIN_NS)
+            if any(row[1] for row in done or ()):
                 raise TransferError(_ENDED)
-            if slots := [row[0] for row in done if row[0] != _SEND_ID]:
-                starts = (self._answers_at + slot * COMPLETION.size for slot in slots)
-                ended = [Completion.parse(self._view[at : at + COMPLETION.size]) for at in starts]
-                self._post_receives(slots)
-                return ended
-            if not has_worked:
+            if slots := [row[0] for row in done or () if row[0] != _SEND_ID]:
+                self._free_slots = slots
+                starts = (self._answers_at + slot * size for slot in slots)
+                return [NvmeCompletion.parse(self._view[at : at + size]) for at in starts]
+            if done is None:
                 if self._has_ended or time.monotonic() > give_up_s:
                     raise TransferError(_ENDED)
                 self._nic.wait(1000, -1)
@@ -217,7 +218,3 @@ class RdmaQueue:
 
     def _note_end(self) -> None:
         self._has_ended = True
-
-    def _post_receives(self, slots: list[int]) -> None:
-        first, size, lkey = self._region.addr + self._answers_at, COMPLETION.size, self._region.lkey
-        self.qp.post_recv(np.array([(n, first + n * size, size, lkey) for n in slots], RECV_WR))

@@ -6,7 +6,7 @@ import sys
 from scapy.layers.inet import IP, TCP
 from scapy.utils import wrpcap
 
-from kvlane_tools.nvme_host import Command, NvmeHost
+from kvlane_tools.nvme_host import NvmeCommand, NvmeHost
 from kvlane_tools.nvme_host.host import execute
 from tests.support.tshark import needs_tshark, packet_fields
 
@@ -86,7 +86,7 @@ def test_tshark_reads_every_pdu_over_tcp_and_finds_the_digests_right(
 
     monkeypatch.setattr(socket, "create_connection", recorded)
     with NvmeHost(kvlane_nvmeof.tcp, digests=True) as host:
-        execute(host.admin, Command(0x06, dword10=1), nbytes=4096)
+        execute(host.admin, NvmeCommand(0x06, dword10=1), nbytes=4096)
         host.store(b"key", bytes(20_000))
         assert (host.retrieve(b"key")[1], host.delete(b"key")) == (20_000, True)
     wrpcap(str(capture := tmp_path / "tcp.pcap"), packets)

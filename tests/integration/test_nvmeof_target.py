@@ -17,7 +17,7 @@ from dpu_agent.nvmeof_config import DEFAULT_NQN, DISCOVERY_NQN
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
 from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main
-from kvlane_tools.nvme_host import Command, Kv, NvmeHost, Status, kv_command
+from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
@@ -116,7 +116,7 @@ def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
 def test_discovery_names_each_port(shared_agent):
     with NvmeHost(shared_agent.nvmeof[0], nqn=DISCOVERY_NQN) as host:
         _, page = execute(
-            host.admin, Command(Admin.GET_LOG_PAGE, dword10=767 << 16 | 0x70), b"", 3072
+            host.admin, NvmeCommand(Admin.GET_LOG_PAGE, dword10=767 << 16 | 0x70), b"", 3072
         )
     entries = struct.iter_unpack("<B31x32s192x256s256s256x", page[1024:])
     found = [(kind, nqn.rstrip(b"\0"), ip.strip(), port.strip()) for kind, port, nqn, ip in entries]
@@ -140,7 +140,7 @@ def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
             host.store(b"k", value)
         assert status_of(host.store, b"k", bytes((8 << 20) + 1)) == Status.INVALID_VALUE_SIZE
         assert {status_of(host.delete, b"k"), status_of(host.list_keys)} == {Status.INVALID_OPCODE}
-        identify = Command(Admin.IDENTIFY, nsid=1, dword10=5, dword11=1 << 24)
+        identify = NvmeCommand(Admin.IDENTIFY, nsid=1, dword10=5, dword11=1 << 24)
         _, page = execute(host.admin, identify, b"", 4096)
         assert struct.unpack_from("<HI", page, 8) == struct.unpack_from("<H2xI", page, 72)
         assert struct.unpack_from("<HI", page, 8) == (16, 8 << 20)
@@ -162,9 +162,9 @@ def test_namespaces_are_apart_and_only_for_their_hosts():
             assert (first.exist(b"k"), first.delete(b"k"), first.list_keys()) == (False, False, [])
             first.store(b"k", b"of a")
             assert status_of(other.retrieve, b"k") == Status.INVALID_NAMESPACE
-            assert execute(other.admin, Command(Admin.IDENTIFY, dword10=2), b"", 4096)[1][:8] == (
-                struct.pack("<II", 7, 0)
-            )
+            assert execute(other.admin, NvmeCommand(Admin.IDENTIFY, dword10=2), b"", 4096)[1][
+                :8
+            ] == (struct.pack("<II", 7, 0))
             other.nsid = 7
             assert (other.exist(b"k"), other.delete(b"k"), other.list_keys()) == (False, False, [])
             assert (first.retrieve(b"k")[0], dpu.exist([padded]).all()) == (b"of a", True)

@@ -38,8 +38,8 @@ def test_the_kernel_is_taken_out_of_its_image(
 
 @pytest.mark.parametrize(
     ("payload", "complaint"),
-    [(b"\x28\xb5\x2f\xfd rest", "unknown here"), (lzma.compress(b"text"), "no ELF file")],
-    ids=["zstd", "something else"],
+    [(b"\x02\x21\x4c\x18 rest", "unknown here"), (lzma.compress(b"text"), "no ELF file")],
+    ids=["lz4", "something else"],
 )
 def test_a_kernel_that_cannot_be_taken_out_is_refused(payload: bytes, complaint: str) -> None:
     with pytest.raises(GuestError, match=complaint):

@@ -4,7 +4,7 @@ from random import Random
 
 from dpu_agent.nvmeof import authentication as chap
 from dpu_agent.nvmeof import limits, wire
-from dpu_agent.nvmeof.wire import Admin, Command, Fabrics, Kv, Pdu
+from dpu_agent.nvmeof.wire import Admin, Fabrics, Kv, NvmeCommand, Pdu
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics, kv_command
 from tests.support import nvme_rig as rig
 from tests.support.nvme import chap_key
@@ -30,7 +30,7 @@ def _some_pdu(rng, opcodes, digests):
         key, nbytes = rng.randbytes(rng.choice((0, 1, 1, 1, 17))), len(data) or number()
         command = kv_command(rng.choice(list(Kv)), key, nbytes, rng.randrange(4) << 8)
     else:
-        command = Command(rng.choice(list(Admin)), nsid=number(), dword10=number())
+        command = NvmeCommand(rng.choice(list(Admin)), nsid=number(), dword10=number())
         command = command._replace(dword11=number(), dword12=rng.choice((0, number())))
     return rig.capsule(command, data, rng.choice((9000, number())), digests)
 

@@ -5,14 +5,14 @@ from random import Random
 
 from dpu_agent.nvmeof import wire
 from dpu_agent.nvmeof.subsystem import Subsystem
-from dpu_agent.nvmeof.tasks import Pending
+from dpu_agent.nvmeof.tasks import Promise
 from dpu_agent.nvmeof.tcp import TcpLink, digest_of
 from dpu_agent.nvmeof.values import AgentFacts
 from dpu_agent.nvmeof.wire import Fabrics, Kv, Pdu, Property
 from dpu_agent.nvmeof_config import DEFAULT_NQN, NvmeofConfig, parse_port
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics, kv_command
-from kvlane_tools.nvme_host.transports import Completion
+from kvlane_tools.nvme_host.transports import NvmeCompletion
 
 ADDRESS = "tcp://127.0.0.1:4420"
 
@@ -46,7 +46,7 @@ class Blocks:
     async def _count(self):
         self.capsules_left -= 1
         if self.capsules_left < 0:
-            await Pending()
+            await Promise()
 
     async def ask(self, opcode, keys):
         await self._count()
@@ -129,7 +129,7 @@ class Wire:
         """Return a command's status, result and data."""
         *before, (kind, fields, _) = self.feed(capsule(command, data, nbytes, self.digests))
         assert kind == Pdu.RESPONSE
-        return *Completion.parse(fields)[1:], b"".join(each[2] for each in before)
+        return *NvmeCompletion.parse(fields)[1:], b"".join(each[2] for each in before)
 
     def retrieve(self, key):
         status, _, value = self.run(kv_command(Kv.RETRIEVE, key, 1 << 20), nbytes=1 << 20)

@@ -15,6 +15,7 @@ from emulator.link.psp import PspLayer
 from host_driver import DriverConfig
 from kvlane.codecs.run import warm_up
 from kvlane.codecs.steps import Step
+from kvlane_tools.nvme_host import NvmeHost
 from tests.support import clusters, codec_tables
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import chain, payload
@@ -115,6 +116,16 @@ def codec() -> None:
             assert dpu.retrieve(keys, blocks).ok.all()
 
 
+def nvmeof() -> None:
+    """Use an NVMe namespace over RDMA."""
+    options = ("--nvmeof=rdma://127.0.0.1:0", "--capacity=2MiB")
+    with AgentProcess(*options, environment=os.environ) as agent:
+        with NvmeHost(agent.nvmeof[0]) as host:
+            host.store(b"key", b"value")
+            assert (host.retrieve(b"key")[1], host.list_keys()) == (5, [b"key"])
+        assert agent.end()[0] == 0
+
+
 def psp() -> None:
     """Make a PSP layer, and load the kernels of both C libraries."""
     assert all(each.address for each in (EVP_OPEN, EVP_SEAL, GCRYPT))
@@ -130,6 +141,7 @@ def policy(name: str) -> None:
 
 if __name__ == "__main__":
     programs = {
-        each.__name__: each for each in (serve, restart, cluster, offload, codec, psp, policy)
+        each.__name__: each
+        for each in (serve, restart, cluster, offload, codec, nvmeof, psp, policy)
     }
     programs[sys.argv[1]](*sys.argv[2:])

@@ -72,7 +72,7 @@ def _socket_address(host: str, port: int) -> bytes:
 
 
 class HardwareCaller:
-    """Implements ``Caller``."""
+    """Implements ``RdmaCaller``."""
 
     def __init__(self, library: Any, event: _Event, forget: Callable[[int], object]) -> None:
         self._library, self._id, self._forget = library, c_void_p(event.id), forget

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from kvlane.verbs.protocols import Device
 
 
-class Caller(Protocol):
+class RdmaCaller(Protocol):
     """A peer's request for a connection, and then that connection."""
 
     private_data: bytes
@@ -41,7 +41,7 @@ class Listener(Protocol):
     fd: int
     """Readable when ``next_caller`` has work; -1 if ``wait`` notices that by itself."""
 
-    def next_caller(self) -> Caller | None:
+    def next_caller(self) -> RdmaCaller | None:
         """Do the connection manager's pending work, and return a new request if there is one."""
 
     def wait(self, timeout_ms: float, wake_fd: int) -> None:

@@ -34,6 +34,7 @@ from dpu_agent.metrics.collector import (
     AgentCollector,
 )
 from dpu_agent.metrics.figures import AgentFigures, StoreFigures, TierBelowFigures
+from dpu_agent.nvmeof.subsystem import COUNTERS
 from dpu_agent.segments.requests import Usage
 from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
@@ -80,6 +81,7 @@ def test_every_metric_is_there_and_nothing_else() -> None:
                 BUSY.nvme, parity={"parity": 2, "lost_directories": 1, "repaired_pages": 3}
             ),
             backups={"backups": 0},
+            nvmeof=dict.fromkeys((*COUNTERS, "nvmeof_controllers", "nvmeof_connections"), 1),
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
             certificate_expires=datetime.fromtimestamp(9, timezone.utc),

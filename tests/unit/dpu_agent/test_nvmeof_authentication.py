@@ -6,7 +6,7 @@ import pytest
 
 from dpu_agent.nvmeof import authentication as chap
 from dpu_agent.nvmeof import limits, wire
-from dpu_agent.nvmeof.authentication import ChapKey, Failure
+from dpu_agent.nvmeof.authentication import ChapFailure, ChapKey
 from dpu_agent.nvmeof.wire import Fabrics, Status
 from dpu_agent.nvmeof_config import DEFAULT_NQN
 from kvlane.errors import ConfigError
@@ -59,16 +59,19 @@ def test_both_ends_prove_their_keys():
 @pytest.mark.parametrize(
     ("message", "failure"),
     [
-        (lambda c: reply_to(c, HOST._replace(secret=OWN.secret))[1], Failure.WRONG_KEY),
-        (lambda c: reply_to(c, own_challenge=c[16:80])[1], Failure.WRONG_KEY),
-        (lambda c: reply_to(c, public=1)[1], Failure.INCORRECT_PAYLOAD),
-        (lambda c: reply_to(c)[1][:-1], Failure.INCORRECT_PAYLOAD),
-        (lambda c: chap.MESSAGE.pack(chap.SUCCESS2, 7, 0, 0, 0, 0, 0), Failure.INCORRECT_MESSAGE),
-        (lambda c: negotiation(hashes=b"\7"), Failure.HASH_UNUSABLE),
-        (lambda c: negotiation(groups=b"\5"), Failure.GROUP_UNUSABLE),
-        (lambda c: negotiation(secure=1), Failure.SECURE_CHANNEL_MISMATCH),
-        (lambda c: negotiation(protocol=2), Failure.PROTOCOL_UNUSABLE),
-        (lambda c: b"", Failure.INCORRECT_PAYLOAD),
+        (lambda c: reply_to(c, HOST._replace(secret=OWN.secret))[1], ChapFailure.WRONG_KEY),
+        (lambda c: reply_to(c, own_challenge=c[16:80])[1], ChapFailure.WRONG_KEY),
+        (lambda c: reply_to(c, public=1)[1], ChapFailure.INCORRECT_PAYLOAD),
+        (lambda c: reply_to(c)[1][:-1], ChapFailure.INCORRECT_PAYLOAD),
+        (
+            lambda c: chap.MESSAGE.pack(chap.SUCCESS2, 7, 0, 0, 0, 0, 0),
+            ChapFailure.INCORRECT_MESSAGE,
+        ),
+        (lambda c: negotiation(hashes=b"\7"), ChapFailure.HASH_UNUSABLE),
+        (lambda c: negotiation(groups=b"\5"), ChapFailure.GROUP_UNUSABLE),
+        (lambda c: negotiation(secure=1), ChapFailure.SECURE_CHANNEL_MISMATCH),
+        (lambda c: negotiation(protocol=2), ChapFailure.PROTOCOL_UNUSABLE),
+        (lambda c: b"", ChapFailure.INCORRECT_PAYLOAD),
     ],
 )
 def test_a_wrong_message_fails_for_good(message, failure):
@@ -105,7 +108,7 @@ def test_each_queue_must_authenticate_in_time():
     assert admin.run(rig.ENABLE)[0] == Status.AUTHENTICATION_REQUIRED
     authenticate(admin)
     assert (admin.run(rig.ENABLE)[0], io.run(*rig.connect(1, 1))[0]) == (0, 0)
-    assert io.run(wire.Command(wire.Kv.FLUSH, nsid=1))[0] == Status.AUTHENTICATION_REQUIRED
+    assert io.run(wire.NvmeCommand(wire.Kv.FLUSH, nsid=1))[0] == Status.AUTHENTICATION_REQUIRED
     subsystem.now += limits.SETUP_NS + 1
     for each in admin, io:
         each.link.tick()

@@ -4,9 +4,9 @@ import pytest
 
 from dpu_agent.nvmeof import limits, wire
 from dpu_agent.nvmeof.tcp import Fatal
-from dpu_agent.nvmeof.wire import Admin, Command, Kv, Pdu, Status
+from dpu_agent.nvmeof.wire import Admin, Kv, NvmeCommand, Pdu, Status
 from kvlane_tools.nvme_host.host import kv_command
-from kvlane_tools.nvme_host.transports import Completion
+from kvlane_tools.nvme_host.transports import NvmeCompletion
 from tests.support import nvme_rig as rig
 
 EXIST = rig.capsule(kv_command(Kv.EXIST, b"k"))
@@ -37,7 +37,7 @@ def test_a_value_arrives_in_any_pieces(digests, piece):
     io = amid_a_store(digests)
     stream = data_pdu(0, VALUE[:70_000], digests) + data_pdu(70_000, VALUE[70_000:], digests)
     [(_, fields, _)] = io.feed(stream, piece)
-    assert (Completion.parse(fields).status, io.retrieve(b"k")) == (0, VALUE)
+    assert (NvmeCompletion.parse(fields).status, io.retrieve(b"k")) == (0, VALUE)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_wrong_data_digest_fails_only_its_command():
     inline = rig.capsule(kv_command(Kv.STORE, b"k", 3), b"new", digests=3)
     for stream in changed(data_pdu(0, VALUE, 3), 500, 255), changed(inline, 76, 0):
         [(_, fields, _)] = io.feed(stream)
-        assert Completion.parse(fields).status == Status.TRANSIENT_TRANSPORT_ERROR
+        assert NvmeCompletion.parse(fields).status == Status.TRANSIENT_TRANSPORT_ERROR
         assert io.retrieve(b"k") == b"old"
 
 
@@ -91,7 +91,7 @@ def test_data_has_the_alignment_that_the_host_asks_for():
     admin.feed(rig.initialisation(alignment=15))
     admin.run(*rig.connect())
     admin.run(rig.ENABLE)
-    admin.feed(rig.capsule(Command(Admin.IDENTIFY, dword10=1), nbytes=4096), reads=False)
+    admin.feed(rig.capsule(NvmeCommand(Admin.IDENTIFY, dword10=1), nbytes=4096), reads=False)
     assert admin.link.unsent()[0][3] == len(admin.link.unsent()[0]) == 64
 
 
@@ -120,7 +120,7 @@ def test_a_host_that_takes_no_answers_gets_a_limited_number_of_buffers():
 
 def test_a_missed_keep_alive_ends_the_controller():
     admin, io = rig.connected(subsystem := rig.subsystem_of(), keep_alive_ms=5000)
-    for queue, command in (admin, Command(Admin.KEEP_ALIVE)), (io, kv_command(Kv.FLUSH, b"")):
+    for queue, command in (admin, NvmeCommand(Admin.KEEP_ALIVE)), (io, kv_command(Kv.FLUSH, b"")):
         subsystem.now += 5 * 10**9
         admin.link.tick()
         assert queue.run(command)[0] == 0
@@ -133,7 +133,7 @@ def test_commands_before_connect_and_enabling_are_out_of_sequence():
     admin, io = rig.Wire(subsystem := rig.subsystem_of()), rig.Wire(subsystem)
     assert admin.run(rig.ENABLE)[0] == Status.SEQUENCE_ERROR
     assert admin.run(*rig.connect())[:2] == (0, 1)
-    for queue, command in (admin, (Command(Admin.KEEP_ALIVE),)), (io, rig.connect(1, 1)):
+    for queue, command in (admin, (NvmeCommand(Admin.KEEP_ALIVE),)), (io, rig.connect(1, 1)):
         assert queue.run(*command)[0] == Status.SEQUENCE_ERROR
     assert admin.run(*rig.connect())[0] == Status.SEQUENCE_ERROR
 
@@ -164,7 +164,7 @@ def test_controllers_beyond_the_limit_are_refused():
 @pytest.mark.parametrize(
     ("command", "data", "nbytes", "status"),
     [
-        (Command(0x81, nsid=1), b"", 0, Status.INVALID_OPCODE),
+        (NvmeCommand(0x81, nsid=1), b"", 0, Status.INVALID_OPCODE),
         (kv_command(Kv.EXIST, b"k", nsid=2), b"", 0, Status.INVALID_NAMESPACE),
         (kv_command(Kv.EXIST, b"k")._replace(flags=0), b"", 0, Status.INVALID_FIELD),
         (kv_command(Kv.STORE, b"k", 5), b"four", 0, Status.SGL_LENGTH_INVALID),
@@ -183,5 +183,5 @@ def test_a_wrong_command_gets_its_status(command, data, nbytes, status):
 def test_a_feature_lets_the_delete_of_a_missing_key_succeed():
     admin, io = rig.connected(rig.subsystem_of())
     assert io.run(kv_command(Kv.DELETE, b"k"))[0] == Status.KEY_DOES_NOT_EXIST
-    assert admin.run(Command(Admin.SET_FEATURES, nsid=1, dword10=0x20))[0] == 0
+    assert admin.run(NvmeCommand(Admin.SET_FEATURES, nsid=1, dword10=0x20))[0] == 0
     assert io.run(kv_command(Kv.DELETE, b"k"))[0] == 0

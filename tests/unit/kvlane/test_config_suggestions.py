@@ -22,7 +22,7 @@ from kvlane_tools.command_line.main import main
         ("cluster: {shared: {seeds: []}}", "is cluster.seeds"),
         ("cluster: {seed: []}", "is cluster.seeds"),
         ("store: {directories: []}", "is nvme.directories"),
-        ("listen: x", "is control.listen or metrics.listen or cluster.listen"),
+        ("listen: x", "is control.listen or metrics.listen or cluster.listen or nvmeof.listen"),
         ("cluster: {xyzzy: 1}", "remove it"),
     ],
 )
