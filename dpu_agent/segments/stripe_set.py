@@ -183,10 +183,12 @@ class StripeSet:
         """Give up directories that are removed or unmounted, whose open files would go on."""
         gone = {}
         for at in self.sound if self.log_id else ():
-            if error := self._absence(at):
-                gone[at] = f"has failed ({error.strerror}), and no parity stands in"
-                with suppress(OSError):
-                    self.lose({at: error})
+            if self._absence(at):
+                # A rebuilt directory counts as sound a moment before it has its manifest.
+                with self._lock, suppress(OSError):
+                    if error := self._absence(at):
+                        gone[at] = f"has failed ({error.strerror}), and no parity stands in"
+                        self.lose({at: error})
         if gone.keys() & self.lost.keys():
             with suppress(OSError):
                 self.record()
