@@ -21,6 +21,7 @@ from dpu_agent.durability.manifests import Backup, Entries, keys_in
 from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack, rooms_of
 from dpu_agent.durability.repository import Repository
 from dpu_agent.durability.restored_conversations import RestoredConversations
+from dpu_agent.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
@@ -90,6 +91,9 @@ def restore(
     backup = repository.read(name := repository.chosen(asked))
     chats = RestoredConversations(backup.contents, tenant, parts.keeper)
     held, entries = chats.blocks(only_held=True), backup.entries
+    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
+    for each in parts.config().nvmeof.served():  # an old value would hide the present one
+        entries = entries[~KeyMap(each).are_superseded(key_array(entries), blocks.is_readable)]
     is_listed = _are_among(entries, chats.blocks(only_held=False))
     if tenant:
         is_own = is_listed | np.isin(entries["tenant"], _ids_of(tenant, backup.contents))
@@ -101,7 +105,6 @@ def restore(
     _adopt_key_ids(parts, backup.contents, tenant)
     lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
-    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
     is_present = blocks.is_readable(key_array(chosen))
     with _protected(parts, held):
         parts.on_loop(blocks.secure(chosen[is_present]))

@@ -8,8 +8,9 @@ marks the namespace, the key's length and the place, so that these never meet a 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
+from itertools import permutations
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -50,6 +51,19 @@ class KeyMap:
         names = np.unique(rows.view(f"S{rows.shape[1]}"))
         start = np.searchsorted(names, first.ljust(MAX_NVME_KEY_BYTES, b"\0") + bytes([len(first)]))
         return [name[: name[-1]] for name in names[start : start + most].tolist()]
+
+    def are_superseded(
+        self, blocks: KeyArray, are_present: Callable[[KeyArray], NDArray[np.bool_]]
+    ) -> NDArray[np.bool_]:
+        """For each block, whether it is of an NVMe key that has a block in another place."""
+        words, found = blocks.view(np.int64), np.zeros(len(blocks), np.bool_)
+        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self._tenant)
+        for marks in self._marks.values():
+            for mark, other in permutations(marks, 2):
+                if len(rows := own[words[own, 1] ^ words[own, 3] == mark]):
+                    moved = words[rows] ^ np.array([0, 0, 0, mark ^ other])
+                    found[rows] |= are_present(moved.view(np.uint8))
+        return found
 
     def _rows(self, words: NDArray[np.int64], length: int) -> NDArray[np.uint8]:
         """Return the padded keys of one length, each followed by that length."""

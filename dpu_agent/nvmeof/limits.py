@@ -6,7 +6,10 @@ MAX_LISTED_KEYS = 1 << 16
 
 MAX_CONNECTIONS, MAX_RDMA_CONNECTIONS = 256, 128
 """Each queue has a connection. RDMA connections must fit one completion queue of soft-RoCE."""
-MAX_CONTROLLERS = 64
+MAX_CONTROLLERS, MAX_DISCOVERY_CONTROLLERS = 64, 16
+"""Discovery needs no key, so it has controllers of its own."""
+DISCOVERY_IDLE_MS = 120_000
+"""The keep-alive time of a discovery controller whose host names none."""
 MAX_IO_QUEUES = 8
 MAX_QUEUE_ENTRIES = 128
 MAX_EVENT_REQUESTS = 4

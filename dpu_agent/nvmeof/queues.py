@@ -82,9 +82,10 @@ class Queue:
         now, controller = self._subsystem.now, self._controller
         if self.state is not QueueState.READY and now - self._opened_at > limits.SETUP_NS:
             self.close("the host has not connected and authenticated in time")
-        elif self.state is QueueState.READY and controller and controller.keep_alive_ms:
-            allowed_ms = controller.keep_alive_ms + _KEEP_ALIVE_GRACE_MS
-            if self._number == 0 and now - controller.heard_at > allowed_ms * 1_000_000:
+        elif self.state is QueueState.READY and controller and self._number == 0:
+            allowed_ms = controller.keep_alive_ms or limits.DISCOVERY_IDLE_MS * controller.discovers
+            silent_ns = now - controller.heard_at
+            if allowed_ms and silent_ns > (allowed_ms + _KEEP_ALIVE_GRACE_MS) * 1_000_000:
                 self.close("the host has missed its keep-alive")
 
     def close(self, fault: str = "") -> None:
@@ -200,7 +201,9 @@ class Queue:
         if not discovers and subsystem.keys and host_nqn not in subsystem.keys:
             subsystem.refuse(host_nqn, "it has no key; add one to nvmeof.keys_file")
             raise NvmeStatusError(Status.INVALID_HOST)
-        if len(subsystem.controllers) >= limits.MAX_CONTROLLERS or subsystem.agent.is_draining():
+        alike = sum(each.discovers == discovers for each in subsystem.controllers.values())
+        most = limits.MAX_DISCOVERY_CONTROLLERS if discovers else limits.MAX_CONTROLLERS
+        if alike >= most or subsystem.agent.is_draining():
             subsystem.refuse(host_nqn, "the agent drains or has no free controller; use another")
             raise NvmeStatusError(Status.CONTROLLER_BUSY)
 

@@ -30,6 +30,7 @@ _RETRIEVE_STATUS = {
     KeyStatus.BAD_DATA.value: Status.UNRECOVERED_ERROR,
 }
 _EMPTY_BLOCK_BYTES = 1
+_STORE_TRIES, _RACED = 8, (KeyStatus.OK, KeyStatus.EXISTS, KeyStatus.NOT_PERSISTENT)
 
 
 class LaneSession(Protocol):
@@ -104,6 +105,27 @@ class Values:
             raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
         if old is not None and options & ONLY_IF_ABSENT:
             raise NvmeStatusError(Status.KEY_EXISTS)
+        for _ in range(_STORE_TRIES):
+            status = await self._overwrite(session, places, old, buffer, nbytes)
+            if not self._facts.is_member or status not in _RACED:
+                break
+            # Two members' Stores may delete each other's blocks. The last to delete sees that.
+            old = await self._find(session, places)
+            if old is not None and status != KeyStatus.EXISTS:
+                break
+            status = _ABORTED
+        if status != _OK:
+            raise NvmeStatusError(_STORE_STATUS.get(status, Status.INTERNAL_ERROR))
+
+    async def _overwrite(
+        self,
+        session: LaneSession,
+        places: list[bytes],
+        old: int | None,
+        buffer: Buffer,
+        nbytes: int,
+    ) -> int:
+        """Put the value into a free place, delete the old one, and return a ``KeyStatus``."""
         new = EMPTY if nbytes == 0 else SECOND if old == FIRST else FIRST
         if self._facts.has_files or self._facts.is_member:
             # An evicted block may return after a crash, and the directory may not know a block yet.
@@ -115,9 +137,10 @@ class Values:
         if status == KeyStatus.NOT_PERSISTENT and new != old:
             await self._remove(session, [places[new]])
         if status != _OK and not (status == KeyStatus.EXISTS and new == old):
-            raise NvmeStatusError(_STORE_STATUS.get(status, Status.INTERNAL_ERROR))
+            return status
         if old is not None and old != new:
             await self._remove(session, [places[old]])
+        return _OK
 
     async def retrieve(
         self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int

@@ -20,6 +20,7 @@ from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
+from tests.support.backups import run
 from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
@@ -63,6 +64,20 @@ def test_values_of_any_length_are_stored_and_overwritten(host):
         assert (host.exist(b"key"), host.list_keys()) == (True, [b"key"])
     assert [host.delete(b"key"), host.delete(b"key"), host.exist(b"key")] == [True, False, False]
     assert status_of(host.retrieve, b"key") == Status.KEY_DOES_NOT_EXIST
+
+
+def test_a_restore_leaves_present_values_and_brings_deleted_ones_back(tmp_path):
+    backups = f"--set=backup.target={tmp_path}"
+    with target(backups) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        wanted = {b"gone": b"old", b"1": b"new", b"2": b"newer", b"empty": b""}
+        for key in wanted:
+            host.store(key, b"old")
+        run(agent, "backup create")
+        host.delete(b"gone")
+        for key, value in (b"1", b"new"), (b"2", b"new"), (b"2", b"newer"), (b"empty", b""):
+            host.store(key, value)
+        run(agent, "backup restore")
+        assert {key: host.retrieve(key)[0] for key in wanted} == wanted
 
 
 def test_a_store_may_demand_presence_or_absence(host):

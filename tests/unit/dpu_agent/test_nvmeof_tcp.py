@@ -5,6 +5,7 @@ import pytest
 from dpu_agent.nvmeof import limits, wire
 from dpu_agent.nvmeof.tcp import Fatal
 from dpu_agent.nvmeof.wire import Admin, Kv, NvmeCommand, Pdu, Status
+from dpu_agent.nvmeof_config import DISCOVERY_NQN
 from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion
 from tests.support import nvme_rig as rig
@@ -153,6 +154,22 @@ def test_a_refused_connect_names_its_wrong_field(arguments, field):
     rig.connected(subsystem := rig.subsystem_of())
     refusal = rig.Wire(subsystem).run(*rig.connect(**arguments))
     assert refusal[:2] == (Status.INVALID_PARAMETERS, field)
+
+
+def test_idle_discovery_controllers_keep_no_host_out():
+    command, _ = rig.connect()
+    data = wire.CONNECT_DATA.pack(
+        b"", wire.NEW_CONTROLLER, DISCOVERY_NQN.encode(), b"nqn.2026-12.a:b"
+    )
+    subsystem = rig.subsystem_of()
+    idle = [rig.Wire(subsystem) for _ in range(limits.MAX_CONTROLLERS)]
+    statuses = [each.run(command, data)[0] for each in idle]
+    assert statuses.count(0) == limits.MAX_DISCOVERY_CONTROLLERS
+    admin, _ = rig.connected(subsystem)
+    subsystem.now += (limits.DISCOVERY_IDLE_MS + 2000) * 10**6
+    for each in admin, *idle:
+        each.link.tick()
+    assert [each.discovers for each in subsystem.controllers.values()] == [False]
 
 
 def test_controllers_beyond_the_limit_are_refused():
