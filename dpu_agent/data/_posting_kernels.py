@@ -153,14 +153,34 @@ def seek_key(command: Any, position: int) -> bool:
 
 
 @kernel
+def joins_blocks(serving: Serving, command: Any) -> bool:
+    """Return whether neighbouring blocks share a request; the NIC then cannot sum each of them."""
+    is_small = (
+        np.int64(capsules.descriptor_of(command, np.int64(0)).length) < serving.calls.sums_reads
+    )
+    return bool(serving.calls.sums_reads == 0 or (is_small and command.key_count > 1))
+
+
+@kernel
+def _continues(requests: int, index: int) -> bool:
+    """Return whether a request begins, in both memories, where the one before it ends."""
+    before, request = _send_wr_at(requests, index - 1), _send_wr_at(requests, index)
+    return bool(
+        request.rkey == before.rkey
+        and request.local_addr - before.local_addr == before.length
+        and request.remote_addr - before.remote_addr == before.length
+    )
+
+
+@kernel
 def _form_chunk(serving: Serving, connection: Any, command: Any, limit: int) -> int:
     """Write the READs or WRITEs of a command's next chunk; return their count."""
     server, slots = server_at(serving.server, 0), capsules.slots_of(command)
     wr_id = pack_work_id(WorkKind.TRANSFER.value, connection.serial, connection.index, command.row)
     first_key, first_offset = command.next_key, command.next_offset
     is_store = command.opcode == Opcode.STORE.value
-    is_summed_here = is_store and serving.calls.sums_reads == 0
-    left = allowed = min(limit, state.CHUNK_BYTES) if is_summed_here else limit
+    are_joined = joins_blocks(serving, command)
+    left = allowed = min(limit, state.CHUNK_BYTES) if is_store and are_joined else limit
     count, most = 0, min(connection.room, CHUNK_REQUESTS)
     while command.next_key < command.key_count and count < most and left > 0:
         key, offset = command.next_key, command.next_offset
@@ -176,11 +196,14 @@ def _form_chunk(serving: Serving, connection: Any, command: Any, limit: int) -> 
         request.length = nbytes = min(left, length - offset)
         request.remote_addr = np.int64(descriptor.addr) + offset
         request.rkey = np.int64(descriptor.rkey)
-        if is_store and serving.calls.sums_reads != 0:
+        if is_store and not are_joined:
             request.sum_addr = command.response + _FIRST_CHECKSUM_AT + key * capsules.RESULT_BYTES
         command.next_offset += nbytes
         left -= nbytes
-        count += 1
+        if count and are_joined and _continues(server.requests, count):
+            _send_wr_at(server.requests, count - 1).length += nbytes
+        else:
+            count += 1
         if command.next_offset == length and not seek_key(command, key + 1):
             connection.outgoing_head += 1
     _send_wr_at(server.requests, count - 1).send_flags = _SIGNALED

@@ -17,6 +17,7 @@ from dpu_agent.data._counting_kernels import count_answers
 from dpu_agent.data._posting_kernels import (
     WorkKind,
     has_queued_work,
+    joins_blocks,
     post_outgoing,
     post_receives,
     unpack_work_id,
@@ -111,7 +112,7 @@ def _take_posted(serving: Serving, connection: Any, kind: int, now: int) -> None
         return
     command, event = command_at(connection.commands, entry.row), CommandInput.DELIVERED.value
     if kind == WorkKind.TRANSFER.value:
-        if command.opcode == Opcode.STORE.value and serving.calls.sums_reads == 0:
+        if command.opcode == Opcode.STORE.value and joins_blocks(serving, command):
             sum_arrived(server_at(serving.server, 0), serving.store, connection, entry)
         if connection.trouble != _NO_TROUBLE:
             return

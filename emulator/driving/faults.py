@@ -41,8 +41,8 @@ def fault_error(number: int) -> VerbsError:
     return VerbsError(FAULT_TEXTS[Fault(number)])
 
 
-def verb_calls(kernels: ModuleType, context: int, wanted: int) -> VerbCalls:
+def verb_calls(kernels: ModuleType, context: int, wanted: int, sums_reads: int = 1) -> VerbCalls:
     """Build a device's table from its module of entry kernels."""
     verbs = (kernels.PROGRESS, kernels.POLL_CQ, kernels.POST_SEND, kernels.POST_RECV, kernels.SLEEP)
     progress, poll_cq, post_send, post_recv, sleep = (verb.address for verb in verbs)
-    return VerbCalls(context, wanted, progress, poll_cq, post_send, post_recv, sleep, sums_reads=1)
+    return VerbCalls(context, wanted, progress, poll_cq, post_send, post_recv, sleep, sums_reads)

@@ -42,6 +42,10 @@ def _ignore(_: object) -> None:
     """Ignore the event: there is no listener."""
 
 
+_LEAST_SUMMED_BYTES = 128 << 10
+"""A message costs system calls at both ends, which outweigh a second pass over a smaller block."""
+
+
 class SoftNic:
     """A NIC port in software."""
 
@@ -127,7 +131,7 @@ class SoftNic:
     @property
     def calls(self) -> VerbCalls:
         """The compiled verbs. Their handles are queue pair and completion queue numbers."""
-        return verb_calls(kernels, self._address, int(self._record.wanted))
+        return verb_calls(kernels, self._address, int(self._record.wanted), _LEAST_SUMMED_BYTES)
 
     def take_fault(self) -> BaseException | None:
         """Return and clear the error of a failed function in ``calls``."""

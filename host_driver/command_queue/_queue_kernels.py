@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
 from host_driver.command_queue._command_kernels import write_command
 from host_driver.command_queue._response_kernels import (
     absorb_response,
@@ -232,6 +234,15 @@ def _calls_of(queue: Any) -> VerbCalls:
     """Read the device's verbs from the record; passing them from Python would be slow."""
     words = words_at(queue.verbs, _CALL_WORDS)
     return VerbCalls(words[0], words[1], words[2], words[3], words[4], words[5], words[6], words[7])
+
+
+@kernel
+def send_one(queue_address: int) -> None:
+    """Send the next waiting command, for which a credit must be free."""
+    queue = queue_at(queue_address, 0)
+    _send_next(queue, np.int64(0))
+    if verbs.post_send(_calls_of(queue), queue.qp, queue.outgoing, np.int64(1)) != _POSTED:
+        queue.failure = _POST
 
 
 @kernel

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from host_driver.command_queue._queue_kernels import enqueue, forget_finished, run_until
+from host_driver.command_queue._queue_kernels import enqueue, forget_finished, run_until, send_one
 from host_driver.command_queue._response_kernels import job_at, queue_at, result_at
-from host_driver.command_queue.records import SINGLE, Left
+from host_driver.command_queue.records import MOST_PIECES, SINGLE, Left
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.jit import kernel
@@ -47,11 +47,32 @@ def _place(single: Any, job: Any, count: int, regions: Words, staging_bytes: int
             return False
         result = result_at(job.results, i)
         result.status, result.length, result.checksum = KeyStatus.ABORTED.value, 0, 0
-    if job.opcode == Opcode.STORE.value:
-        for i in range(count):
-            if addrs[i] != buffers[i]:
-                copy(addrs[i], buffers[i], lengths[i])
     return True
+
+
+@kernel
+def _cut(single: Any, job: Any, most: int) -> None:
+    """Cut a STORE into commands with about equally many staged bytes."""
+    count = single.key_count
+    pieces = min(single.staged_bytes // single.piece_bytes, most, MOST_PIECES)
+    buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
+    spans, made = words_at(job.spans, 2 * MOST_PIECES), 1
+    for i in range(1, count if pieces > 1 else 0):
+        staged_before = addrs[i] - single.staging
+        if addrs[i] != buffers[i] and staged_before * pieces >= made * single.staged_bytes:
+            spans[2 * made - 1], spans[2 * made], spans[2 * made + 1] = i, i, count
+            made += 1
+    job.span_count = job.open_spans = made
+
+
+@kernel
+def _fill(single: Any, job: Any, span: int) -> None:
+    """Copy the blocks of one command of a STORE to staging."""
+    count, bounds = single.key_count, words_at(job.spans + 16 * span, 2)
+    buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
+    for i in range(bounds[0], bounds[1]):
+        if addrs[i] != buffers[i]:
+            copy(addrs[i], buffers[i], words_at(job.lengths, count)[i])
 
 
 @kernel
@@ -79,12 +100,13 @@ def prepare(
     """Fill a SINGLE record whose keys are in place; False if the call needs the general path.
 
     ``rows`` are the blocks, or empty if Python has listed them. ``regions`` is
-    ``Registrations.snapshot``.
+    ``Registrations.snapshot``. Only ``call_directly`` may stage, since it makes the copies.
     """
     single, job = _single_at(address, 0), job_at(address, 0)
     job.opcode, single.key_count = opcode, count
     job.next_span = job.refusal = job.linked = job.next_job = job.addrs = single.staged_bytes = 0
-    job.open_spans = 1
+    job.span_count = job.open_spans = 1
+    words_at(job.spans, 2)[1] = count
     if opcode == Opcode.MATCH.value:
         words_at(job.results, 1)[0] = 0
         return True
@@ -116,7 +138,7 @@ def deliver(address: int) -> None:
 
 @kernel
 def call_directly(address: int, opcode: int, count: int, rows: Any, regions: Words) -> int:
-    """Prepare, send and await one command, and return a ``Left``.
+    """Prepare, send and await one call, and return a ``Left``.
 
     Any result but DONE and DECLINED leaves the job in the queue, with ``queue.direct`` set.
     """
@@ -126,8 +148,15 @@ def call_directly(address: int, opcode: int, count: int, rows: Any, regions: Wor
     is_busy = queue.in_flight | queue.waiting_head | queue.finished_head | queue.closed
     if is_busy != 0 or not prepare(address, opcode, count, rows, regions, True):
         return Left.DECLINED.value
+    if opcode == Opcode.STORE.value and single.staged_bytes != 0:
+        if single.piece_bytes != 0:
+            _cut(single, job, queue.free_count)
+        _fill(single, job, np.int64(0))
     queue.direct = 1
     enqueue(single.queue, address)
+    for span in range(1, job.span_count):  # the agent reads one piece while the next is copied
+        send_one(single.queue)
+        _fill(single, job, span)
     spin_ns, stay_ns = single.spin_ns, single.stay_ns
     if opcode == Opcode.OFFLOAD.value and count * words_at(job.lengths, 1)[0] >= 2 * _SLOW_BYTES:
         spin_ns, stay_ns = np.int64(0), single.long_stay_ns

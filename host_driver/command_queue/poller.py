@@ -19,6 +19,7 @@ from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation
 from kvlane.errors import KvlaneError, TransferError
+from kvlane.jit import JIT_ENABLED
 from kvlane.limits import MAX_QUEUE_DEPTH
 from kvlane.seams import Clock
 from kvlane.verbs.protocols import Device
@@ -34,6 +35,9 @@ STAY_LIMIT_NS = int(BUSY_WAIT_MS * 1_000_000)
 
 LONG_STAY_NS = 25_000_000
 """The same for a caller whose operation is the only one, and whose deadline is further away."""
+
+PIECE_BYTES = 96 << 10
+"""The least that a STORE copies to staging before it sends a command."""
 
 PARKED_WAIT_S = 0.005
 """Interval at which the poller's thread checks whether a caller still has the turn."""
@@ -118,9 +122,11 @@ class Poller:
         return self._queue.failure is None and self.open_operations < MAX_QUEUE_DEPTH
 
     def direct_constants(self) -> dict[str, int]:
-        """The fields of a SINGLE record that say how a direct call waits."""
+        """The fields of a SINGLE record that say how a direct call sends and waits."""
         times = {"spin_ns": self._spin_ns, "stay_ns": STAY_LIMIT_NS}
-        return {"queue": self._queue.address, "wake_fd": self._wake_fd, **times}
+        # Pieces need a NIC that works meanwhile. In plain Python, Ctrl-C could cut their copies.
+        pieces = {"piece_bytes": PIECE_BYTES * (self._device.moves_alone and JIT_ENABLED)}
+        return {"queue": self._queue.address, "wake_fd": self._wake_fd, **times, **pieces}
 
     def call_directly(
         self, job: SingleJob, opcode: int, count: int, rows: Any, regions: Any

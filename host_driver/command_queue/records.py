@@ -35,7 +35,6 @@ JOB = int_record(
 
 SINGLE = int_record(
     *(JOB.names or ()),
-    "first_key",  # always 0; with key_count it is the job's only span
     "key_count",
     "buffers",  # address of the addresses of the caller's buffers
     "named_addrs",  # the value of ``addrs`` for a job that moves blocks
@@ -43,6 +42,7 @@ SINGLE = int_record(
     "staging",
     "staging_rkey",
     "staging_bytes",
+    "piece_bytes",  # the least staged bytes of a piece of a STORE; 0 = a STORE stays whole
     "block_bytes",  # the namespace's, or 0
     "first_source",  # for an OFFLOAD over two arrays: this and the next five describe their rows
     "source_step",
@@ -56,7 +56,10 @@ SINGLE = int_record(
     "stay_ns",
     "wake_fd",
 )
-"""A reusable JOB of one command, with all that a direct call needs."""
+"""A reusable JOB with the keys of one capsule, and all that a direct call needs."""
+
+MOST_PIECES = 8
+"""The commands of a direct STORE, which overlap its copies with its transfers."""
 
 CREDIT = int_record(
     "command_id",  # or FREE_CREDIT

@@ -10,7 +10,7 @@ import numpy as np
 
 from host_driver.command_queue._single_kernels import deliver
 from host_driver.command_queue.jobs import Job
-from host_driver.command_queue.records import SINGLE
+from host_driver.command_queue.records import MOST_PIECES, SINGLE
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.regions._placement_kernels import address_of
@@ -43,16 +43,17 @@ class SingleJob(Job):
         results = np.empty(MAX_KEYS_PER_CAPSULE, KEY_RESULT)
         self._columns = results["status"], results["length"], results["checksum"]
         self._statuses, self._matched = results.view(np.uint8), results.view(np.int64).data
+        self._spans = np.zeros((MOST_PIECES, 2), np.int64)
         self.deadline_ns = 0
         self.owners: object = None
         """The objects that keep the blocks' memory alive."""
         self.operation: SingleOperation | None = None
         """The operation with which the queue has taken over a direct call."""
-        arrays = {"keys": self.keys, "results": results, "spans": self._record[_AT["first_key"] :]}
+        arrays = {"keys": self.keys, "results": results, "spans": self._spans}
         arrays |= {"buffers": self.buffers, "lengths": self.lengths}
         arrays |= {"named_addrs": addrs, "rkeys": rkeys}
         addresses = {name: array.ctypes.data for name, array in arrays.items()}
-        for name, value in {"span_count": 1, **constants, **addresses}.items():
+        for name, value in {**constants, **addresses}.items():
             self.words[_AT[name]] = value
 
     def name_rows(self, sources: Any, targets: Any) -> None:

@@ -11,7 +11,13 @@ from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._command_kernels import describe_job
 from host_driver.command_queue._single_kernels import call_directly, deliver, prepare
 from host_driver.operations._chain_kernels import follow_chains, list_chains, write_spans
-from host_driver.regions._placement_kernels import address_of, list_rows, locate_blocks, sum_room
+from host_driver.regions._placement_kernels import (
+    address_of,
+    list_arrays,
+    list_rows,
+    locate_blocks,
+    sum_room,
+)
 from kvlane.jit import JIT_ENABLED
 from kvlane.limits import KEY_BYTES
 
@@ -39,6 +45,7 @@ def compile_queue_kernels() -> None:
         (list_chains, (words, words)),
         (write_spans, (words, words, words, spans)),
         (follow_chains, (words, words, words, spans, words)),
+        (list_arrays, (words, words, 0, 0)),
         (list_rows, (0, 0, 0, words, words)),
     ):
         _compile(kernel, arguments)

@@ -27,10 +27,8 @@ from host_driver.regions.staging import Staging
 from host_driver.tracing import CallSpans
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_QUEUE_DEPTH
 
-MOST_STAGED_BYTES = 1 << 20
-"""Larger calls take the general path, which overlaps copying with the transfer."""
-MOST_LISTED_BLOCKS = 16
-"""Longer lists take the general path, so that no long list is examined twice."""
+MOST_STAGED_BYTES = 16 << 20
+"""Larger calls take the general path, which lets other calls use staging meanwhile."""
 
 NO_BLOCKS = np.empty((0, 0), np.uint8)
 _BYTES = NO_BLOCKS.dtype
@@ -146,7 +144,7 @@ class ShortPath:
         listed = None
         if blocks is not NO_BLOCKS:
             is_array = type(blocks) is np.ndarray and blocks.ndim >= 2
-            is_usable = is_array or (type(blocks) is list and count <= MOST_LISTED_BLOCKS)
+            is_usable = is_array or type(blocks) is list
             if not is_usable or len(blocks) != count or self._verifies:
                 return None, None
             if not (

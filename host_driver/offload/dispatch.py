@@ -9,7 +9,6 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.connection.short_path import MOST_LISTED_BLOCKS
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
 from host_driver.offload.operation import COMMAND_BYTES, OPEN_COMMANDS, OffloadOperation
@@ -32,6 +31,7 @@ from kvlane.limits import MAX_BLOCK_BYTES
 
 _COUNTERS = ("offload_agent_buffers", "offload_host_buffers", "offload_bad_tags")
 _BYTES = np.dtype(np.uint8)
+_SHORT_BUFFERS = 16
 _SHORT_BYTES = OPEN_COMMANDS * COMMAND_BYTES
 """An interrupted call leaves as many bytes in flight on either path."""
 
@@ -145,4 +145,4 @@ def _are_rows(sources: Any, into: Any) -> TypeGuard[NDArray[np.uint8]]:
 
 def _is_short_list(buffers: Any) -> bool:
     is_listed = type(buffers) is list or getattr(buffers, "ndim", 0) > 1
-    return is_listed and 0 < len(buffers) <= MOST_LISTED_BLOCKS
+    return is_listed and 0 < len(buffers) <= _SHORT_BUFFERS

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -12,7 +14,13 @@ from numpy.typing import NDArray
 
 from host_driver.config import require_whole
 from host_driver.operations.typed_buffers import require_stored_type
-from host_driver.regions._placement_kernels import address_of, list_rows
+from host_driver.regions._placement_kernels import (
+    CONTIGUOUS,
+    WRITEABLE,
+    address_of,
+    list_arrays,
+    list_rows,
+)
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.keys import pack_keys
@@ -33,6 +41,7 @@ Keys = Sequence[bytes] | NDArray[np.uint8]
 _OFFSET_LIMIT = 1 << 32
 """A capsule's offset field has 32 bits."""
 _KEYS_FORM = (np.dtype(np.uint8), (KEY_BYTES,))
+_nbytes_of, _has_objects = attrgetter("nbytes"), attrgetter("dtype.hasobject")
 
 Blocks = Sequence[Any] | NDArray[Any]
 """Blocks: a list of buffers (bytes, arrays, CPU tensors), or one array with a row a block."""
@@ -116,12 +125,23 @@ def block_list(blocks: Blocks, *, name: str, writable: bool, least_bytes: int = 
     if isinstance(blocks, np.ndarray):
         return _rows_of(blocks, name, writable, least_bytes)
     _require_list(blocks, name)
-    views = [view_of(item, f"{name}[{i}]", writable) for i, item in enumerate(blocks)]
-    lengths = np.array([view.nbytes for view in views], np.int64)
-    wrong = np.flatnonzero((lengths < least_bytes) | (lengths > MAX_BLOCK_BYTES))
-    if len(wrong):
-        _require_length(int(lengths[wrong[0]]), f"{name}[{wrong[0]}]", least_bytes)
-    return BlockList(np.array([_address(view) for view in views], np.int64), lengths, views)
+    views = _views_of(list(blocks), name, writable)
+    addrs = np.fromiter(map(id, views), np.int64, len(views))
+    lengths = np.fromiter(map(_nbytes_of, views), np.int64, len(views))
+    if (wrong := list_arrays(addrs, lengths, least_bytes, CONTIGUOUS | WRITEABLE * writable)) >= 0:
+        _require_usable(views[wrong], f"{name}[{wrong}]", writable)
+        _require_length(views[wrong].nbytes, f"{name}[{wrong}]", least_bytes)
+    return BlockList(addrs, lengths, views)
+
+
+def _views_of(items: list[Any], name: str, writable: bool) -> list[NDArray[Any]]:
+    """View each item as an array. Lists of the usual kinds cost no Python call for each."""
+    kinds = set(map(type, items))
+    if kinds == {np.ndarray} and not any(map(_has_objects, items)):
+        return items
+    if kinds <= {bytearray, bytes}:
+        return list(map(np.frombuffer, items, repeat(_KEYS_FORM[0])))
+    return [view_of(item, f"{name}[{i}]", writable) for i, item in enumerate(items)]
 
 
 def listed_blocks(blocks: Blocks, namespace: Namespace, quantised: str = "") -> BlockList:

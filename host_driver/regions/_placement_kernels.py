@@ -11,6 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.jit import kernel
+from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane.native.rawmem import record_accessor
 
 Words = NDArray[np.int64]
 
@@ -18,6 +20,14 @@ NOWHERE = -1
 """No region holds all of a block."""
 SEVERAL = -2
 """Not all blocks lie in one region."""
+
+CONTIGUOUS, WRITEABLE = 0x1, 0x400
+"""NPY_ARRAY_C_CONTIGUOUS and NPY_ARRAY_WRITEABLE."""
+_OBJECT_BYTES = object.__basicsize__
+_array_at = record_accessor(
+    np.dtype({"names": ["address", "bits"], "formats": ["i8", "i4"], "offsets": [0, 48]})
+)
+"""``data`` and ``flags`` of PyArrayObject. numpy's ABI fixes them, as C extensions inline them."""
 
 
 @kernel
@@ -68,6 +78,18 @@ def list_rows(first: int, step: int, nbytes: int, addrs: Words, lengths: Words) 
     for i in range(len(addrs)):
         addrs[i] = first + i * step
         lengths[i] = nbytes
+
+
+@kernel
+def list_arrays(ids: Words, lengths: Words, least_bytes: int, flags: int) -> int:
+    """Replace each living array's ``id`` by its address. Return the first array that lacks one of
+    the flags or has a wrong length, or else -1."""
+    for i in range(len(ids)):
+        array = _array_at(ids[i] + _OBJECT_BYTES, 0)
+        if array.bits & flags != flags or not least_bytes <= lengths[i] <= MAX_BLOCK_BYTES:
+            return i
+        ids[i] = array.address
+    return -1
 
 
 @kernel

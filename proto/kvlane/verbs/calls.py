@@ -49,7 +49,8 @@ class VerbCalls(NamedTuple):
     """(context, timeout in ns, wake-up descriptor or -1, patient): sleep until there may be work.
     If patient is 1, completions of SENDs need not end the sleep."""
     sums_reads: int
-    """A flag: 1 if READs may set ``sum_addr``, which saves a second pass over their bytes."""
+    """0 unless READs may set ``sum_addr``, which saves a second pass over their bytes. Else the
+    least length of a block for which that is worth a request of its own."""
 
 
 class Drivable(Protocol):
