@@ -31,6 +31,7 @@ from kvlane_tools.bench import (
     policy,
     recovery,
     security,
+    trace,
 )
 from kvlane_tools.bench.report import Printable, Report
 from kvlane_tools.bench.rounds import Progress
@@ -46,6 +47,7 @@ def _of_its_own_link(run: Callable[[int, Progress], Report]) -> Run:
 
 BENCHES: Mapping[str, Run] = {
     **{move.name: _of_its_own_link(partial(moves.run, move)) for move in moves.MOVES},
+    trace.NAME: _of_its_own_link(trace.run),
     "exist": lookup.run_exist,
     "match": lookup.run_match,
     latency.NAME: latency.run,

@@ -80,10 +80,10 @@ class Store(BenchPeer, ABC):
         """Delete all blocks."""
 
 
-def turn(peer: BenchPeer, measure: Callable[[], float]) -> Callable[[], float]:
+def turn(peer: BenchPeer, measure: Callable[[], T]) -> Callable[[], T]:
     """Return a side that resumes the peer only for its turn; failures raise ``PeerFailedError``."""
 
-    def side() -> float:
+    def side() -> T:
         peer.resume()
         try:
             return measure()

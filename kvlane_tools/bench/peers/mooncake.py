@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
-from kvlane_tools.bench.peers.interface import Keys, PeerUnavailableError, Store
+from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.processes import PeerProcess, free_port
 
 MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
-_ENVIRONMENT = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
+ENVIRONMENT = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
 _SEGMENT_BYTES = 2 << 30
 _BUFFER_BYTES = 64 << 20
 _LEASE_MS = 5000
@@ -26,38 +26,46 @@ _CLIENT_TTL_S = 3600
 _BATCH_KEYS = 1000
 
 
-class MooncakeStore(Store):
-    """The three processes. Keys are sent as hex, and the using client has its own buffers."""
+class MooncakeServers(BenchPeer):
+    """The master, and the client that holds the memory."""
 
     name = MOONCAKE
 
-    def __init__(self, block_bytes: int, depth: int) -> None:
+    def __init__(self, segment_bytes: int, lease_ms: int = _LEASE_MS) -> None:
         master = PEERS_FOLDER / "bin" / "mooncake_master"
         if not master.exists():
             raise PeerUnavailableError(f"no {master}; run make bench-peers")
         port, metrics_port = free_port(), free_port()
         command = [
             *(str(master), f"--rpc_port={port}", f"--metrics_port={metrics_port}"),
-            *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={_LEASE_MS}"),
+            *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={lease_ms}"),
             f"--client_ttl={_CLIENT_TTL_S}",
         ]
-        address = ("127.0.0.1", port)
+        self.address = f"127.0.0.1:{port}"
         with self._starting():
-            self._own(PeerProcess("mooncake", lambda _: command)).connect(address).close()
-            self._holder = self._child(port, _SEGMENT_BYTES)
-            self._user = self._child(port, 0)
+            server = self._own(PeerProcess("mooncake", lambda _: command))
+            server.connect(("127.0.0.1", port)).close()
+            self.join(self._own(Child(_MODULE, ENVIRONMENT)), segment_bytes)
+
+    def join(self, child: Child, segment_bytes: int) -> None:
+        """Connect a client, which gives the store so much memory."""
+        child.call(
+            "connect", master=self.address, segment_bytes=segment_bytes, buffer_bytes=_BUFFER_BYTES
+        )
+
+
+class MooncakeStore(Store):
+    """The three processes. Keys are sent as hex, and the using client has its own buffers."""
+
+    name = MOONCAKE
+
+    def __init__(self, block_bytes: int, depth: int) -> None:
+        with self._starting():
+            servers = self._own(MooncakeServers(_SEGMENT_BYTES))
+            self._user = self._own(Child(_MODULE, ENVIRONMENT))
+            servers.join(self._user, 0)
             self._user.call("allocate", blocks=depth, block_bytes=block_bytes)
         self._keys: list[str] = []
-
-    def _child(self, port: int, segment_bytes: int) -> Child:
-        child = self._own(Child(_MODULE, _ENVIRONMENT))
-        child.call(
-            "connect",
-            master=f"127.0.0.1:{port}",
-            segment_bytes=segment_bytes,
-            buffer_bytes=_BUFFER_BYTES,
-        )
-        return child
 
     def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:  # noqa: ARG002
         """Time ``batch_put_from`` on the client's buffers."""

@@ -1,0 +1,57 @@
+"""Redis and Mooncake Store with a bounded memory, serving a trace through their usual clients."""
+
+from __future__ import annotations
+
+from kvlane_tools.bench.peers.child import Child
+from kvlane_tools.bench.peers.interface import BenchPeer
+from kvlane_tools.bench.peers.mooncake import ENVIRONMENT, MOONCAKE, MooncakeServers
+from kvlane_tools.bench.peers.processes import PeerProcess, find_program
+
+REDIS_PY = "redis through redis-py"
+_MODULE = "kvlane_tools.bench.peers.children.requests_child"
+_REDIS_ROOM = 1.27
+"""Redis's memory for a byte of a block: its header takes a power of two to jemalloc's next size."""
+_MOONCAKE_ROOM = 1 / 0.9
+"""Mooncake evicts from 95 % of its memory down to 90 %."""
+
+
+class RequestPeer(BenchPeer):
+    """A server, and a client in a process of its own."""
+
+    def serve(self, chains: list[list[int]], salt: int, block_bytes: int) -> tuple[float, int]:
+        """Return the seconds and the blocks hit, as ``requests_child.serve`` does."""
+        spent_s, hits = self._client.call(
+            "serve", chains=chains, salt=salt, block_bytes=block_bytes
+        )
+        return spent_s, hits
+
+    def _connect(self, product: str, address: str) -> None:
+        self._client = self._own(Child(_MODULE, ENVIRONMENT))
+        self._client.call("connect", product=product, address=address)
+
+
+class RedisRequests(RequestPeer):
+    """Redis as an LRU cache on a Unix socket, which is its fastest."""
+
+    name = REDIS_PY
+
+    def __init__(self, capacity_bytes: int) -> None:
+        command = [find_program("redis-server", "install redis-server (make bench-peers)")]
+        command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
+        command += ["--maxmemory", str(int(capacity_bytes * _REDIS_ROOM)), "--unixsocket"]
+        with self._starting():
+            server = self._own(PeerProcess("redis", lambda folder: [*command, f"{folder}/socket"]))
+            server.connect(address := f"{server.folder}/socket").close()
+            self._connect("redis", address)
+
+
+class MooncakeRequests(RequestPeer):
+    """Mooncake Store over TCP."""
+
+    name = MOONCAKE
+
+    def __init__(self, capacity_bytes: int) -> None:
+        with self._starting():
+            # Only blocks without a lease are evicted, and a round is shorter than the default.
+            servers = self._own(MooncakeServers(int(capacity_bytes * _MOONCAKE_ROOM), lease_ms=200))
+            self._connect("mooncake", servers.address)
