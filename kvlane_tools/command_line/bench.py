@@ -8,9 +8,14 @@ from pathlib import Path
 import click
 
 from kvlane.errors import KvlaneError
+from kvlane.report.page import check_can_write, write_page
+from kvlane.settings.config import load_file
 from kvlane_tools.bench import conversations, fabric, packing, policy
+from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.charts import Curves
+from kvlane_tools.bench.gains import study as gains
+from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
 from kvlane_tools.bench.workload import LINKS, PCIE
 from kvlane_tools.command_line import options
@@ -19,19 +24,24 @@ ALL = "all"
 
 
 _TRACED: dict[str, Callable[..., Report]] = {
-    each.NAME: each.run for each in (policy, packing, fabric, conversations)
+    each.NAME: each.run for each in (requests, policy, packing, fabric, conversations)
 }
 
 
 @click.command()
-@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES]))
+@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES, gains.NAME]))
 @click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
 @click.option("--link", type=click.Choice(LINKS), default=PCIE, help="Link, unless NAME sets one.")
 @click.option(
     "--trace",
+    "traces",
+    multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Trace for policy, packing and fabric; sessions for conversations.  [default: synthetic]",
+    help="Trace for trace, policy, packing and fabric; sessions for conversations; any "
+    "number of traces for gains.  [default: synthetic]",
 )
+@click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
+@click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
 @click.option(
@@ -40,31 +50,43 @@ _TRACED: dict[str, Callable[..., Report]] = {
     default=Path("docs/charts"),
     help="Folder for the SVG files of the charts study.",
 )
-def bench(
+def bench(  # noqa: PLR0913 - one for each option
     name: str,
     rounds: int,
     link: str,
-    trace: Path | None,
+    traces: tuple[Path, ...],
+    inputs: Path | None,
+    html: Path | None,
     as_json: bool,
     as_markdown: bool,
     charts_folder: Path,
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
-    Missing peers are reported; make bench-peers installs them. "all" leaves out three studies:
-    charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes) and
-    first-start (from an empty cache to the first block).
+    Missing peers are reported; make bench-peers installs them. "all" leaves out four studies:
+    charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes),
+    first-start (from an empty cache to the first block) and gains (the claims made for a tier).
     """
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
     form = Form.JSON if as_json else Form.MARKDOWN if as_markdown else Form.TEXT
+    if name == gains.NAME:
+        given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
+        if html:
+            check_can_write(html)
+        show(found := gains.run(rounds, _say, traces, given), form)
+        if html:
+            write_page(html, found.as_page())
+        return
+    if inputs or html:
+        raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
     if name in STUDIES:
         study = STUDIES[name](rounds, _say)
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
             _say(f"written: {path}")
         show(study, form)
         return
-    report = Report()
+    report, trace = Report(), traces[-1] if traces else None
     for each in BENCHES if name == ALL else [name]:
         _say(each)
         report.extend(

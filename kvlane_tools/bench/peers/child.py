@@ -27,6 +27,8 @@ _LOG_TAIL_BYTES = 500
 class Child(Pausable):
     """A running program of ``children``; ``close`` ends it."""
 
+    answer_timeout_s = _ANSWER_TIMEOUT_S
+
     def __init__(self, module: str, environment: Mapping[str, str], python: Path = PEERS_PYTHON):
         if not python.exists():
             raise PeerUnavailableError(f"no {python}; run make bench-peers")
@@ -74,7 +76,7 @@ class Child(Pausable):
         with selectors.DefaultSelector() as selector:
             selector.register(self._process.stdout, selectors.EVENT_READ)
             while b"\n" not in self._pending:
-                if not selector.select(_ANSWER_TIMEOUT_S):
+                if not selector.select(self.answer_timeout_s):
                     raise self._failure("does not answer")
                 part = self._process.stdout.read1(1 << 16)  # type: ignore[attr-defined]
                 if not part:

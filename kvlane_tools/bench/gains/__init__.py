@@ -1,0 +1,1 @@
+"""``gains``: the claims made for a tier of KV cache, each measured or modelled."""

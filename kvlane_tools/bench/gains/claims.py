@@ -1,0 +1,112 @@
+"""The inputs of ``kvlane bench gains``, and its results as text, JSON, Markdown and HTML."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, astuple, dataclass, field, fields
+
+from rich.padding import Padding
+
+from kvlane.report import page
+from kvlane.report.line_chart import Chart
+from kvlane.report.terminal import cell, terminal_columns, terminal_text
+from kvlane.settings.config import BYTES, setting
+from kvlane_tools.bench.report import markdown_table, processor
+from kvlane_tools.planning.profile import DEFAULT_PROFILE
+
+MEASURED, MODELLED, NOT_RUN = "measured", "modelled", "not run"
+
+
+@dataclass(frozen=True, slots=True)
+class GainsInputs:
+    """The file of ``--inputs``."""
+
+    model: str = setting("", "The model for vLLM, by name or folder; if empty, vLLM is not run.")
+    engine_python: str = setting("", "A Python with vLLM and kvlane; if empty, this one.")
+    engine_requests: int = setting(32, "Requests for vLLM.", minimum=2, maximum=10_000)
+    codec_figures: str = setting("", "A file with the output of kvlane codec compare --json.")
+    profile: str = setting(DEFAULT_PROFILE, "The modelled engine, as for kvlane replay.")
+    gpu_bytes: int = setting(320 * 10**9, "Memory of that engine's GPUs.", unit=BYTES, minimum=1)
+    hbm_usd_per_gb: float = setting(10.0, "Price of the GPUs' memory.", minimum=0.001)
+    dram_usd_per_gb: float = setting(4.0, "Price of memory.", minimum=0)
+    nvme_usd_per_gb: float = setting(0.3, "Price of drives.", minimum=0)
+    context_tokens: int = setting(100_000, "The shorter context.", minimum=1, maximum=400_000)
+    row_bytes: int = setting(2048, "A token's bytes there.", unit=BYTES, minimum=16, maximum=4096)
+    nodes: int = setting(1024, "Members of the simulated cluster.", minimum=4, maximum=4096)
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """One row: a claim, and its test."""
+
+    claimed: str
+    holds: str
+    """One of "yes", "no" and "in part"; empty if the test was not run."""
+    found: str
+    how: str
+    workload: str
+    """The workload, a model's inputs, or the remedy for a test that was not run."""
+
+
+def verdict(*parts: bool) -> str:
+    """Return ``Claim.holds`` for a claim of these parts."""
+    return "yes" if all(parts) else "in part" if any(parts) else "no"
+
+
+def not_run(claimed: str, remedy: str) -> Claim:
+    """Return the row of a claim whose test lacks something."""
+    return Claim(claimed, "", "", NOT_RUN, remedy)
+
+
+_HEADINGS = [each.name for each in fields(Claim)]
+
+
+@dataclass(slots=True)
+class Gains:
+    """All rows, and each trace's hit rates by capacity."""
+
+    inputs: GainsInputs
+    claims: list[Claim] = field(default_factory=list)
+    curves: list[Chart] = field(default_factory=list)
+
+    def as_text(self) -> str:
+        """Format as one paragraph per claim, because a terminal is too narrow for the table."""
+        parts = []
+        for claim in self.claims:
+            parts.append(Padding(cell(f"{claim.claimed}: {claim.holds or claim.how}"), 0))
+            how = f"{claim.how}: " * (claim.how != NOT_RUN) + claim.workload
+            parts += [Padding(cell(line), (0, 0, 0, 2)) for line in (claim.found, how) if line]
+        return terminal_text(*parts, width=terminal_columns())
+
+    def as_json(self) -> str:
+        """Format as one JSON object."""
+        curves = {c.title: {line.name: line.points for line in c.lines} for c in self.curves}
+        claims = [*map(asdict, self.claims)]
+        return json.dumps({"claims": claims, "curves": curves, "inputs": asdict(self.inputs)})
+
+    def as_markdown(self) -> str:
+        """Format as a Markdown table."""
+        return markdown_table(_HEADINGS, [*map(astuple, self.claims)])
+
+    def as_page(self) -> str:
+        """Format as one HTML file, with the curves and the inputs."""
+        rows: list[list[page.Cell]] = [
+            [page.Text(c.claimed), c.holds, page.Text(c.found), c.how, page.Text(c.workload)]
+            for c in self.claims
+        ]
+        inputs = [[name, page.Text(str(value))] for name, value in asdict(self.inputs).items()]
+        sections = [
+            page.Section("Claims", [page.table(_HEADINGS, rows), page.note(processor())]),
+            page.Section("Hit rates", [page.charts([*map(_figure, self.curves)])]),
+            page.Section("Inputs", [page.table(["input", "value"], inputs)]),  # type: ignore[arg-type]
+        ]
+        return page.page("The gains of a KV cache tier", sections)
+
+
+def _figure(chart: Chart) -> str:
+    rows = [
+        [f"{points[0][0]:g}", *(f"{rate:.1f}" for _, rate in points)]
+        for points in zip(*(line.points for line in chart.lines), strict=True)
+    ]
+    headings = ["x GPU memory", *(line.name for line in chart.lines)]
+    return page.figure(chart, "Blocks that lie in a stored prefix, in per cent.", headings, rows)

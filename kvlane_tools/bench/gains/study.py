@@ -1,0 +1,47 @@
+"""Runs the test of each claim."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+
+from kvlane.trace import Request, TraceReader
+from kvlane_tools.bench.gains import agents
+from kvlane_tools.bench.gains.claims import Gains, GainsInputs
+from kvlane_tools.bench.gains.engine import engine_claims
+from kvlane_tools.bench.gains.traces import TraceClaims
+from kvlane_tools.bench.policy import CHAT_REQUESTS
+from kvlane_tools.bench.rounds import Progress
+from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.profile import LatencyProfile, load_profile, with_block_tokens
+from kvlane_tools.replay.chat import chat_requests
+
+NAME = "gains"
+
+
+def _read(path: Path, profile: LatencyProfile) -> tuple[str, list[Request], LatencyProfile]:
+    requests = list(reader := TraceReader(path))
+    tokens = reader.block_tokens(None, profile.model.block_tokens).tokens
+    return path.name, requests, with_block_tokens(profile, tokens)
+
+
+def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInputs) -> Gains:
+    """Test all claims. The first trace serves the engine and the models; files are read first."""
+    gains, profile = Gains(inputs), load_profile(inputs.profile)
+    profile.of("dram")
+    compression = agents.compression(inputs.codec_figures)
+    traces = [_read(path, profile) for path in paths]
+    traces = traces or [("synthetic chat", [*islice(chat_requests(1), CHAT_REQUESTS)], profile)]
+    judges = [TraceClaims(name, flatten(requests), gains, own) for name, requests, own in traces]
+    gains.claims += engine_claims(inputs, *traces[0][:2], progress)
+    progress("hit rates")
+    for rows in zip(*[list(judge.hit_rates()) for judge in judges], strict=True):
+        gains.claims += rows
+    progress("long contexts")
+    gains.claims += [agents.long_contexts(inputs), compression, judges[0].price()]
+    progress("access times")
+    gains.claims += [*agents.access_times(), judges[0].without_rdma(agents.software_gbps(rounds))]
+    progress(f"{inputs.nodes:,} nodes")
+    gains.claims.append(agents.cluster_size(inputs.nodes))
+    return gains
