@@ -33,6 +33,8 @@ MEMBERS = "three-members"
 GOALS = {PCIE: Goal(5.5), UDP: Goal(3), MEMBERS: Goal(1.5)}
 MOST_BLOCKS = 1 << 15
 """The most different blocks of the requests; five stores hold them at once."""
+_LEAST_BLOCKS = 2048
+"""In a smaller store, the peers' own overhead would cost them hits."""
 _SPARE = 1.2
 """A store's capacity over a round's blocks. Each round has new keys, so a full store evicts the
 last round's, and hit rates are equal whatever the policy."""
@@ -76,7 +78,7 @@ def run(
             f"the first {requests} requests have {blocks} different blocks; pass a trace with "
             f"1 to {MOST_BLOCKS}"
         )
-    capacity_blocks = max(int(blocks * _SPARE), 3 * max(map(len, chains)))
+    capacity_blocks = max(int(blocks * _SPARE), 3 * max(map(len, chains)), _LEAST_BLOCKS)
     for block_bytes in sizes_bytes:
         with ExitStack() as undo:
             sides = _sides(chains, capacity_blocks, block_bytes, undo, report)

@@ -19,7 +19,7 @@ from kvlane.limits import DEFAULT_QUEUE_DEPTH
 from kvlane_tools.bench.gains.claims import (
     MEASURED,
     MODELLED,
-    Claim,
+    GainClaim,
     GainsInputs,
     not_run,
     verdict,
@@ -80,12 +80,12 @@ def _context(tokens: int, row_bytes: int) -> tuple[bool, str]:
     )
 
 
-def long_contexts(inputs: GainsInputs) -> Claim:
+def long_contexts(inputs: GainsInputs) -> GainClaim:
     """Try a context of the inputs' length, and one ten times as long."""
     tried = [_context(times * inputs.context_tokens, inputs.row_bytes) for times in (1, 10)]
-    return Claim(
+    return GainClaim(
         "contexts of 100,000 tokens; ten times longer ones",
-        verdict(*(is_whole and inputs.context_tokens >= 100_000 for is_whole, _ in tried)),
+        verdict(*(is_whole for is_whole, _ in tried), is_decided=inputs.context_tokens >= 100_000),
         "; ".join(text for _, text in tried),
         MEASURED,
         f"a conversation of {inputs.row_bytes:,} bytes a token, resumed from files after a restart",
@@ -114,7 +114,7 @@ def _access_us(link: str) -> float:
         return median_us(lambda: host.retrieve(keys, 1), _CALLS)
 
 
-def access_times() -> list[Claim]:
+def access_times() -> list[GainClaim]:
     """Time a RETRIEVE of one small block on each link, and its round trip on modelled wires."""
     claimed, times_us = "access within 5 us", {link: _access_us(link) for link in LINKS}
     flow = {"flow": {"source": "h0", "target": "h1", "flow_bytes": _SMALL_BYTES}}
@@ -122,8 +122,8 @@ def access_times() -> list[Claim]:
     found = ", ".join(f"{link} {spent_us:.1f} us" for link, spent_us in times_us.items())
     holds = verdict(*(spent_us <= 5 for spent_us in times_us.values()))
     return [
-        Claim(claimed, holds, found, MEASURED, "one RETRIEVE of 4 KiB from Python"),
-        Claim(
+        GainClaim(claimed, holds, found, MEASURED, "one RETRIEVE of 4 KiB from Python"),
+        GainClaim(
             claimed,
             verdict(wires_us + times_us[PCIE] <= 5),
             f"{wires_us:.1f} us on the wires, {wires_us + times_us[PCIE]:.1f} us with the "
@@ -134,12 +134,12 @@ def access_times() -> list[Claim]:
     ]
 
 
-def cluster_size(nodes: int) -> Claim:
+def cluster_size(nodes: int) -> GainClaim:
     """Simulate the members' own protocol code in virtual time."""
     news, directory = spread(1, nodes, _LOSS, _UPDATES), directory_costs(1, nodes, 1024, seconds=2)
-    return Claim(
+    return GainClaim(
         "1,024 nodes",
-        verdict(nodes >= 1024 and news["p99_s"] < np.inf and directory["found_part"] >= 1),
+        verdict(news["p99_s"] < np.inf and directory["found_part"] >= 1, is_decided=nodes >= 1024),
         f"news reaches all in {news['median_s']:.1f} s, at {news['mean_kb_per_s']:.1f} kB/s each; "
         f"lookups find {100 * directory['found_part']:.0f} % in "
         f"{directory['round_trips_per_match']:.1f} round trips",
@@ -148,7 +148,7 @@ def cluster_size(nodes: int) -> Claim:
     )
 
 
-def compression(path: str) -> Claim:
+def compression(path: str) -> GainClaim:
     """Report the step that saves most at 99.2 %, or else the most accurate one."""
     claimed = "82 % less storage at 99.2 %"
     if not path:
@@ -157,7 +157,7 @@ def compression(path: str) -> Claim:
         with Path(path).open("rb") as file:
             rows = json.loads(file.read(_MOST_FIGURES_BYTES))
         best = max(rows, key=lambda row: (min(row["equal_tokens"], 0.992), row["saved"]))
-        return Claim(
+        return GainClaim(
             claimed,
             verdict(best["saved"] >= 0.82 and best["equal_tokens"] >= 0.992),
             f"{best['step']} saves {best['saved']:.1%} at {best['equal_tokens']:.2%} equal tokens",
@@ -166,6 +166,6 @@ def compression(path: str) -> Claim:
         )
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         raise ConfigError(
-            f"codec_figures {path!r} is unusable ({type(error).__name__}); name a file with the "
-            f"output of kvlane codec compare --json"
+            f"codec_figures {path!r} is unusable ({type(error).__name__}: {error}); name a file "
+            f"with the output of kvlane codec compare --json"
         ) from None

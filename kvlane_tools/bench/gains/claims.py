@@ -36,29 +36,31 @@ class GainsInputs:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class GainClaim:
     """One row: a claim, and its test."""
 
     claimed: str
     holds: str
-    """One of "yes", "no" and "in part"; empty if the test was not run."""
+    """A result of ``verdict``; empty if the test was not run."""
     found: str
     how: str
     workload: str
     """The workload, a model's inputs, or the remedy for a test that was not run."""
 
 
-def verdict(*parts: bool) -> str:
-    """Return ``Claim.holds`` for a claim of these parts."""
+def verdict(*parts: bool, is_decided: bool = True) -> str:
+    """Judge a claim of these parts. A workload that is too small decides nothing."""
+    if not is_decided:
+        return "undecided"
     return "yes" if all(parts) else "in part" if any(parts) else "no"
 
 
-def not_run(claimed: str, remedy: str) -> Claim:
+def not_run(claimed: str, remedy: str) -> GainClaim:
     """Return the row of a claim whose test lacks something."""
-    return Claim(claimed, "", "", NOT_RUN, remedy)
+    return GainClaim(claimed, "", "", NOT_RUN, remedy)
 
 
-_HEADINGS = [each.name for each in fields(Claim)]
+_HEADINGS = [each.name for each in fields(GainClaim)]
 
 
 @dataclass(slots=True)
@@ -66,7 +68,7 @@ class Gains:
     """All rows, and each trace's hit rates by capacity."""
 
     inputs: GainsInputs
-    claims: list[Claim] = field(default_factory=list)
+    claims: list[GainClaim] = field(default_factory=list)
     curves: list[Chart] = field(default_factory=list)
 
     def as_text(self) -> str:

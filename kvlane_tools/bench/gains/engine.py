@@ -14,8 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
+from kvlane.errors import ConfigError
 from kvlane.trace import Request
-from kvlane_tools.bench.gains.claims import MEASURED, Claim, GainsInputs, not_run, verdict
+from kvlane_tools.bench.gains.claims import MEASURED, GainClaim, GainsInputs, not_run, verdict
 from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.rounds import Progress
@@ -82,11 +83,15 @@ def _prompt(request: Request) -> list[int]:
 
 def engine_claims(
     inputs: GainsInputs, name: str, requests: Sequence[Request], progress: Progress
-) -> Iterator[Claim]:
+) -> Iterator[GainClaim]:
     """Send each request to each engine in turn, so that a slow period affects all alike."""
     chosen = whole_conversations(requests, inputs.engine_requests)
     lacks = "" if chosen else "no conversation of the first trace fits; name another first"
     lacks = lacks if inputs.model else "name a model in --inputs, and a Python with vLLM"
+    if inputs.engine_python and not Path(inputs.engine_python).is_file():
+        raise ConfigError(
+            f"engine_python {inputs.engine_python!r} is no file; name a Python's path"
+        )
     engines: dict[str, Child] = {}
     with ExitStack() as undo:
         if not lacks:
@@ -99,6 +104,7 @@ def engine_claims(
                     engines[side] = _start(inputs, connector, undo)
                 except (PeerUnavailableError, RuntimeError) as error:
                     progress(lacks := f"vLLM does not start with {side}: {error}")
+                    break
         if not {_ALONE, _KVLANE} <= engines.keys():
             yield from (not_run(claimed, lacks) for claimed in (_SPEED, _REPEATED, _ENERGY))
             return
@@ -117,7 +123,7 @@ def engine_claims(
 
 def claims_of(
     sums: dict[str, NDArray[np.float64]], name: str, chosen: Sequence[Request]
-) -> Iterator[Claim]:
+) -> Iterator[GainClaim]:
     """Judge each engine's seconds, processor seconds and cached tokens."""
     (alone_s, alone_cpu_s, own), (ours_s, ours_cpu_s, cached) = sums[_ALONE], sums[_KVLANE]
     asked = _BLOCK_TOKENS * sum(len(request.block_ids) for request in chosen)
@@ -128,11 +134,11 @@ def claims_of(
     )
     files = f"{alone_s / sums[_FILES][0]:.2f} times" if _FILES in sums else "does not start"
     found = f"{alone_s / ours_s:.2f} times; {_FILES}: {files}"
-    yield Claim(_SPEED, verdict(alone_s >= 4.8 * ours_s), found, MEASURED, workload)
+    yield GainClaim(_SPEED, verdict(alone_s >= 4.8 * ours_s), found, MEASURED, workload)
     repeated, spared = (cached - own) / (asked - own), 1 - ours_cpu_s / alone_cpu_s
     found = f"{100 * repeated:.0f} % of the prefill, {100 * spared:.0f} % of the processor time"
-    yield Claim(_REPEATED, verdict(repeated >= 0.3, spared >= 0.3), found, MEASURED, "the same")
+    yield GainClaim(_REPEATED, verdict(repeated >= 0.3, spared >= 0.3), found, MEASURED, "the same")
     each_s = ours_cpu_s / len(chosen), alone_cpu_s / len(chosen)
     found = f"{100 - 100 * spared:.0f} %: {each_s[0]:.2f} s a request for {each_s[1]:.2f} s"
     stand_in = "the same; processor time of engine and agent stands in for energy"
-    yield Claim(_ENERGY, verdict(spared >= 0.81), found, MEASURED, stand_in)
+    yield GainClaim(_ENERGY, verdict(spared >= 0.81), found, MEASURED, stand_in)

@@ -30,10 +30,10 @@ def test_every_claim_has_a_row_and_a_name_stays_text(tmp_path):
     claims = json.loads(result.stdout)["claims"]
     assert [claim["how"] for claim in claims].count("not run") == 4
     hits, capacity, contexts, _, price = claims[3:8]
-    assert (hits["holds"], capacity["holds"], len(claims)) == ("yes", "yes", 12)
+    assert (hits["holds"], capacity["holds"], len(claims)) == ("yes", "undecided", 12)
     assert hits["found"].endswith("unbounded 99.0 %")
-    assert (contexts["holds"], "damaged" in contexts["found"]) == ("no", False)
-    assert price["found"].startswith("$1.00 a GB; a hit costs 90 % less")
+    assert (contexts["holds"], "damaged" in contexts["found"]) == ("undecided", False)
+    assert price["found"].startswith("$1.00 a GB; a hit costs 10 % as much")
     page = (tmp_path / "gains.html").read_text()
     assert ("<b>" in page, "&lt;b&gt;" in page, "<svg" in page) == (False, True, True)
 
