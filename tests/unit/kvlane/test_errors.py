@@ -88,8 +88,10 @@ def test_namespace_mismatch_says_what_differs_and_what_to_do() -> None:
 def _made(error_type: type[KvlaneError]) -> KvlaneError:
     """An error with as many arguments as its class wants."""
     has_own = inspect.isfunction(error_type.__init__)
-    wanted = len(inspect.signature(error_type).parameters) if has_own else 1
-    return error_type(*["why"] * wanted)
+    if not has_own:
+        return error_type("why")
+    parameters = inspect.signature(error_type).parameters.values()
+    return error_type(*(1 if each.annotation == "int" else "why" for each in parameters))
 
 
 @pytest.mark.parametrize("error_type", sorted(tree(KvlaneError), key=str))
