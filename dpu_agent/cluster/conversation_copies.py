@@ -38,7 +38,7 @@ from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError
 
 _COMPARED_AT_ONCE = 1024
-_FETCH_PAUSES_S = 0, 0, 0.05, 0.5
+FETCH_PAUSES_S = 0, 0, 0.05, 0.5
 """A block may be on its way for another command, or wait for room."""
 Found = Sequence[tuple[Rumor, ConversationRecord]]
 
@@ -177,7 +177,7 @@ class ConversationCopies:
         while len(keys):
             piece, keys = np.split(keys, [blocks.piece_blocks])
             left = piece[~blocks.is_readable(piece)]
-            for pause_s in _FETCH_PAUSES_S if len(left) else ():
+            for pause_s in FETCH_PAUSES_S if len(left) else ():
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
                     fetching = self._fetcher.fetch(holder, owner, left.tobytes())

@@ -23,7 +23,7 @@ from dpu_agent.cluster.conversation_calls import (
     send,
     while_alive,
 )
-from dpu_agent.cluster.conversation_copies import ConversationCopies
+from dpu_agent.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import Fetcher
 from dpu_agent.cluster.heads import Head, Heads, head_text, heads_of
@@ -34,7 +34,7 @@ from dpu_agent.conversations.catalogue import COPIES, OWN
 from dpu_agent.conversations.keeper import Keeper
 from dpu_agent.conversations.members import Members, Whereabouts
 from dpu_agent.tenants.sources import Sources
-from kvlane.capsule import KeyArray
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
@@ -269,10 +269,19 @@ class ConversationMembers(Members):
                 self.uncompared.add(holder.address)
         return True
 
-    async def fetch(self, keys: KeyArray, namespace: str) -> None:
-        """Copy blocks from their holders."""
-        if len(keys):
-            await self._edge.search(Search.retrieve, keys, self._sources.owner_of_name(namespace))
+    async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
+        """Copy the absent blocks from their holders; return those that exist, but have not come."""
+        is_here, owner = self._keeper.blocks.is_readable, self._sources.owner_of_name(namespace)
+        keys = keys[~is_here(keys)]
+        for pause_s in FETCH_PAUSES_S:
+            if not len(keys):
+                break
+            await asyncio.sleep(pause_s)
+            search = await self._edge.search(Search.seek, keys, owner)
+            exists = search.statuses == KeyStatus.OK
+            exists[list(search.without_room)] = True
+            keys = keys[exists & ~is_here(keys)]
+        return key_names(keys)
 
     async def hand_over_all(self) -> int:
         """Give every conversation to an heir, and count those that have gone."""

@@ -30,7 +30,13 @@ _FOR_OWNERS = {
 }
 _CONVERSATIONS = {
     f"/kvlane.control.v1.ConversationService/{name}"
-    for name in ("ReadConversation", "WriteConversation", "FindConversations", "ChangeConversation")
+    for name in (
+        "ReadConversation",
+        "FetchConversation",
+        "WriteConversation",
+        "FindConversations",
+        "ChangeConversation",
+    )
 }
 """Their service checks the permissions for each namespace."""
 _FOR_ALL_KNOWN = {

@@ -241,7 +241,7 @@ class Keeper:
         self, caller: SessionCaller, block: StoredBlock, join: messages.BlockJoin
     ) -> None:
         sources = key_rows(names := caller.stored_keys(join.sources))
-        await self.members.fetch(sources[~self.blocks.is_readable(sources)], caller.namespace)
+        await self.members.fetch(sources, caller.namespace)
         await self.blocks.join(block, sources, caller.pipeline, caller.owner)
         if join.deletes_last:
             await self.run(self.collection.free, names[-1:])

@@ -60,8 +60,9 @@ class Members:
         """Return the pages of all other members, and the unheard ones."""
         return [], []
 
-    async def fetch(self, keys: KeyArray, namespace: str) -> None:
-        """Copy blocks from their holders."""
+    async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
+        """Copy the absent blocks from their holders; return those that exist, but have not come."""
+        return []
 
     @asynccontextmanager
     async def committing(

@@ -70,6 +70,12 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         """List a version's blocks and tokens."""
         return await self._serve(self._read(request), context)
 
+    async def FetchConversation(
+        self, request: messages.FetchConversationRequest, context: Context
+    ) -> messages.FetchConversationResponse:
+        """Copy the blocks that a RETRIEVE has missed from other members."""
+        return await self._serve(self._fetch(request), context)
+
     async def WriteConversation(
         self, request: messages.WriteConversationRequest, context: Context
     ) -> messages.WriteConversationResponse:
@@ -126,6 +132,25 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         else:
             await asyncio.to_thread(caller.open_tokens, response.blocks)
         return response
+
+    async def _fetch(
+        self, request: messages.FetchConversationRequest
+    ) -> messages.FetchConversationResponse:
+        caller, _ = self._caller(request.conversation, READ)
+        if not 0 < len(request.keys) <= limits.MAX_KEYS_PER_CAPSULE:
+            raise errors.ConfigError(
+                f"the request has {len(request.keys)} keys; send 1 to {limits.MAX_KEYS_PER_CAPSULE}"
+            )
+        blocks = self._keeper.blocks
+        keys = key_rows(caller.stored_keys(request.keys[: blocks.piece_blocks]))
+        stuck = await self._keeper.members.fetch(keys, caller.namespace)
+        if keys[0].tobytes() in stuck:
+            raise errors.ConversationUnavailableError(
+                "the conversation's rows are with another member, and find no room here; call again"
+            )
+        return messages.FetchConversationResponse(
+            has_first=blocks.is_readable(keys[:1]).all().item()
+        )
 
     async def _write(
         self, request: messages.WriteConversationRequest

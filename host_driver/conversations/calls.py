@@ -50,6 +50,10 @@ class ConversationCalls:
         )
         return answer
 
+    def fetch(self, keys: Sequence[bytes]) -> bool:
+        """Have the agent copy blocks from other members; return whether it has the first."""
+        return bool(self._call("FetchConversation", keys=keys).has_first)
+
     def write(
         self, blocks: Sequence[ListedBlock], **fields: Any
     ) -> messages.WriteConversationResponse:

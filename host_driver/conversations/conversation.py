@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
@@ -35,8 +34,6 @@ from kvlane.keys import token_array
 from kvlane.limits import MAX_BLOCK_BYTES, MAX_CONVERSATION_TOKENS, MAX_JOINED_BLOCKS
 
 DEFAULT_BLOCK_TOKENS, DEFAULT_INCREMENT_TOKENS, DEFAULT_SINK_TOKENS = 16, 256, 4
-_DIRECTORY_LAG_S = 0.1
-"""A cluster may take so long to learn of blocks that have moved."""
 
 
 class ConversationOptions(TypedDict, total=False):
@@ -170,10 +167,7 @@ class SyncConversation:
             facts, listed = _with_rows(answer.conversation), blocks_of(answer.blocks)
             blocks = list(takewhile(lambda block: block.tokens, listed))
             buffer = _buffer_for(into, sum(block.length for block in blocks))
-            count = retrieve_prefix(self._calls.tie, blocks, buffer)
-            if count < len(blocks) and facts.member:
-                time.sleep(_DIRECTORY_LAG_S)
-                count = retrieve_prefix(self._calls.tie, blocks, buffer, count)
+            count = retrieve_prefix(self._calls, blocks, buffer, in_cluster=bool(facts.member))
             if version is None and not self._has_changes():
                 self._stand_on(facts, blocks[:count])
         tokens, gaps = tokens_of(blocks[:count]), pairwise([ListedBlock(b"", 0, 0, 0), *listed])

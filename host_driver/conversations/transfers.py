@@ -97,24 +97,35 @@ def _store_all(tie: SessionTie, plan: Increment, wanted: Sequence[int], *, insis
 
 
 def retrieve_prefix(
-    tie: SessionTie, blocks: Sequence[ListedBlock], into: NDArray[np.uint8], count: int = 0
+    calls: ConversationCalls,
+    blocks: Sequence[ListedBlock],
+    into: NDArray[np.uint8],
+    *,
+    in_cluster: bool,
 ) -> int:
-    """Lay blocks end to end, from number ``count`` on; count those before the first lost one."""
-    session = tie.needed_session()
+    """Lay blocks end to end, and count those before the first lost one.
+
+    A cluster's directory may lag, so a missed block is lost only if no member has it.
+    """
+    session = calls.tie.needed_session()
     lengths = np.array([block.length for block in blocks], np.int64)
     addresses = into.ctypes.data + np.cumsum(lengths) - lengths
-    wanted, count = np.arange(count, len(blocks)), len(blocks)
-    for _ in range(_TRIES):
-        if not len(wanted):
-            return count
+    wanted, count, vain_tries = np.arange(len(blocks)), len(blocks), 0
+    while len(wanted):
         listed = BlockList(addresses[wanted], lengths[wanted], into)
         keys = [blocks[at].key for at in wanted.tolist()]
         session.run(operation := session.retrieve_listed(keys, listed))
         result = operation.outcome()
-        is_lost = np.isin(result.statuses, (KeyStatus.NOT_FOUND, *_UNUSABLE))
+        vain_tries = 0 if result.ok.any() else vain_tries + 1
+        is_lost = np.isin(result.statuses, _UNUSABLE)
         is_lost |= result.ok & (result.lengths != lengths[wanted])
+        is_missed = result.statuses == KeyStatus.NOT_FOUND
+        missed = list(compress(keys, is_missed))[:MAX_KEYS_PER_CAPSULE]
+        # The frames of a destroyed data key are fetched, and missed again.
+        if not (missed and in_cluster and vain_tries < _TRIES and calls.fetch(missed)):
+            is_lost |= is_missed
         count = int(wanted[is_lost].min(initial=count))
         wanted = wanted[~result.ok & (wanted < count)]
-    if len(wanted):
-        raise ConversationUnavailableError(f"stored rows have not come: {result}")
+        if len(wanted) and vain_tries == _TRIES:
+            raise ConversationUnavailableError(f"stored rows have not come: {result}")
     return count

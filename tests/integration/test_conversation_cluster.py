@@ -186,3 +186,18 @@ def test_with_etcd_two_clusters_that_never_met_cannot_both_commit(tmp_path):
             assert said + say(chat := second.conversation("a"), 1, 5) == heard(chat)
         two.process.terminate()  # it has no files, so it hands the conversation back
         assert (two.process.wait(), counts(one)) == (0, [1])
+
+
+@pytest.mark.parametrize("mirror_members", [16, 0])
+def test_a_read_is_whole_before_the_directory_lists_its_blocks(tmp_path, mirror_members):
+    options = *KeyPlace(tmp_path).agent_options, f"--set=tenants.chat={{pipeline: {AES}}}"
+    with (
+        cluster_of(0, *options, clusters.shared(mirror_members=mirror_members)) as cluster,
+        host(cluster.add(*files_in(tmp_path / "files"))) as writer,
+    ):
+        said = say(chat := writer.conversation("a"), 0, 12_005)  # more than a top tier takes
+        for turn in range(1, 4):
+            with host(cluster.add()) as newcomer:
+                assert heard(there := newcomer.conversation("a")) == said
+                said += say(chat, turn, 21)
+                assert heard(there) == said

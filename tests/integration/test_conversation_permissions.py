@@ -4,6 +4,7 @@ import pytest
 
 from host_driver import ConversationClient, errors
 from kvlane.control.v1 import conversations_pb2 as messages
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from tests.support.chats import chain, heard, say
 from tests.support.secured_agent import HOST, SecuredAgent
 
@@ -25,10 +26,18 @@ def test_identities_reach_only_their_conversations_and_each_change_is_audited(tm
             with pytest.raises(errors.PermissionDeniedError, match="may not delete"):
                 drop()
         borrowed = {"name": "b", "session": ann._switch.session._opened.name, "scope": bytes(16)}
-        with agent.client("bob") as control, pytest.raises(errors.PermissionDeniedError):
-            control.conversations(
-                "ReadConversation", messages.ReadConversationRequest(conversation=borrowed)
-            )
+        for method in "ReadConversation", "FetchConversation":
+            request = getattr(messages, f"{method}Request")(conversation=borrowed)
+            with agent.client("bob") as control, pytest.raises(errors.PermissionDeniedError):
+                control.conversations(method, request)
+        assert [chat._calls.fetch([key]) for key in (bytes(chain(ann, said)[0]), bytes(32))] == [
+            1,
+            0,
+        ]
+        assert not own._calls.fetch([bytes(chain(ann, said)[0])])
+        for keys in [], [b"short"], [bytes(32)] * (MAX_KEYS_PER_CAPSULE + 1):
+            with pytest.raises(errors.ConfigError, match="send"):
+                chat._calls.fetch(keys)
         assert heard(chat) == said
         root.drop('a "name"')
         assert not ann.exist(chain(ann, said)).any()

@@ -253,8 +253,8 @@ class Node:
             if way != Search.count_keepers:
                 counts["searches_total"] += 1
                 counts["remote_lookups_total"] += search.has_asked_homes
-            if way in (Search.exist, Search.retrieve):
-                is_fetch = way == Search.retrieve
+            if way in (Search.exist, Search.retrieve, Search.seek):
+                is_fetch = way != Search.exist
                 found = int(np.count_nonzero(search.statuses == int(KeyStatus.OK)))
                 new = max(found - search.unmoved, 0)
                 counts["fetched_blocks_total" if is_fetch else "hits_total"] += new

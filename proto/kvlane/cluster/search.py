@@ -89,6 +89,27 @@ class Search:
         """Have every block stored into this member by its nearest holder."""
         yield from self._find_all(fetch=True)
 
+    def seek(self) -> Rounds:
+        """Retrieve a chain, although the directory may lag.
+
+        All members are asked for the first missing block, and its holders for the rest.
+        """
+        yield from self.retrieve()
+        around, me = self._around, self._around.roster.me.boot
+        while (missing := self._missing()) and (first := missing[0]) not in self.without_room:
+            untried = [
+                b for b in around.roster.by_boot if b != me and (b, first) not in self._tried
+            ]
+            asked = {boot: [first] for boot in untried if around.distance(boot) is not None}
+            holders: Groups = defaultdict(list)
+            questions = self._requests(asked, "holds")
+            yield from self._ask_who_holds(questions, holders, self.statuses.copy())
+            if not holders:
+                return
+            for position in missing:
+                self._hints.setdefault(position, []).extend(holders)
+            yield from self.retrieve()
+
     def name_holders(self) -> Rounds:
         """Put each key's nearest holder into ``holders``, without asking it."""
         yield from self._look_up(everything := list(range(len(self._keys))))

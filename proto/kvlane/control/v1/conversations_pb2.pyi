@@ -119,6 +119,20 @@ class ReadConversationResponse(_message.Message):
     unheard: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, conversation: _Optional[_Union[Conversation, _Mapping]] = ..., blocks: _Optional[_Union[ConversationBlocks, _Mapping]] = ..., unheard: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class FetchConversationRequest(_message.Message):
+    __slots__ = ("conversation", "keys")
+    CONVERSATION_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    conversation: ConversationName
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, conversation: _Optional[_Union[ConversationName, _Mapping]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class FetchConversationResponse(_message.Message):
+    __slots__ = ("has_first",)
+    HAS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    has_first: bool
+    def __init__(self, has_first: bool = ...) -> None: ...
+
 class BlockJoin(_message.Message):
     __slots__ = ("sources", "deletes_last")
     SOURCES_FIELD_NUMBER: _ClassVar[int]

@@ -40,6 +40,11 @@ class ConversationServiceStub(object):
                 request_serializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationRequest.SerializeToString,
                 response_deserializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationResponse.FromString,
                 _registered_method=True)
+        self.FetchConversation = channel.unary_unary(
+                '/kvlane.control.v1.ConversationService/FetchConversation',
+                request_serializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationRequest.SerializeToString,
+                response_deserializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationResponse.FromString,
+                _registered_method=True)
         self.WriteConversation = channel.unary_unary(
                 '/kvlane.control.v1.ConversationService/WriteConversation',
                 request_serializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.WriteConversationRequest.SerializeToString,
@@ -63,6 +68,13 @@ class ConversationServiceServicer(object):
 
     def ReadConversation(self, request, context):
         """ReadConversation lists the blocks of one version.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchConversation(self, request, context):
+        """FetchConversation copies blocks from other members, also if the directory lacks them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -96,6 +108,11 @@ def add_ConversationServiceServicer_to_server(servicer, server):
                     servicer.ReadConversation,
                     request_deserializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationRequest.FromString,
                     response_serializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationResponse.SerializeToString,
+            ),
+            'FetchConversation': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchConversation,
+                    request_deserializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationRequest.FromString,
+                    response_serializer=kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationResponse.SerializeToString,
             ),
             'WriteConversation': grpc.unary_unary_rpc_method_handler(
                     servicer.WriteConversation,
@@ -141,6 +158,33 @@ class ConversationService(object):
             '/kvlane.control.v1.ConversationService/ReadConversation',
             kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationRequest.SerializeToString,
             kvlane_dot_control_dot_v1_dot_conversations__pb2.ReadConversationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchConversation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.control.v1.ConversationService/FetchConversation',
+            kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationRequest.SerializeToString,
+            kvlane_dot_control_dot_v1_dot_conversations__pb2.FetchConversationResponse.FromString,
             options,
             channel_credentials,
             insecure,

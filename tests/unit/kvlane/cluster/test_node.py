@@ -8,12 +8,13 @@ import pytest
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.roster import DEAD, FORGET_NS, LEFT
+from kvlane.cluster.search import Search
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane_tools.world.checkers import Hosts, directory_faults, membership_faults
+from kvlane_tools.world.checkers import Hosts, block_of, directory_faults, membership_faults
 from kvlane_tools.world.fault_mix import chain_of
-from kvlane_tools.world.machine import Machine
+from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World
 
 PLACED = SharedSettings(mirror_members=0)
@@ -124,6 +125,22 @@ def test_a_wrong_hint_costs_a_miss_or_leads_to_the_next_holder() -> None:
     holders[1].blocks.clear()
     del holders[2].blocks[KEYS[-1]]
     assert call(world, asker, Opcode.RETRIEVE) == ALL_OK | {KEYS[-1]: KeyStatus.NOT_FOUND}
+
+
+@pytest.mark.parametrize("settings", [SharedSettings(), PLACED], ids=["mirrored", "placed"])
+@pytest.mark.parametrize(("way", "found"), [(Search.retrieve, 0), (Search.seek, 30)])
+def test_a_seek_finds_the_chain_that_the_directory_lacks(settings, way, found) -> None:
+    world = World(0, settings=settings)
+    asker, _, early, late, _ = world.start_settled(5)
+    early.blocks |= {key: block_of(key) for key in KEYS[:20]}
+    late.blocks |= {key: block_of(key) for key in KEYS[15:30] + KEYS[31:]}
+    ended = []
+    asker.node.search(way, key_rows(KEYS), 0, ended.append, asker.now)
+    asker.flush()
+    world.network.run(50 * MS)
+    has_come = (ended[0].statuses == KeyStatus.OK).tolist()
+    assert has_come.index(False) == found
+    assert all(asker.arrived[key] == block_of(key) for key in KEYS[:found])
 
 
 @pytest.mark.parametrize("seed", range(3))
