@@ -91,8 +91,12 @@ def cluster() -> None:
                 clusters.store(dpu, clusters.keys_of(seed, clusters.SLOTS // 2), persistent=True)
         both.settle()
         with host_driver.connect_sync(reader.control, config=config) as dpu:
-            for seed in range(2):  # the second is a want for blocks in files
-                assert all(clusters.retrieved(dpu, clusters.keys_of(seed, 4)))
+            # Wants begin when the route is open. These blocks are all in the holder's files.
+            for key in clusters.keys_of(0, clusters.SLOTS // 2):
+                assert all(clusters.retrieved(dpu, key[None]))
+                both.settle()
+                if reader.figures()["wants_total"] > 1:
+                    break
 
 
 def offload() -> None:
