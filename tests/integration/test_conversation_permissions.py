@@ -30,11 +30,10 @@ def test_identities_reach_only_their_conversations_and_each_change_is_audited(tm
             request = getattr(messages, f"{method}Request")(conversation=borrowed)
             with agent.client("bob") as control, pytest.raises(errors.PermissionDeniedError):
                 control.conversations(method, request)
-        assert [chat._calls.fetch([key]) for key in (bytes(chain(ann, said)[0]), bytes(32))] == [
-            1,
-            0,
-        ]
-        assert not own._calls.fetch([bytes(chain(ann, said)[0])])
+        anns_key = bytes(chain(ann, said)[0])
+        assert chat._calls.fetch([anns_key])
+        assert not chat._calls.fetch([bytes(32)])
+        assert not own._calls.fetch([anns_key])
         for keys in [], [b"short"], [bytes(32)] * (MAX_KEYS_PER_CAPSULE + 1):
             with pytest.raises(errors.ConfigError, match="send"):
                 chat._calls.fetch(keys)
