@@ -9,12 +9,12 @@ from operator import attrgetter
 
 import numpy as np
 
-from dpu_agent.segments.direct_file import aligned_buffer, memory_at
+from dpu_agent.segments.direct_file import aligned_buffer, failure_of, memory_at
 from dpu_agent.segments.layout import PAGE_BYTES, padded, vouch_for
 from dpu_agent.segments.requests import ItemStatus, Read
 from dpu_agent.segments.segment_table import Life, Segment
 from dpu_agent.segments.state import LogState
-from dpu_agent.segments.striped_file import repaired
+from dpu_agent.segments.striped_file import read_errors, repaired
 from dpu_agent.segments.tickets import Ticket
 from kvlane.native.rawmem import copy, crc32
 
@@ -65,29 +65,36 @@ class Reader:
 
     def _run(self, job: list[_WantedRecord]) -> None:
         """Read and verify adjacent records. Runs in an I/O thread."""
-        failure: OSError | None = None
-        good: list[bool] = []
-        try:
-            targets = [_Target(each.address, each.length) for each in job]
-            pieces = [piece for target in targets for piece in target.pieces]
-            job[0].segment.file.read(pieces, job[0].offset)
-            for target, each in zip(targets, job, strict=True):
-                target.settle()
-                is_right = crc32(0, each.address, each.length) == each.checksum
-                good.append(is_right or _repair(each))
-        except OSError as error:
-            failure = error
+        file, good = job[0].segment.file, [False] * len(job)
+        former_errors = read_errors(file)
+        failure = failure_of(_read_adjacent, job)
+        for number, each in enumerate(job):
+            good[number] = not failure and crc32(0, each.address, each.length) == each.checksum
+            # A repair also writes unreadable pages again.
+            if not good[number] or read_errors(file) != former_errors:
+                try:
+                    good[number] |= _repair(each)
+                except OSError as error:
+                    failure = error
+        has_failed = failure is not None or read_errors(file) != former_errors
+        # After a failed read the record may still be whole, so it is not given up as damaged.
+        fault = ItemStatus.IO_ERROR if has_failed else ItemStatus.BAD_CHECKSUM
         with self._log.lock:
-            if failure is not None:
-                self._log.counters.io_errors += 1
-            self._log.counters.checksum_failures += good.count(False)
-            for number, each in enumerate(job):
+            if has_failed:
+                self._log.counters.io_errors += not all(good)
+            else:
+                self._log.counters.checksum_failures += good.count(False)
+            for each, is_right in zip(job, good, strict=True):
                 each.segment.holders -= 1
-                status = ItemStatus.IO_ERROR
-                if failure is None:
-                    status = ItemStatus.OK if good[number] else ItemStatus.BAD_CHECKSUM
-                each.ticket.finish(each.index, status, 0, each.length)
+                each.ticket.finish(each.index, ItemStatus.OK if is_right else fault, 0, each.length)
             self._log.lock.notify_all()
+
+
+def _read_adjacent(job: list[_WantedRecord]) -> None:
+    targets = [_Target(each.address, each.length) for each in job]
+    job[0].segment.file.read([p for target in targets for p in target.pieces], job[0].offset)
+    for target in targets:
+        target.settle()
 
 
 def _repair(record: _WantedRecord) -> bool:

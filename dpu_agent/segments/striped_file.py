@@ -105,6 +105,8 @@ class StripedFile:
         self._positions = [(number + column) % width for column in range(width)]
         self._geometry = bytes((self._code.data, width - self._code.data))
         self.file_bytes = max((file.nbytes() for file in files.values()), default=0)
+        self.read_errors = 0
+        """Grows when a read of any file fails, even if parity stands in."""
 
     def nbytes(self) -> int:
         """Return the length of the segment."""
@@ -161,9 +163,15 @@ class StripedFile:
         first, skipped = divmod(page, data)
         count = -(-(skipped + nbytes // PAGE_BYTES) // data)
         with self._admission.shared(), self._stripes.staged(count) as stage:
-            failures = self._get(stage, first, present := self._readable())
-            if len(present := [each for each in present if each not in failures]) < data:
+            if len(present := self._readable()) < data:
                 return None
+            is_unread = np.zeros((count, self._code.width), np.bool_)
+            # Bad sectors in different stripes must not add up to lost columns.
+            for row in range(count) if self._get(stage, first, present) else ():
+                stage[:, row] = 0
+                with suppress(OSError):  # the vouched pages may be the readable ones
+                    unread = self._gather(stage[:, row : row + 1], first + row, present)
+                    is_unread[row, list(unread)] = True
             for guess in self._code.guesses(stage, present):
                 found: bytes = guess.transpose(1, 0, 2).tobytes()[skipped * PAGE_BYTES :][:nbytes]
                 if length := vouch(found):
@@ -173,7 +181,7 @@ class StripedFile:
             is_bad = np.zeros((count, self._code.width), np.bool_)
             numbers = np.arange(skipped, skipped + padded(length) // PAGE_BYTES)
             is_bad[numbers // data, numbers % data] = True
-            is_bad[:, :data] &= (guess != stage[:data]).any(axis=2).T
+            is_bad[:, :data] &= (guess != stage[:data]).any(axis=2).T | is_unread[:, :data]
             stage[:data] = guess
             with suppress(OSError):  # the caller has its bytes all the same
                 self._mend(stage, first, is_bad.T)
@@ -281,7 +289,10 @@ class StripedFile:
             file = self._files[self._positions[column]]
             file.read([stage[column].reshape(-1).data], FIRST_BATCH + first * PAGE_BYTES)
 
-        return self._stripes.on_each(read, columns)
+        failures = self._stripes.on_each(read, columns)
+        if failures:
+            self.read_errors += 1
+        return failures
 
     def _put(self, stage: Columns, first: int, columns: Iterable[int]) -> None:
         offset = FIRST_BATCH + first * PAGE_BYTES
@@ -304,8 +315,11 @@ class StripedFile:
         if full:
             raise failures[full[0]]
 
-    def _gather(self, stage: Columns, first: int, wanted: Sequence[int]) -> None:
-        """Read or compute the wanted columns. Unreadable ones are written again."""
+    def _gather(self, stage: Columns, first: int, wanted: Sequence[int]) -> Failures:
+        """Read or compute the wanted columns, and return the failed reads.
+
+        Nothing is written: a page that is computed from a damaged one would replace a right one.
+        """
         left, have, failures = self._readable(), list[int](), Failures()
         while missing := [c for c in wanted if c not in have]:
             if len(have) >= self._code.data:
@@ -317,10 +331,7 @@ class StripedFile:
             failures |= self._get(stage, first, asked)
             have += [c for c in asked if c not in failures]
             left = [c for c in left if c not in asked]
-        if rewritten := [c for c in failures if c in wanted]:
-            with suppress(OSError):
-                is_bad = np.isin(np.arange(len(stage)), rewritten)[:, None]
-                self._mend(stage, first, is_bad.repeat(stage.shape[1], axis=1))
+        return failures
 
     def _mend(self, stage: Columns, first: int, is_bad: NDArray[np.bool_]) -> None:
         """Write the marked pages of the sound directories, and sync them."""
@@ -352,6 +363,11 @@ class StripedFile:
 def repaired(file: SegmentFile, offset: int, nbytes: int, vouch: Vouch) -> bytes | None:
     """Return pages that ``vouch`` accepts, from parity; None if there are none."""
     return file.repair(offset, nbytes, vouch) if isinstance(file, StripedFile) else None
+
+
+def read_errors(file: SegmentFile) -> int:
+    """Return a number that grows with the failed reads that parity may hide."""
+    return file.read_errors if isinstance(file, StripedFile) else 0
 
 
 def _rank(votes: Counter[bytes], page: bytes) -> tuple[int, int]:

@@ -163,6 +163,8 @@ def test_an_unreadable_page_is_written_again_and_its_directory_stays(tmp_path):
         kept = churn(log, Random(6), 30)
         faults[0].fail_reads = faults[3].fail_reads = 5
         assert (contents(log, BLOCK_BYTES), lost_of(log)) == (kept, {})
+        faults[0].bad_pages = faults[3].bad_pages = frozenset(range(8192, 65536, 4096))
+        assert (contents(log, BLOCK_BYTES), lost_of(log)) == (kept, {})
         assert log.stripes.directories.repaired_pages
 
 
