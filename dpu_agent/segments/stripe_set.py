@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,9 +33,12 @@ def place(
     ``causes`` explains those without a manifest. Raise an error if the log cannot be opened.
     """
     paths, newest = config.directories, max(manifests.values(), key=lambda each: each.generation)
-    if len({each.log_id for each in manifests.values()}) > 1:
-        names = ", ".join(map(str, manifests))
-        raise ConfigError(f"{names}: directories of different logs; name those of one")
+    ((usual, _),) = Counter(each.log_id for each in manifests.values()).most_common(1)
+    if others := ", ".join(str(path) for path in manifests if manifests[path].log_id != usual):
+        raise ConfigError(
+            f"the directories are of different logs, as {others} and the rest; mount the right "
+            f"device there, or empty it"
+        )
     if (newest.parity, newest.directories) != (config.parity, len(paths)):
         raise ConfigError(
             f"the log has {newest.directories} directories and parity {newest.parity}, but the "

@@ -279,6 +279,15 @@ def test_another_parity_or_number_of_directories_is_refused_with_nothing_changed
         assert contents(log, BLOCK_BYTES) == kept
 
 
+@pytest.mark.parametrize("at", [0, 5])
+def test_a_directory_of_another_log_is_named(tmp_path, at):
+    (config, _), (other, _) = filled(tmp_path / "log", 1), filled(tmp_path / "other", 1)
+    paths = list(config.directories)
+    paths[at] = other.directories[at]
+    with pytest.raises(ConfigError, match=f"as {paths[at]} and the rest"):
+        SegmentLog.open(replace(config, directories=tuple(paths)))
+
+
 def test_three_missing_directories_stop_the_opening_and_may_return(tmp_path):
     config, kept = filled(tmp_path)
     for path in config.directories[:3]:
