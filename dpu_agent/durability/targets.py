@@ -8,11 +8,13 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from dpu_agent.config import BackupConfig
 from dpu_agent.offload.key_files import sync_directory
@@ -31,7 +33,8 @@ _S3_REMEDIES = {
     r"error sending|connect|timed? ?out": "the server does not answer; check backup.s3_endpoint",
     r"": "check the server and its room",
 }
-_MOST_TOLD = 300
+_MOST_TOLD, _PATIENCE_S = 300, 1.0
+T = TypeVar("T")
 _KEY_NAMES = "aws_access_key_id", "aws_secret_access_key"
 
 
@@ -59,6 +62,45 @@ def open_target(url: str, config: BackupConfig) -> BackupTarget:
         raise ConfigError("backup.target is empty; set it to a folder or to s3://BUCKET/PREFIX")
     url = url.replace("{host}", socket.gethostname())
     return BucketTarget(url, config) if url.startswith("s3://") else FolderTarget(url)
+
+
+class ImpatientTarget:
+    """A target whose calls are given up when the agent stops, so a silent one delays no stop."""
+
+    def __init__(self, target: BackupTarget, is_stopping: Callable[[], bool]) -> None:
+        self.url, self._target, self._is_stopping = target.url, target, is_stopping
+
+    def _call(self, method: Callable[..., T], *arguments: object) -> T:
+        answer: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                answer.set_result(method(*arguments))
+            except BaseException as error:
+                answer.set_exception(error)
+
+        # Python's exit would wait for the thread of an executor.
+        threading.Thread(target=run, name="kvlane-target", daemon=True).start()
+        while not wait([answer], _PATIENCE_S).done:
+            if self._is_stopping():
+                raise StorageError(f"the target {self.url} is left, as the agent stops; try again")
+        return answer.result()
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the size of each object by name."""
+        return self._call(self._target.list, folder)
+
+    def read(self, folder: str, name: str, into: memoryview) -> int:
+        """Read an object from its start."""
+        return self._call(self._target.read, folder, name, into)
+
+    def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
+        """Create or replace an object."""
+        self._call(self._target.put, folder, name, content)
+
+    def delete(self, folder: str, name: str) -> None:
+        """Remove an object."""
+        self._call(self._target.delete, folder, name)
 
 
 class FolderTarget:

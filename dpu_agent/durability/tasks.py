@@ -78,7 +78,7 @@ class LongTasks:
 
     def __init__(self) -> None:
         self._tasks: dict[str, LongTask] = {}
-        self._is_stopping = False
+        self.is_stopping = False
 
     @property
     def running(self) -> list[LongTask]:
@@ -87,7 +87,7 @@ class LongTasks:
 
     def start(self, group: str, name: str, work: Work, bytes_per_s: int) -> LongTask:
         """Begin a task, or raise ``CapacityError`` if its group has one."""
-        if self._is_stopping:
+        if self.is_stopping:
             raise StoppedTaskError("the agent is stopping; start it again")
         if (former := self._tasks.get(group)) in self.running:
             raise CapacityError(
@@ -99,7 +99,7 @@ class LongTasks:
 
     async def stop(self) -> None:
         """End all tasks, and wait for them."""
-        self._is_stopping = True
+        self.is_stopping = True
         for task in (running := self.running):
             task.stop()
         if running:

@@ -20,7 +20,7 @@ from dpu_agent.durability import upkeep
 from dpu_agent.durability.checkpoint import AgentParts, create
 from dpu_agent.durability.repository import VERIFIED, Repository, made_ms
 from dpu_agent.durability.restore import restore
-from dpu_agent.durability.targets import open_target
+from dpu_agent.durability.targets import ImpatientTarget, open_target
 from dpu_agent.durability.tasks import LongTask, LongTasks, StoppedTaskError, Work
 from dpu_agent.offload.key_files import sync_directory, write_durably
 from dpu_agent.segments.requests import Advance
@@ -75,7 +75,8 @@ class Warden:
     def repository(self, url: str = "") -> Repository:
         """Open a target, by default that of the settings. This may block."""
         config = self.parts.config().backup
-        return Repository(open_target(url or config.target, config), self._writer)
+        target = open_target(url or config.target, config)
+        return Repository(ImpatientTarget(target, lambda: self.tasks.is_stopping), self._writer)
 
     @property
     def log(self) -> SegmentLog:

@@ -1,5 +1,8 @@
 """Backups in a real S3 server."""
 
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from dpu_agent.config import AgentConfig
@@ -37,6 +40,23 @@ def test_a_bucket_keeps_backups_and_its_faults_are_explained(tmp_path):
             server.wait()
             assert "does not answer" in run(agent, "backup create", 2)
             assert (found(agent, numbers), heard(dpu.conversation("a"))) == (numbers[:200], said)
+
+
+def test_a_silent_server_does_not_delay_a_stop(tmp_path):
+    (key_file := tmp_path / "keys").write_text(KEYS)
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(1) as thread:
+        silent.settimeout(60)
+        options = *disks(tmp_path / "files"), f"--set=backup.s3_key_file={key_file}"
+        options += (f"--set=backup.s3_endpoint=http://127.0.0.1:{silent.getsockname()[1]}",)
+        with running(*options, f"--set=backup.target=s3://{BUCKET}") as agent:
+            store(agent, range(5), persistent=False)
+            refusal = thread.submit(run, agent, "backup create", 2)
+            with silent.accept()[0], silent.accept()[0]:  # the schedule's look, and the backup
+                agent.process.terminate()
+                assert agent.process.wait(50) == 0, "a request of the client lasts 60 s"
+            refusal.result()
+    with running(*disks(tmp_path / "files")) as agent:
+        assert found(agent, range(5)) == list(range(5))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
