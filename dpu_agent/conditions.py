@@ -22,7 +22,8 @@ REMEDIES = {
     "parity_degraded": "replace or mount the device, and run `kvlane storage rebuild`",
     "parity_exhausted": "persistent stores, commits and deletions are refused until `kvlane "
     "storage rebuild` has filled a directory",
-    "files_damaged": "check the devices, restore a backup for the blocks, and scrub again",
+    "files_damaged": "check the devices, restore the backup that `kvlane storage scrub` names, "
+    "and scrub again",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",

@@ -63,6 +63,8 @@ class AgentParts:
     loop: asyncio.AbstractEventLoop
     rewriting: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Is held while a block's bytes change, and by a checkpoint while none may."""
+    once_persistent: set[bytes] = field(default_factory=set)
+    """The persistent blocks that a restore has brought to an agent without files."""
 
     @property
     def files(self) -> NvmeTier | None:
@@ -229,6 +231,8 @@ def _spared(parts: AgentParts) -> Iterator[None]:
 
 def _wanted(parts: AgentParts, reader: TierReader, db: sqlite3.Connection | None) -> Entries:
     entries, statement = reader.entries(), "SELECT stored_key FROM nodes"
+    restored = np.array([*parts.once_persistent], keys_in(entries).dtype)
+    entries["flags"][np.isin(keys_in(entries), restored)] = EntryFlags.PERSISTENT
     if parts.config().backup.ordinary_blocks:
         return entries
     rows = (

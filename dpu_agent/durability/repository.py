@@ -21,6 +21,7 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BACKUPS
 
 BACKUPS, PACKS, VERIFIED, DAMAGED, LOCKS = "backups", "packs", "verified", "damaged", "locks"
+SPARED = "spared"
 PACK_NAME = re.compile(r"[0-9a-f]{64}")
 _ID = re.compile(r"[0-9]{8}-[0-9]{6}-[0-9]{3}")
 _LOCK = re.compile(r"(\w+)\.(shared|alone)\.([0-9]{1,12})")
@@ -64,10 +65,10 @@ class Repository:
     def listed(self) -> list[ListedBackup]:
         """Describe all backups by their summaries, and by the marks of damaged packs."""
         verified, head = set(self.ids(VERIFIED)), memoryview(bytearray(HEAD_BYTES))
-        backups, damaged = [], self.target.list(DAMAGED).keys()
+        backups, damaged, spared = [], self.target.list(DAMAGED).keys(), self.spared()
         for each in self.ids():
             if (nbytes := self.target.read(BACKUPS, each, head)) >= 0:
-                backups.append(ListedBackup(id=each))
+                backups.append(ListedBackup(id=each, is_spared=each in spared))
                 try:
                     backups[-1].summary.CopyFrom(parse_summary(head[:nbytes])[0])
                     backups[-1].is_verified = each in verified
@@ -76,6 +77,10 @@ class Repository:
                 except StorageFormatError as error:
                     backups[-1].damage = str(error).partition("; ")[0]
         return backups
+
+    def spared(self) -> list[str]:
+        """Return the backups that may be the last with some lost blocks; no prune takes them."""
+        return sorted({*self.ids(SPARED)}.intersection(self.ids()))
 
     def read(self, backup: str) -> Backup:
         """Return a backup's manifest, or raise ``StorageFormatError``."""

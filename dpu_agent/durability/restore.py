@@ -8,18 +8,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.conversations.blocks import ConversationBlocks
+from dpu_agent.data.blocks import Blocks
 from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array, tenant_settings
 from dpu_agent.durability.kept_tables import restore_tables
 from dpu_agent.durability.manifests import Backup, Entries, keys_in
 from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack, rooms_of
-from dpu_agent.durability.repository import Repository
+from dpu_agent.durability.repository import SPARED, Repository
 from dpu_agent.durability.restored_conversations import RestoredConversations
 from dpu_agent.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import KEY_ID_BYTES
@@ -29,6 +31,7 @@ from dpu_agent.tenant_names import names_of
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, reserve_for
+from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
@@ -43,6 +46,11 @@ Sized = dict[str, list[tuple[bytes, int]]]
 
 class RestoredBlocks(ConversationBlocks):
     """All methods belong to the agent's loop."""
+
+    def __init__(self, blocks: Blocks, lower: LowerTiers | None) -> None:
+        super().__init__(blocks, lower)
+        self._passing: set[asyncio.Future[None]] = set()
+        """The pieces of all packs that take room in the top tier."""
 
     async def put(
         self, entries: Entries, blocks: Sequence[Bytes], owner_of: Callable[[int], int]
@@ -62,15 +70,24 @@ class RestoredBlocks(ConversationBlocks):
             )
             tries = 0 if len(got) else tries + 1
             if len(got):
-                copies = map(self._slots.write, slots.tolist(), [blocks[row] for row in got])
-                is_copied = await asyncio.to_thread(np.fromiter, copies, np.bool_)
-                self.store.abort(slots[~is_copied])
-                checksums = entries["checksum"][got[is_copied]]
-                self.store.publish(slots[is_copied], checksums, time.monotonic_ns())
-                await self.secure(entries[got])
-                self.demote(keys[got])
+                piece = self._pass(entries[got], slots, [blocks[row] for row in got])
+                self._passing.add(passing := asyncio.ensure_future(piece))
+                passing.add_done_callback(self._passing.discard)
+                await passing
+            elif self._passing and len(rows):  # another pack has the room
+                await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
+                tries = 0
             elif has_lower and len(rows):
                 await self._ask_lower(Opcode.STORE, keys[rows[:1]], int(lengths[rows[0]]))
+
+    async def _pass(self, entries: Entries, slots: SlotArray, blocks: Sequence[Bytes]) -> None:
+        """Fill reserved slots, and move their blocks down."""
+        copies = map(self._slots.write, slots.tolist(), blocks)
+        is_copied = await asyncio.to_thread(np.fromiter, copies, np.bool_)
+        self.store.abort(slots[~is_copied])
+        self.store.publish(slots[is_copied], entries["checksum"][is_copied], time.monotonic_ns())
+        await self.secure(entries)
+        self.demote(key_array(entries))
 
     async def secure(self, entries: Entries) -> None:
         """Copy present blocks to the lowest tier, as persistent ones if they were that."""
@@ -106,9 +123,11 @@ def restore(
     lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
     is_present = blocks.is_readable(key_array(chosen))
-    with _protected(parts, held):
+    with _protected(parts, held), parts.files.sparing() if parts.files else nullcontext():
         parts.on_loop(blocks.secure(chosen[is_present]))
         damaged = _copy(parts, repository, backup, chosen[~is_present], blocks, advance)
+    if parts.files is None:
+        parts.once_persistent.update(keys_in(chosen[_are_persistent(chosen)]).tolist())
     for record in chats.records:
         parts.on_loop(chats.add(record))
         advance(0, 0)
@@ -126,6 +145,9 @@ def restore(
             f"{lost} persistent or held blocks have found no room, and all else is restored; see "
             f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
         )
+    if not tenant:
+        with suppress(StorageError):  # the target may be read-only
+            repository.target.delete(SPARED, name)
     there = int(np.count_nonzero(blocks.is_readable(key_array(entries))))
     figures = {"present_blocks": int(is_present.sum()), "skipped_blocks": len(entries) - there}
     figures |= {"blocks": max(there - figures["present_blocks"], 0), **chats.counts}
@@ -174,7 +196,11 @@ def _fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Ma
     if files is not None:
         lengths = both["stored_length" if files.compresses else "length"]
         limits.append((rooms_of(lengths), files.usable_bytes()))
-    for rooms, most in limits:
+    # A burst may have filled the spare room of the backup's agent. Using that room here could
+    # evict, so it is left alone if the agent has persistent blocks of its own.
+    spares = [0, 0 if files is None or len(own) else files.spare_bytes()]
+    for (rooms, usable), spare in zip(limits, spares, strict=False):
+        most = usable + spare
         if (nbytes := int(rooms[:needed].sum())) > most:
             raise CapacityError(
                 f"the persistent and held blocks need {nbytes} bytes, and the agent has room for "
@@ -276,6 +302,7 @@ def _notes(
     if contents.has_policy != bool(config.security.policy_file):
         yield "Only one of both agents has security.policy_file, so hosts will miss the blocks."
     own = tenant_settings(config)
-    names = [name for name in sorted(contents.tenants) if not tenant or tenant in names_of(name)]
-    for name in [name for name in names if own.get(name) != contents.tenants[name]][:_MOST_TOLD]:
-        yield f"Tenant {name!r} had other settings: {contents.tenants[name]}."
+    names = [n for n in sorted({*contents.tenants, *own}) if not tenant or tenant in names_of(n)]
+    former = {name: contents.tenants.get(name, "{}") for name in names}
+    for name in [name for name in names if own.get(name, "{}") != former[name]][:_MOST_TOLD]:
+        yield f"Tenant {name!r} had other settings: {former[name]}."

@@ -25,6 +25,7 @@ from dpu_agent.durability.repository import (
     DAMAGED,
     PACK_NAME,
     PACKS,
+    SPARED,
     VERIFIED,
     Repository,
 )
@@ -86,7 +87,9 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     target = repository.target
     with repository.locked("alone") as renew:
         ids = repository.ids()
-        spared = _last_of_logs(repository).intersection(old := ids[:-keep] if keep else [])
+        reasons = dict.fromkeys(_last_of_logs(repository), "of other directories")
+        reasons |= dict.fromkeys(repository.spared(), "from before a loss, until it is restored")
+        spared = reasons.keys() & (old := ids[:-keep] if keep else [])
         gone = {*old} - spared | {*([repository.chosen(remove)] if remove else ())}
         kept = [each for each in ids if each not in gone]
         before = sum(target.list(PACKS).values())
@@ -109,7 +112,7 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
                 _sweep(repository, kept, _used_entries(repository, kept), renew)
         freed = max(before - sum(target.list(PACKS).values()), 0)
     notes = [
-        f"Backup {each} stays as the last one of other directories; `--remove {each}` removes it."
+        f"Backup {each} stays as the last one {reasons[each]}; `--remove {each}` removes it."
         for each in sorted(spared - gone)
     ]
     figures = {"removed": len(gone), "kept": len(kept), "freed_bytes": freed}
@@ -139,8 +142,9 @@ def _sweep(
     """Remove unused packs, their marks and drafts. Objects of other names are not ours."""
     target = repository.target
     renew(True)
-    for each in set(repository.ids(VERIFIED)) - set(ids):
-        target.delete(VERIFIED, each)
+    for folder in (VERIFIED, SPARED):
+        for each in set(repository.ids(folder)) - set(ids):
+            target.delete(folder, each)
     for folder in (PACKS, DAMAGED, BACKUPS, TABLES):
         for name in target.list(folder):
             is_unused = (

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from dpu_agent.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
-from dpu_agent.conversations.catalogue import remove_copy
 from dpu_agent.conversations.keeper import now_ms
-from dpu_agent.durability import upkeep
+from dpu_agent.durability import file_tasks, upkeep
 from dpu_agent.durability.checkpoint import AgentParts, create
-from dpu_agent.durability.repository import VERIFIED, Repository, made_ms
+from dpu_agent.durability.file_tasks import UNRESTORED
+from dpu_agent.durability.repository import SPARED, VERIFIED, Repository, made_ms
 from dpu_agent.durability.restore import restore
 from dpu_agent.durability.targets import ImpatientTarget, open_target
 from dpu_agent.durability.tasks import LongTask, LongTasks, StoppedTaskError, Work
@@ -26,16 +26,12 @@ from dpu_agent.offload.key_files import sync_directory, write_durably
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import MANIFEST_FILE
-from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.nvme import readable_directories
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError
 
-_UNRESTORED = "unrestored"
-"""This file marks new directories until a restore has ended, so that a kill makes it go on."""
-_COPIED_FILES = ("needed-keys.json", "members.json")
-_LOOK_EVERY_S = 60
+_LOOK_EVERY_S, _MOST_TOLD = 60, 8
 _log = logging.getLogger(__name__)
 
 
@@ -49,14 +45,7 @@ def mark_if_new(config: AgentConfig) -> None:
     with suppress(OSError):  # opening the log tells of an unusable directory
         if config.backup.restore_from and not any((p / MANIFEST_FILE).exists() for p in paths):
             for path in paths:
-                write_durably(path / _UNRESTORED, "")
-
-
-def _losses(log: SegmentLog) -> list[str]:
-    if log.stripes is None:
-        return []
-    paths, lost = log.stripes.directories.paths, log.stripes.directories.lost
-    return [f"{paths[at]} {cause}; {REMEDIES['parity_degraded']}." for at, cause in lost.items()]
+                write_durably(path / UNRESTORED, "")
 
 
 class Warden:
@@ -68,6 +57,9 @@ class Warden:
         self._flaws: dict[str, str] = {}
         """The conditions that a scrub or a recovery has left, each with its cause."""
         self._backups = self._newest_ms = self._verified_ms = 0
+        self._spared_losses = self._scrubbed_losses = 0
+        """The log's count of losses when a backup was last spared, and at the last scrub."""
+        self._spared: list[str] = []
         config = parts.config()
         own = f"{socket.gethostname()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
@@ -89,15 +81,25 @@ class Warden:
         """Begin a task."""
         name, config = request.task, self.parts.config().backup
         if name in ("scrub", "rebuild"):
-            work: Work = partial(self._scrub if name == "scrub" else self._rebuild, self.log)
+            work: Work = partial(self._scrub if name == "scrub" else file_tasks.rebuild, self.log)
             return self.tasks.start(name, name, work, request.bytes_per_s)
         if request.tenant:
             require_name(request.tenant, "the tenant")
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
+
+        def create_one(at: Repository, told: Advance) -> TaskOutcome:
+            self._spare_backup()
+            return create(self.parts, at, told)
+
+        def prune(at: Repository, told: Advance) -> TaskOutcome:
+            if keep:  # a full target may take no mark, and must let one backup be removed
+                self._spare_backup()
+            return upkeep.prune(at, keep, backup, told)
+
         works: dict[str, Callable[[Repository, Advance], TaskOutcome]] = {
-            "create": partial(create, self.parts),
+            "create": create_one,
             "verify": lambda at, told: upkeep.verify(at, backup, request.is_quick, told),
-            "prune": lambda at, told: upkeep.prune(at, keep, backup, told),
+            "prune": prune,
             "restore": lambda at, told: restore(
                 self.parts, at, request.backup, request.tenant, told
             ),
@@ -131,21 +133,23 @@ class Warden:
         self._note(name, None)
         if name == "restore":
             self._flaws["restore_incomplete"] = ""
-        self._look()
+        self._look(outcome.backup * (name == "create"))
         return outcome
 
     def _note(self, name: str, error: KvlaneError | None) -> None:
         others = {key: cause for key, cause in self._failures.items() if key != name}
         self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
 
-    def _look(self) -> None:
-        """Read the times of the newest backup, and of the newest verified one."""
+    def _look(self, made: str = "") -> None:
+        """Read the times of the newest backup and of the newest verified one, and the spared."""
         try:
             if self.parts.config().backup.target:
                 ids = (repository := self.repository()).ids()
                 verified = set(ids).intersection(repository.ids(VERIFIED))
                 self._backups, self._newest_ms = len(ids), max(map(made_ms, ids), default=0)
                 self._verified_ms = max(map(made_ms, verified), default=0)
+                self._spare_backup(made)
+                self._spared = repository.spared()
             self._note("look", None)
         except KvlaneError as error:
             self._note("look", error)
@@ -154,6 +158,8 @@ class Warden:
         """Return the present conditions."""
         causes = list(self._failures.values()) * bool(self.parts.config().backup.target)
         own = {name: cause for name, cause in self._flaws.copy().items() if cause}
+        if self._losses() > self._scrubbed_losses:
+            own["files_damaged"] = "blocks are lost to damage that no scrub has seen yet"
         return own | ({"backup_failed": causes[0]} if causes else {})
 
     def figures(self) -> dict[str, int]:
@@ -162,47 +168,35 @@ class Warden:
         ages = {name: max(now_ms() - made, 0) // 1000 for name, made in times.items() if made}
         return {"backups": self._backups, **ages} if self.parts.config().backup.target else {}
 
-    # The files
+    # Losses
+
+    def _losses(self) -> int:
+        return self.parts.files.log.losses if self.parts.files else 0
+
+    def _spare_backup(self, made: str = "") -> None:
+        """Spare the newest backup after a loss, because the next ones lack the lost blocks.
+
+        ``made`` is a backup that has only just ended, and may lack them too.
+        """
+        if self._spared_losses < (losses := self._losses()) and self.parts.config().backup.target:
+            repository = self.repository()
+            for newest in [each for each in repository.ids() if each != made][-1:]:
+                repository.target.put(SPARED, newest, b"")
+            self._spared_losses = losses
 
     def _scrub(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
-        async def give_up(keys: list[bytes]) -> None:
-            """The tiers drop a block that they fail to promote, and a restore then adds it."""
-            async for _, slots in (blocks := self.parts.keeper.blocks).pinned_pieces(
-                key_rows(keys)
-            ):
-                blocks.unpin(slots)
-
-        counts = log.scrub(advance, lambda keys: self.parts.on_loop(give_up(keys)))
-        catalogue = self.parts.keeper.ledger.catalogue
-        counts["repaired_catalogues"] = self.parts.in_ledger(catalogue.scrub)
-        damage = counts["damaged_blocks"], counts["damaged_pages"]
+        outcome = file_tasks.scrub(self.parts, log, advance)
+        damage = outcome.figures["damaged_blocks"], outcome.figures["damaged_pages"]
         cause = "{} blocks and {} other pages are beyond repair".format(*damage) * any(damage)
-        self._flaws["files_damaged"] = cause
-        notes = [f"{cause}; {REMEDIES['files_damaged']}."] * bool(cause)
-        notes += _losses(log)
-        return TaskOutcome(figures=counts, notes=notes, is_flawed=bool(notes))
-
-    def _rebuild(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
-        if (stripes := log.stripes) is None:
-            raise ConfigError("this agent's files have no parity; see nvme.parity")
-
-        def copy_lists(path: Path) -> None:
-            for name in _COPIED_FILES:
-                if (source := stripes.sound_paths()[0] / name).exists():
-                    write_durably(path / name, source.read_text())
-
-        def prepare(path: Path) -> None:
-            remove_copy(path)
-            (path / _UNRESTORED).unlink(missing_ok=True)
-            copy_lists(path)
-            sync_directory(path)
-
-        filled, unreadable = stripes.rebuild(prepare, advance)
-        log.revive()
-        notes = _losses(log)
-        notes += [f"{unreadable} stripes were unreadable; run a scrub."] * bool(unreadable)
-        figures = {"rebuilt_directories": len(filled), "unreadable_stripes": unreadable}
-        return TaskOutcome(figures=figures, notes=notes, is_flawed=bool(notes))
+        self._flaws["files_damaged"], self._scrubbed_losses = cause, log.losses
+        outcome.is_flawed |= bool(cause)
+        outcome.notes.extend([f"{cause}; {REMEDIES['files_damaged']}."] * bool(cause))
+        self._look()
+        outcome.notes.extend(
+            f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
+            for each in self._spared[-_MOST_TOLD:]
+        )
+        return outcome
 
     # By itself
 
@@ -212,7 +206,7 @@ class Warden:
         paths = (
             files.log.stripes.sound_paths() if files and files.log.stripes else _directories(config)
         )
-        marks = [mark for path in paths if (mark := path / _UNRESTORED).exists()]
+        marks = [mark for path in paths if (mark := path / UNRESTORED).exists()]
         if (url := config.backup.restore_from) and (marks or files is None):
             try:
                 await self._restore_newest(url)

@@ -59,7 +59,8 @@ class Compactor:
         return Compacted(moved, freed + self._free_empty())
 
     def _victims(self) -> list[Segment]:
-        """Choose mostly dead segments, or the emptiest ones of a directory that lacks room."""
+        """Choose mostly dead segments, or the emptiest ones of a directory that lacks room; then
+        the condemned ones."""
         with self._log.lock:
             log, config = self._log, self._log.config
             settled = [segment for segment in log.healthy_segments() if segment.is_settled]
@@ -70,7 +71,7 @@ class Compactor:
                 if directory.number not in helped and log.is_short(directory):
                     own = [segment for segment in settled if segment.directory == directory.number]
                     chosen += emptiest(log.table, own, config.compact_at_most)
-            return chosen
+            return chosen + [each for each in settled if each.is_condemned and each not in chosen]
 
     def _shares(self, segments: Sequence[Segment]) -> dict[Segment, float]:
         """Return the fraction that must be kept of each segment that may be mostly dead."""

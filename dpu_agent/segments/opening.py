@@ -186,6 +186,8 @@ def _add_to_table(log: LogState, found: _FoundFile) -> None:
     segment.takes_more = not found.unreadable
     load(segment, contents)
     log.table.add(segment)
+    if contents.damaged:
+        log.losses.add((segment.incarnation, 0))
     if contents.damaged or contents.torn:
         _log.warning(
             "%s: %d batches were torn and are dropped, %d pages are damaged%s",

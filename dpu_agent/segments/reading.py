@@ -84,6 +84,8 @@ class Reader:
                 self._log.counters.io_errors += not all(good)
             else:
                 self._log.counters.checksum_failures += good.count(False)
+                bad = (each for each, is_right in zip(job, good, strict=True) if not is_right)
+                self._log.losses.update((each.segment.incarnation, each.offset) for each in bad)
             for each, is_right in zip(job, good, strict=True):
                 each.segment.holders -= 1
                 each.ticket.finish(each.index, ItemStatus.OK if is_right else fault, 0, each.length)

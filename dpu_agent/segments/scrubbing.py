@@ -18,7 +18,7 @@ from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import StripedFile, repaired
 
 TellDamaged = Callable[[list[bytes]], None]
-"""Is told the keys of live records that cannot be repaired."""
+"""Is told the keys of live records that parity cannot repair, and may append them anew."""
 
 
 def scanned(reader: PageReader, file: SegmentFile, superblock: Superblock) -> Contents:
@@ -60,7 +60,8 @@ def mend_batch(file: SegmentFile, batch: layout.Batch) -> list[int]:
 
 def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
     """Check the synced part of each segment, and count bytes and lasting damage. This blocks."""
-    counts = Counter(checked_bytes=0, damaged_blocks=0, damaged_pages=0, repaired_pages=0)
+    counts = Counter(checked_bytes=0, damaged_blocks=0, damaged_pages=0)
+    counts.update(repaired_pages=0, renewed_blocks=0)
     with log.lock:
         ends = {each: each.commit.synced_through for each in log.table.in_use.values()}
     total = sum(end - FIRST_BATCH for end in ends.values())
@@ -98,6 +99,13 @@ def _scrub_segment(
             live = [each for each in damaged if log.table.life(location(each)) is Life.LIVE]
             log.counters.checksum_failures += len(live)
         if live:
-            tell([batch.entries["key"][each - batch.first_ordinal].tobytes() for each in live])
-        count("damaged_blocks", len(live))
+            keys = [batch.entries["key"][each - batch.first_ordinal].tobytes() for each in live]
+            tell(keys)
+            with log.lock:
+                places = zip(keys, map(location, live), strict=True)
+                renewed = sum(log.index.get(key, old) != old for key, old in places)
+            count("renewed_blocks", renewed)
+            count("damaged_blocks", len(live) - renewed)
         count("checked_bytes", batch.nbytes)
+    # The table may still have the entries of a damaged header, and moving them keeps them.
+    segment.is_condemned |= bool(contents.damaged)

@@ -120,14 +120,24 @@ class SegmentLog:
         """Check all records, headers and parity, and mend them as far as parity can. It blocks."""
         try:
             if self.stripes is None:
-                return scrub(self._log, advance, tell)
-            before = self.stripes.directories.repaired_pages
-            self.stripes.check_files()
-            counts = scrub(self._log, advance, tell)
-            counts["repaired_pages"] = self.stripes.directories.repaired_pages - before
-            return counts
+                counts = scrub(self._log, advance, tell)
+            else:
+                before = self.stripes.directories.repaired_pages
+                self.stripes.check_files()
+                counts = scrub(self._log, advance, tell)
+                counts["repaired_pages"] = self.stripes.directories.repaired_pages - before
         except OSError as error:
             raise StorageError(f"scrubbing has failed ({error}); check the devices") from error
+        with self._log.lock:
+            for appender in (*self._for_callers, *self._for_compaction):
+                if appender.segment is not None and appender.segment.is_condemned:
+                    appender.seal()
+        return counts
+
+    @property
+    def losses(self) -> int:
+        """A number that grows whenever the opening or a read finds new damage beyond repair."""
+        return len(self._log.losses)
 
     def append(self, records: Sequence[Record], *, durable: bool) -> int:
         """Start to append records, and return a ticket. A record replaces any other of its key. The

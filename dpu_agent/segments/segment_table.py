@@ -110,6 +110,8 @@ class Segment:
     """Entries whose write has not ended."""
     takes_more: bool = True
     """False where the device could not read all of it when the log was opened."""
+    is_condemned: bool = False
+    """Whether a scrub has found a header beyond repair, so that compaction must empty it."""
     sealing: bool = False
     """Whether a superblock with the segment's end is being written."""
     holders: int = 0

@@ -84,6 +84,9 @@ class LogState:
     moved: list[tuple[int, int]] = field(default_factory=list)
     counters: Counters = field(default_factory=Counters)
     next_sequence: int = 1
+    losses: set[tuple[int, int]] = field(default_factory=set)
+    """Incarnation and offset of each record that a read has found beyond repair. The offset 0
+    stands for the entries that a segment lacked when the log was opened."""
 
     @property
     def index(self) -> dict[bytes, int]:

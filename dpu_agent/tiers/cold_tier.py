@@ -98,6 +98,8 @@ class ColdTier(LowerTier):
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
+        self.spares_promised = False
+        """Whether persistent blocks, too, evict persistent ones only when the medium refuses."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -188,7 +190,7 @@ class ColdTier(LowerTier):
             rooms[row] = max(rooms[row], copy.length)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            self._evict(nbytes, spares=not persistent)
+            self._evict(nbytes, spares=self.spares_promised or not persistent)
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, rooms, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)

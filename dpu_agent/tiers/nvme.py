@@ -7,8 +7,8 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.conditions import DiskHealth
+from dpu_agent.segments.appender import RESERVED_SEGMENTS
 from dpu_agent.segments.config import (
     MIN_SEGMENTS,
     SegmentLogConfig,
@@ -293,6 +294,21 @@ class NvmeTier:
         config, capacity_bytes = self.log.config, self.usage().capacity_bytes
         spare = config.spare_of(capacity_bytes // config.segment_bytes // len(config.directories))
         return max(capacity_bytes - spare * len(config.directories) * config.segment_bytes, 0)
+
+    def spare_bytes(self) -> int:
+        """Return the bytes beyond those that fit while ``sparing``. Thread-safe."""
+        config = self.log.config
+        reserved_bytes = RESERVED_SEGMENTS * len(config.directories) * config.segment_bytes
+        return max(self.usage().capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
+
+    @contextmanager
+    def sparing(self) -> Iterator[None]:
+        """Evict no persistent block ahead of need meanwhile. One thread may call."""
+        self._tier.spares_promised = True
+        try:
+            yield
+        finally:
+            self._tier.spares_promised = False
 
     def health(self) -> DiskHealth:
         """Return the state of the disks. One thread may call."""

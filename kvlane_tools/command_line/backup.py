@@ -64,13 +64,15 @@ def list_all(target: str, tls_directory: str, as_json: bool, path: Path | None) 
     rows = [[*(name.removesuffix("_bytes") for name in _COLUMNS), "state"]]
     for each in facts:
         state = each["damage"] or ("verified" if each["is_verified"] else "unverified")
+        state += ", spared after a loss" * each["is_spared"]
         rows.append([*(tasks.figure_text(name, each[name]) for name in _COLUMNS), state])
     click.echo(tasks.grid(rows) if facts else "no backups")
 
 
 def _facts_of(each: ListedBackup) -> dict[str, Any]:
     summary = {name: getattr(each.summary, name) for name in _SUMMARY}
-    return {"id": each.id, **summary, "is_verified": each.is_verified, "damage": each.damage}
+    states = {name: getattr(each, name) for name in ("is_verified", "is_spared", "damage")}
+    return {"id": each.id, **summary, **states}
 
 
 @backup.command()

@@ -86,7 +86,7 @@ def test_a_new_agent_of_another_layout_recovers_at_its_start(saved, tmp_path, la
 
 
 def test_one_tenant_is_restored_and_later_deletions_are_undone(copy, saved, tmp_path):
-    options = *disks(tmp_path / "files"), target_in(copy)
+    options = *disks(tmp_path / "files"), target_in(copy), "--set=tenants.team-a={weight: 2}"
     with running(*options) as agent, host(agent, ENGINE) as dpu:
         own = say(dpu.conversation("b"), 7, 20)
         done = run(agent, "backup restore --tenant team-b")
@@ -95,7 +95,7 @@ def test_one_tenant_is_restored_and_later_deletions_are_undone(copy, saved, tmp_
         notes = " ".join(done["notes"])
         assert all(each in notes for each in ("deleted after", "1 conversations", '"weight": 3'))
         assert "nothing of tenant" in run(agent, "backup restore --tenant team-c", 2)
-        run(agent, "backup restore")
+        assert "'team-a' had other settings: {}" in " ".join(run(agent, "backup restore")["notes"])
         delete(agent, ALL[:5])
         assert (run(agent, "backup restore")["blocks"], found(agent, ALL)) == (5, ALL)
         dpu.conversation("a").drop()
@@ -116,6 +116,35 @@ def test_an_agent_that_is_too_small_is_refused_with_nothing_changed(copy):
     with running(target_in(copy), memory="4MiB") as agent:
         assert "has room for 4194304" in run(agent, "backup restore", 2)
         assert stats(agent).store.blocks == figure(agent, "kept") == 0
+
+
+@pytest.mark.parametrize(("count", "parity"), [(1, 0), (3, 1)])
+def test_the_backup_of_files_that_a_burst_has_overfilled_fits_the_same_settings(
+    tmp_path, count, parity
+):
+    def options(name, capacity):
+        sizes = disks(tmp_path / name, count, parity, f"{capacity // (count - parity)}MiB")
+        return *sizes, "--nvme-segment=1MiB", target_in(tmp_path / "target")
+
+    numbers = list(range(880 if parity else 920))  # more than the files hold without evicting
+    with running(*options("large", 64)) as agent:
+        store(agent, numbers)
+        run(agent, "backup create")
+    with running(*options("small", 32), memory="1MiB") as agent:
+        store(agent, [5000])
+        assert "has room for" in run(agent, "backup restore", 2)
+        delete(agent, [5000])
+        run(agent, "backup restore")
+    with running(*options("small", 32)) as agent:
+        assert found(agent, numbers) == numbers
+
+
+def test_an_agent_without_files_backs_restored_persistent_blocks_up_as_such(copy):
+    options = target_in(copy), target_in(copy, "restore_from"), "--set=backup.ordinary_blocks=false"
+    for _ in range(2):
+        with running(*options, memory="32MiB") as agent:
+            assert found(agent, ALL) == ALL
+            assert run(agent, "backup create")["persistent_blocks"] == len(ALL)
 
 
 def test_a_backup_sends_only_what_the_target_lacks(tmp_path):

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from host_driver import KeyStatus, errors
-from tests.support.backups import blocks_of, delete, disks, found, run, running, store, target_in
+from tests.support.backups import delete, disks, found, run, running, store
 from tests.support.chats import heard, host, say, stats
 from tests.support.waiting import wait_until
 
@@ -60,23 +60,6 @@ def test_a_directory_that_is_removed_under_a_running_agent_is_replaced(tmp_path)
         for number in range(3):
             shutil.rmtree(folder / f"disk-{number}")
         assert states(agent) == ["failed", "failed", "failed", "sound"]
-
-
-def test_blocks_beyond_repair_are_reported_and_come_back_by_a_restore(tmp_path):
-    options = *disks(tmp_path / "files"), target_in(tmp_path / "target")
-    with running(*options) as agent:
-        store(agent, range(20))
-        run(agent, "backup create")
-        store(agent, [99])  # its batch tells recovery that the others were synced
-    for path in tmp_path.glob("files/*/segment-*"):
-        path.write_bytes(path.read_bytes().replace(blocks_of([1]).tobytes()[:8], b"????????"))
-    with running(*options) as agent:
-        assert run(agent, "storage scrub", 1)["damaged_blocks"] == 1
-        wait_until(lambda: "files_damaged" in stats(agent).conditions)
-        assert run(agent, "backup restore")["blocks"] == 1
-        run(agent, "storage scrub")
-        wait_until(lambda: "files_damaged" not in stats(agent).conditions)
-        assert found(agent, range(20)) == list(range(20))
 
 
 def test_a_damaged_copy_of_the_catalogue_is_outvoted(tmp_path):

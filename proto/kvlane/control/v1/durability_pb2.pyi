@@ -46,16 +46,18 @@ class ListBackupsResponse(_message.Message):
     def __init__(self, backups: _Optional[_Iterable[_Union[ListedBackup, _Mapping]]] = ...) -> None: ...
 
 class ListedBackup(_message.Message):
-    __slots__ = ("id", "summary", "is_verified", "damage")
+    __slots__ = ("id", "summary", "is_verified", "damage", "is_spared")
     ID_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     IS_VERIFIED_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    IS_SPARED_FIELD_NUMBER: _ClassVar[int]
     id: str
     summary: _backups_pb2.BackupSummary
     is_verified: bool
     damage: str
-    def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ...) -> None: ...
+    is_spared: bool
+    def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ..., is_spared: bool = ...) -> None: ...
 
 class RunTaskRequest(_message.Message):
     __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant")
