@@ -7,7 +7,7 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from dpu_agent import descriptors
@@ -26,6 +26,7 @@ REMEDIES = {
     "and scrub again",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
+    "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "certificate_expires": "renew it, because no new host or member connects after its end",
     "certificate_refused": "the former certificate stays in use until the files work",
@@ -127,6 +128,16 @@ class Conditions:
                 self.take(await asyncio.to_thread(self._read))
             except (MemoryError, RuntimeError) as error:  # Linux has refused memory or a thread
                 _log.warning("the machine's state cannot be read (%r); free memory", error)
+
+    async def watch_switch(
+        self, switch: object, read: Callable[[], Awaitable[Mapping[str, int]]]
+    ) -> None:
+        """Read the NICs' counters until their switch is gone; they never attach again."""
+        while switch:
+            await asyncio.sleep(_LOOK_EVERY_S)
+            if (await read()).get("link_down_events_phy"):
+                self.sources.append(lambda: {"switch_gone": f"the switch at {switch} has ended"})
+                return
 
     def _read(self) -> Vitals:
         rest = memory_left_bytes(), descriptors.left(), self._disks()

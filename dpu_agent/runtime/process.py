@@ -278,7 +278,7 @@ async def _serve(
         fairness=opened.fairness,
     )
     agent.watch_entries(config)
-    upkeep = _begin_upkeep(agent, opened.learnt)
+    upkeep = _begin_upkeep(config, agent, opened.learnt)
     undo = AsyncExitStack()
     after_stop = undo.enter_context(ExitStack())
     undo.push_async_callback(agent.stop)
@@ -314,7 +314,9 @@ async def _serve(
     return 1 if agent.worker_death.done() else 0
 
 
-def _begin_upkeep(agent: Agent, learnt: PolicyMemory) -> list[asyncio.Task[None]]:
+def _begin_upkeep(
+    config: AgentConfig, agent: Agent, learnt: PolicyMemory
+) -> list[asyncio.Task[None]]:
     works = (
         _save_now_and_then(learnt),
         descriptors.watch(),
@@ -323,6 +325,7 @@ def _begin_upkeep(agent: Agent, learnt: PolicyMemory) -> list[asyncio.Task[None]
         follow_policy(agent.guard, agent.apply_policy),
         follow_certificate(agent.guard),
         follow_rejections(agent.guard, agent.nic_counters),
+        agent.conditions.watch_switch(config.device.options.get("switch"), agent.nic_counters),
     )
     return list(map(asyncio.create_task, works))
 

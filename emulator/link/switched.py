@@ -146,7 +146,8 @@ class SwitchedLink(LinkWrapper):
         """Return those of the port too, for each priority that it has used."""
         used = np.flatnonzero(self._state.any(axis=0)).tolist()
         rows = zip(NIC_COUNTERS, self._state.tolist(), strict=True)
-        return super().counters() | {n.format(at): row[at] for n, row in rows for at in used}
+        own = {name.format(at): row[at] for name, row in rows for at in used}
+        return super().counters() | own | {"link_down_events_phy": int(not self._is_up)}
 
     def close(self) -> None:
         """Leave the switch. A forked child leaves its parent attached."""

@@ -4,15 +4,20 @@ import json
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
 
 import host_driver
+from emulator.fabric.live_switch import LiveSwitch, LiveSwitchSettings
+from tests.support.agent_process import AgentProcess
+from tests.support.chats import stats
 from tests.support.programs import environment
 from tests.support.requirements import lacking
 from tests.support.secured_agent import SecuredAgent
 from tests.support.verbs_checks import require_headers
+from tests.support.waiting import wait_until
 
 CLIENTS = 8
 KEYS = [bytes([n]) * 32 for n in range(8)]
@@ -71,6 +76,14 @@ def test_encrypted_packets_with_dcqcn_pass_in_their_priority(tmp_path, kvlane_sw
         assert dpu.store(KEYS, blocks := BLOCKS[:, :8000].copy()).ok.all()
         assert dpu.retrieve(KEYS, into := np.zeros_like(blocks)).ok.all()
         assert ((into == blocks).all(), dpu.counters()["tx_prio3_packets"] > 16) == (True, True)
+
+
+def test_an_agent_whose_switch_has_ended_shows_a_condition():
+    with ExitStack() as undo:
+        with closing(LiveSwitch(LiveSwitchSettings())) as switch:
+            agent = undo.enter_context(AgentProcess(f"--switch={switch.address}"))
+            assert "switch_gone" not in stats(agent).conditions
+        wait_until(lambda: "switch_gone" in stats(agent).conditions)
 
 
 def test_a_private_agent_and_its_host_attach_to_the_command():
