@@ -74,7 +74,9 @@ class SwitchSettings:
     def validate(self) -> None:
         """Raise ``ConfigError`` if the thresholds of ECN are out of order."""
         if self.ecn_min_bytes > self.ecn_max_bytes:
-            raise ConfigError("ecn_min_bytes: it lies above ecn_max_bytes; raise that too")
+            raise ConfigError(
+                "ecn_min_bytes: it lies above ecn_max_bytes; lower the one, or raise the other"
+            )
 
     @property
     def lossless(self) -> set[int]:

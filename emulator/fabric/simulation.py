@@ -60,7 +60,8 @@ class SimulatedNicSettings:
     )
     ack_timeout_code: int = setting(
         _USUAL.ack_timeout_code,
-        "A lost last packet is sent again after 4.096 us times 2 to this power.",
+        "A lost last packet is sent again after 4.096 us times 2 to this power. The second try "
+        "waits twice as long, and later ones four times.",
         minimum=1,
         maximum=31,
     )

@@ -79,8 +79,9 @@ def simulate(
     if link and not pcap:
         raise click.UsageError("--link needs --pcap")
     scenario, captured = read_scenario(name, _changes(settings), trace), []
-    for path in filter(None, (report, pcap)):
-        check_can_write(path)
+    for path, other in ((report, pcap), (pcap, report)):
+        if path:
+            check_can_write(path, other, trace, Path(name) if Path(name).is_file() else None)
     if pcap:
         network, host = scenario.network, scenario.flows.rows[0]["host"]
         ends = link.split(",") if link else network.name(host).split(">")

@@ -326,7 +326,7 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     work too, and - is standard input. Without TRACE, 1,000 synthetic chat requests are used.
     """
     if report is not None:
-        check_can_write(report)
+        check_can_write(report, trace)
     settings = ReplayOptions(block_bytes, concurrency, speed)
     secured: dict[str, Any] = {name: nic.pop(name) or "" for name in ("tls_directory", "data_path")}
     driver = replace(driver_config(**nic), **secured)

@@ -126,7 +126,7 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
     promoted when a request needs them.
     """
     if report is not None:
-        check_can_write(report)
+        check_can_write(report, trace)
     virtual_tiers(tiers, policies, 1)  # check the options before reading a long trace
     profile = load_profile(profile_name)
     given_bytes = None if block_bytes is None else _parse_size("--block-bytes", block_bytes)

@@ -8,13 +8,14 @@ from typing import NamedTuple
 import numpy as np
 
 from emulator.fabric.simulation import OFF
-from emulator.fabric.state import PS_PER_MS, PS_PER_S
+from emulator.fabric.state import PS_PER_MS
 from kvlane.report.units import ms_text
-from kvlane.verbs.enums import WcStatus
+from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane_tools.fabric.playing import FabricRun
+from kvlane_tools.fabric.scenario import DSCPS_OF_A_PRIORITY
+from kvlane_tools.fabric.victims import victims
 
-_VICTIM_SLOWDOWN, _VICTIM_PAUSED = 1.5, 0.2
-_DSCPS_OF_A_PRIORITY, _TIMEOUT_UNIT_MS = 8, 0.004096
+_TIMEOUT_UNIT_MS = 0.004096
 
 
 class FabricFinding(NamedTuple):
@@ -34,10 +35,10 @@ def findings(run: FabricRun) -> list[FabricFinding]:
 def _lossy_priority(run: FabricRun) -> Iterator[str]:
     lossless = sorted(run.network.settings.lossless)
     for dscp in np.unique(run.flows.dscp).tolist():
-        priority = dscp // _DSCPS_OF_A_PRIORITY
-        drops = int(run.network.queues.refused_frames[:, priority].sum())
+        priority = dscp // DSCPS_OF_A_PRIORITY
+        drops = int(run.network.queues.refused_frames[run.network.host_count :, priority].sum())
         if priority not in lossless and (lossless or drops):
-            first = _DSCPS_OF_A_PRIORITY * lossless[0] if lossless else 0
+            first = DSCPS_OF_A_PRIORITY * lossless[0] if lossless else 0
             other = f", or send with a DSCP from {first} to {first + 7}" * bool(lossless)
             yield (
                 f"Traffic with DSCP {dscp} is in priority {priority}, which has no PFC (lost "
@@ -52,12 +53,15 @@ def _headroom(run: FabricRun) -> Iterator[str]:
     is_short[: network.host_count] = False
     if lossless and is_short.any():
         port = int(np.lexsort((network.needed_headroom, drops, is_short))[-1])
-        lost = int(drops[is_short].sum())
+        lost, most = int(drops[is_short].sum()), network.needed_headroom.max()
+        ports = np.bincount(network.ports.switch[network.host_count :]).max()
+        more_bytes = (most - network.settings.headroom_bytes) * ports * len(lossless)
         yield (
             f"Port {network.name(port)} has {network.ports.headroom_bytes[port]:,} bytes of "
             f"headroom, and its link needs {network.needed_headroom[port]:,} (frames lost despite "
-            f"PFC: {lost:,}); set switch.headroom_bytes to {network.needed_headroom.max()}, the "
-            f"most that any link needs, or to 0 for each link's own need."
+            f"PFC: {lost:,}); set switch.headroom_bytes to {most}, the most that a link needs, or "
+            f"to 0 for each link's own need. The shared room stays the same with "
+            f"switch.buffer_bytes at {network.settings.buffer_bytes + more_bytes}."
         )
 
 
@@ -93,9 +97,13 @@ def _storm(run: FabricRun) -> Iterator[str]:
     network, storms = run.network, run.network.queues.storms.sum(axis=1)
     stuck = [host for host, bps in run.scenario.receive_bps.items() if not bps]
     sources = [host for host in stuck if network.ports.pausing[host]]
-    if storms.any() and not run.cycle:
-        sources.append(network.ports.peer[storms.argmax()])
-    if sources:
+    if not sources and storms.any() and not run.cycle:
+        yield (
+            f"The watchdog of port {network.name(storms.argmax())} has taken congestion for a "
+            f"pause storm, and frames were dropped ({network.queues.dropped_frames.sum():,}); "
+            f"raise switch.watchdog_us."
+        )
+    elif sources:
         dropped = f"has made the watchdog drop frames ({network.queues.dropped_frames.sum():,})"
         end = dropped if storms.any() else "holds its senders, and no watchdog has ended it"
         yield (
@@ -115,6 +123,15 @@ def _slow_host(run: FabricRun) -> Iterator[str]:
             f"Host {network.nodes[host]} takes frames more slowly than they come, and has paused "
             f"its switch for {ms_text(paused_ps[host] / PS_PER_MS)}; speed it up, or give its "
             f"traffic a lossless priority of its own."
+        )
+    if (discards := queues.refused_frames[: network.host_count].sum(axis=1)).any():
+        host = int(discards.argmax())
+        fault, remedy = "frames more slowly than they come", "speed it up, or give its traffic PFC"
+        if run.scenario.receive_bps.get(host) == 0:
+            fault, remedy = "no frames", "find out why, because PFC would only spread the fault"
+        yield (
+            f"Host {network.nodes[host]} takes {fault}, and its NIC has discarded some "
+            f"({discards[host]:,}); {remedy}."
         )
 
 
@@ -141,34 +158,21 @@ def _early_timeout(run: FabricRun) -> Iterator[str]:
 
 
 def _victim(run: FabricRun) -> Iterator[str]:
-    """A victim takes longer than all the traffic of its busiest link, on a path with pauses."""
-    network, queues, victims = run.network, run.network.settled_queues(), []
-    rates_bps = network.ports.rate_bps.copy()
-    for host, bps in run.scenario.receive_bps.items():
-        rates_bps[network.ports.peer[host]] = np.clip(bps, 1, rates_bps[host])
-    busy_ps = 8.0 * queues.tx_bytes.sum(axis=1) * PS_PER_S / rates_bps
-    for flow in run.flows[run.is_own_write & run.is_done] if queues.tx_xoffs.any() else ():
-        path, took_ps = run.simulation.path(flow), int(flow.end - flow.start)
-        paused_ps = queues.rx_pause_ps[path[1:], flow.dscp // _DSCPS_OF_A_PRIORITY]
-        is_slow = took_ps > _VICTIM_SLOWDOWN * (needed_ps := busy_ps[path].max())
-        is_held = len(path) > 2 and paused_ps[:-1].max() > _VICTIM_PAUSED * took_ps
-        if is_slow and is_held:
-            victims.append((took_ps / needed_ps, took_ps, path[1 + paused_ps[:-1].argmax()], flow))
-    if victims and not queues.storms.any():
-        slowdown, took_ps, port, flow = max(victims, key=lambda each: each[0])
-        behind = np.flatnonzero(
-            network.ports.switch == network.ports.switch[network.ports.peer[port]]
-        )
-        behind = behind[behind >= network.host_count]
-        root = behind[queues.peak_bytes[behind].max(axis=1).argmax()]
-        remedy = "set nic.dcqcn" if run.scenario.nic.dcqcn == OFF else "lower switch.ecn_max_bytes"
-        yield (
-            f"The flow from {network.nodes[flow.host]} to {network.nodes[flow.peer]} is a victim "
-            f"({len(victims):,} in all): it took {ms_text(took_ps / PS_PER_MS)}, {slowdown:.1f} "
-            f"times as long as all traffic of its busiest link. Port {network.name(port)} was "
-            f"paused for the queue at {network.name(root)}; {remedy}, or give it another "
-            f"lossless priority."
-        )
+    if not (found := victims(run)):
+        return
+    network, worst = run.network, max(found, key=lambda each: each.slowdown)
+    ends = [network.nodes[worst.flow.host], network.nodes[worst.flow.peer]]
+    source, target = ends[:: -1 if worst.flow.opcode == WrOpcode.RDMA_READ else 1]
+    if network.ports.peer[worst.root] in run.scenario.receive_bps:
+        remedy = ", or speed up that host"
+    else:
+        remedy = ", or set nic.dcqcn" * (run.scenario.nic.dcqcn == OFF)
+    yield (
+        f"The flow from {source} to {target} is a victim ({len(found):,} in all): it took "
+        f"{ms_text(worst.took_ps / PS_PER_MS)}, {worst.slowdown:.1f} times as long as its path and "
+        f"the traffic on it explain. Port {network.name(worst.paused)} was paused for the queue at "
+        f"{network.name(worst.root)}; give the flow another lossless priority{remedy}."
+    )
 
 
 def _incomplete(run: FabricRun) -> Iterator[str]:

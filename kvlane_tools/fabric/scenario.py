@@ -22,14 +22,15 @@ from kvlane.settings.config import load_mapping, setting
 from kvlane.text.saved_files import UnreadableFileError, read_text
 from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line.overrides import put_setting
-from kvlane_tools.fabric.topologies import TOPOLOGIES, CableSettings, ListedCable, hosts_of
+from kvlane_tools.fabric.topologies import TOPOLOGIES, CableSettings, ListedCable, hosts_of, is_host
 from kvlane_tools.fabric.traffic import TRAFFIC, FlowTable, KvTraffic
 from kvlane_tools.replay.workload import Workload
 
 T = TypeVar("T")
 Place = tuple[str | int, ...]
 READY = {path.stem: path for path in sorted(Path(__file__).with_name("scenarios").glob("*.yaml"))}
-_FRAMING_BYTES = 98
+DSCPS_OF_A_PRIORITY = 8
+FRAMING_BYTES = 98
 """Ethernet with preamble and gap, IPv4, UDP, BTH, RETH and ICRC."""
 _LISTS = ("traffic", "failures", "slow_hosts")
 _SECTIONS = ("topology", "link", "switch", "nic", *_LISTS)
@@ -98,11 +99,19 @@ class _ScenarioFile:
         except ConfigError as error:
             text = str(error).removeprefix(": ")
             place += tuple(re.findall(r"^([^\s:]+)(?::| is an unknown)", text))
-            path = ".".join(map(str, place))
-            if changed := next((n for n in self._changes if f"{path}.".startswith(f"{n}.")), None):
+            if changed := self._change_behind(".".join(map(str, place)), text):
                 raise ConfigError(f"--set {changed}: {text}") from error
             where = f"line {line}" if (line := self._line(place)) else place[0]
             raise ConfigError(f"{self._where}: {where}: {text}") from error
+
+    def _change_behind(self, path: str, text: str) -> str | None:
+        """Return the change that is at, above or below a path, or is its neighbour in an error."""
+        for name in self._changes:
+            section, _, key = name.rpartition(".")
+            is_around = f"{path}.".startswith(f"{name}.") or name.startswith(f"{path}.")
+            if is_around or (path.startswith(f"{section}.") and key in re.findall(r"\w+", text)):
+                return name
+        return None
 
     def _line(self, place: Place) -> int:
         """Return the line of the innermost key that the file has, or 0."""
@@ -169,7 +178,7 @@ def read_scenario(
         table = FlowTable(hosts_of(cables), nic.dscp, Random(run.seed))
     _add_traffic(file, parts["traffic"], table, cables, Workload(trace, None, run.seed))
     with file.at("switch"):
-        sizes = nic.mtu_bytes + _FRAMING_BYTES, MAX_FABRIC_PACKETS
+        sizes = nic.mtu_bytes + FRAMING_BYTES, MAX_FABRIC_PACKETS
         network = FabricNetwork(table.hosts, cables, switch, *sizes, table.rng)
     with file.at("topology"):
         for host, peer in {(row["host"], row["peer"]) for row in table.rows}:
@@ -197,6 +206,12 @@ def _cables(file: _ScenarioFile, section: object, usual: CableSettings) -> list[
         return [usual.between(*pair) for pair in islice(topology.pairs(), MAX_FABRIC_CABLES + 1)]
     entries = enumerate(file.listed(value, *place))
     listed = [file.load(ListedCable, entry, *place, n, **asdict(usual)) for n, entry in entries]
+    linked = set[str]()
+    for number, each in enumerate(listed):
+        with file.at(*place, number):
+            if twice := linked & (hosts := {*filter(is_host, (each.a, each.b))}):
+                raise ConfigError(f"host {min(twice)} has a link already; give it only one")
+        linked |= hosts
     return [each.between(each.a, each.b) for each in listed]
 
 

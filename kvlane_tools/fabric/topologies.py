@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -19,6 +18,12 @@ Pairs = Iterator[tuple[str, str]]
 def is_host(name: str) -> bool:
     """Return whether a node is a host."""
     return name.startswith("h")
+
+
+def require_at_most(count: int, most: int, what: str) -> None:
+    """Raise ``ConfigError`` if a scenario has too many of something."""
+    if count > most:
+        raise ConfigError(f"it has more than {most:,} {what}; make it smaller")
 
 
 def require_node(name: str) -> None:
@@ -43,7 +48,9 @@ class CableSettings:
 class ListedCable(CableSettings):
     """One entry of `links`, which may also have gbps and delay_ns."""
 
-    a: str = setting("", "A node; hosts begin with h.", check=require_node)
+    a: str = setting(
+        "", "A node: up to 32 small letters, digits and _. Hosts begin with h.", check=require_node
+    )
     b: str = setting("", "The node at the other end.", check=require_node)
 
     def validate(self) -> None:
@@ -111,17 +118,11 @@ TOPOLOGIES: dict[str, type[SingleSwitch | LeafSpine | FatTree]] = {
 
 def hosts_of(cables: Sequence[Cable]) -> list[str]:
     """Return the hosts in the order of their links, or raise ``ConfigError``."""
-    ends = Counter(name for cable in cables for name in cable[:2])
+    ends = dict.fromkeys(name for cable in cables for name in cable[:2])
     hosts = list(filter(is_host, ends))
-    for count, most, what in (
-        (len(hosts), MAX_FABRIC_HOSTS, "hosts"),
-        (len(ends) - len(hosts), MAX_FABRIC_SWITCHES, "switches"),
-        (len(cables), MAX_FABRIC_CABLES, "links"),
-    ):
-        if count > most:
-            raise ConfigError(f"it has more than {most:,} {what}; make it smaller")
-    if twice := next((name for name in hosts if ends[name] > 1), None):
-        raise ConfigError(f"host {twice} has {ends[twice]} links; give it one")
+    require_at_most(len(hosts), MAX_FABRIC_HOSTS, "hosts")
+    require_at_most(len(ends) - len(hosts), MAX_FABRIC_SWITCHES, "switches")
+    require_at_most(len(cables), MAX_FABRIC_CABLES, "links")
     if len(hosts) < 2:
         raise ConfigError("it has fewer than two hosts; their names begin with h")
     return hosts

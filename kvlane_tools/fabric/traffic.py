@@ -14,6 +14,7 @@ from kvlane.settings.config import BYTES, setting
 from kvlane.trace.request import Request
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.records import RecordArray, new_records
+from kvlane_tools.fabric.topologies import require_at_most
 
 _OF_THE_NIC = -1
 _JITTER_PS = 10 * PS_PER_NS
@@ -47,21 +48,16 @@ class FlowTable:
         self._connections += 1
         self._qps.update((host, peer))
         busiest = max(self._qps[host], self._qps[peer])
-        if self._connections > MAX_FABRIC_CONNECTIONS or busiest > _MOST_QPS:
-            raise ConfigError(
-                f"it has more than {MAX_FABRIC_CONNECTIONS:,} connections, or {_MOST_QPS:,} at "
-                f"one host; make it smaller"
-            )
+        require_at_most(self._connections, MAX_FABRIC_CONNECTIONS, "connections")
+        require_at_most(busiest, _MOST_QPS, "connections at one host")
         return self._connections
 
     def add(self, host: int, peer: int, qp: int, opcode: int, length: int, **more: int) -> int:
         """Add a flow that another one starts, unless it has ``start``; return its number."""
         self._bytes += length
-        if len(self.rows) >= MAX_FLOWS or self._bytes > MAX_FABRIC_BYTES or length > MAX_FLOW_BYTES:
-            raise ConfigError(
-                f"it has more than {MAX_FLOWS:,} flows, {MAX_FABRIC_BYTES >> 30} GiB, or "
-                f"{MAX_FLOW_BYTES >> 20} MiB in one flow; make it smaller"
-            )
+        require_at_most(len(self.rows) + 1, MAX_FLOWS, "flows")
+        require_at_most(self._bytes, MAX_FABRIC_BYTES, "bytes in all flows")
+        require_at_most(length, MAX_FLOW_BYTES, "bytes in one flow")
         own = {"host": host, "peer": peer, "qp": qp, "opcode": opcode, "length": length}
         self.rows.append({"start": -1, "dscp": self.dscp, **own, **more})
         return len(self.rows) - 1

@@ -207,8 +207,11 @@ def page(title: str, sections: Sequence[Section]) -> str:
     )
 
 
-def check_can_write(path: Path) -> None:
-    """Raise ``ConfigError`` if ``write_page`` would fail; call this before a long run."""
+def check_can_write(path: Path, *others: Path | None) -> None:
+    """Raise ``ConfigError`` if ``write_page`` would fail, or replace one of the command's other
+    files. Call this before a long run."""
+    if os.path.realpath(path) in map(os.path.realpath, filter(None, others)):
+        raise ConfigError(f"{path}: this command also reads or writes it otherwise; name another")
     with _written_beside(path, ""):
         pass
 

@@ -19,6 +19,7 @@ from tests.support.tshark import needs_tshark, packet_fields
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 TUNED = {"nic.dcqcn": "tuned"}
 SHORT = {"traffic": [{"incast": {"flow_bytes": "1MiB"}}]}
+SLOW = [{"host": "h3", "gbps": 10}]
 
 
 def played(name, changes=None):
@@ -63,6 +64,66 @@ def test_a_victim_is_named_and_dcqcn_or_another_priority_frees_it():
     traffic = [incast, {"flow": {"source": "h_victim", "target": "h_idle", "dscp": 32}}]
     apart = played("victim", {"switch.pfc": [3, 4], "traffic": traffic})
     assert (apart.flow_times_ms()[-1] < 1.5, told(apart)) == (True, {})
+
+
+@pytest.mark.parametrize(
+    ("flow_bytes", "start_us", "is_victim"),
+    [(1, 1000, True), ("1MiB", 1000, True), (1, 20_000, False)],
+)
+def test_a_short_flow_is_a_victim_only_beside_the_incast(flow_bytes, start_us, is_victim):
+    incast = {"sources": [f"h{n}" for n in range(8)], "target": "h_busy"}
+    flow = {
+        "source": "h_victim",
+        "target": "h_idle",
+        "flow_bytes": flow_bytes,
+        "start_us": start_us,
+    }
+    found = told(played("victim", {"traffic": [{"incast": incast}, {"flow": flow}]}))
+    assert list(found) == ["victim"] * is_victim
+
+
+def test_a_longer_queue_at_another_time_is_not_blamed_for_a_victim():
+    first = {"sources": [f"h{n}" for n in range(6)], "target": "h_busy"}
+    later = {"sources": [f"h{n}" for n in range(8)], "target": "h_idle", "start_us": 50_000}
+    traffic = [{"incast": first}, {"incast": later}]
+    traffic += [{"flow": {"source": "h_victim", "target": "h_idle"}}]
+    assert "queue at right>h_busy" in told(played("victim", {"traffic": traffic}))["victim"]
+
+
+def test_a_block_of_kv_traffic_can_be_a_victim_and_without_pauses_none_is():
+    changes = {"traffic": [{"kv_cache": {"agents": 8, "requests": 60, "load": 2}}]}
+    small = changes | {"switch.buffer_bytes": "1MiB"}
+    assert "victim" in told(played("kv-cache", small))
+    assert told(played("kv-cache", changes | {"switch.buffer_bytes": "1GiB"})) == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "finding", "words"),
+    [
+        ("storm", {"switch.pfc": []}, "slow_host", "h3 takes no frames"),
+        ("storm", {"switch.pfc": [], "slow_hosts": SLOW}, "slow_host", "h3 takes frames more slow"),
+        ("storm", {"slow_hosts": SLOW} | TUNED, "victim", "speed up that host"),
+        ("victim", {"switch.watchdog_us": 20}, "storm", "raise switch.watchdog_us"),
+    ],
+    ids=str,
+)
+def test_a_finding_names_the_true_cause(name, changes, finding, words):
+    assert words in told(played(name, changes))[finding]
+
+
+def test_the_named_buffer_holds_the_named_headroom():
+    changes = SHORT | {"link.delay_ns": 20_000, "nic.window_bytes": "8MiB"}
+    advice = told(played("short-headroom", changes))["headroom"]
+    changes |= dict(re.findall(r"(switch\.\w+) (?:to|at) (\d+)", advice))
+    assert told(played("short-headroom", changes)) == {}
+
+
+@pytest.mark.parametrize("words", ["--report s.yaml", "--pcap ./s.yaml", "--report a --pcap a"])
+def test_an_output_replaces_no_other_file_of_the_command(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (path := tmp_path / "s.yaml").write_text(text := "\n".join(SOUND))
+    assert "name another" in kvlane_fabric("simulate", path, *words.split(), exit_code=2)
+    assert path.read_text() == text
 
 
 @pytest.mark.parametrize(
@@ -127,6 +188,9 @@ def test_the_victim_of_a_slow_host_is_the_flow_to_its_neighbour():
         ("traffic=[{permutation: {shift: 9}}]", "--set traffic: shift"),
         ("topology={links: [{a: h0, b: hub}]}", "both are hosts"),
         ("topology={links: [{a: h0, b: s0}, {a: h1, b: s1}]}", "no path joins h0 and h1"),
+        ("topology.fat_tree.k=4", "--set topology.fat_tree.k: topology needs exactly one"),
+        ("switch.ecn_max_bytes=1", "--set switch.ecn_max_bytes: ecn_min_bytes"),
+        ("traffic=[{kv_cache: {block_bytes: 256MiB}}]", "bytes in all flows"),
     ],
 )
 def test_a_wrong_change_is_named(change, cause):
@@ -229,6 +293,12 @@ SOUND = [
 def test_a_mistake_names_its_line(tmp_path, line, text, cause):
     (path := tmp_path / "s.yaml").write_text("\n".join([*SOUND[: line - 1], text, *SOUND[line:]]))
     assert re.search(cause, kvlane_fabric("simulate", path, exit_code=2))
+
+
+def test_the_second_link_of_a_host_is_named_by_its_line(tmp_path):
+    links = [f"    - {{a: {a}, b: {b}}}" for a, b in (("h0", "s0"), ("h1", "s0"), ("s1", "h1"))]
+    (path := tmp_path / "s.yaml").write_text("\n".join(["topology:", "  links:", *links]))
+    assert "line 5: host h1 has a link" in kvlane_fabric("simulate", path, exit_code=2)
 
 
 @pytest.mark.parametrize(
