@@ -83,7 +83,7 @@ class ImpatientTarget:
         threading.Thread(target=run, name="kvlane-target", daemon=True).start()
         while not wait([answer], _PATIENCE_S).done:
             if self._is_stopping():
-                raise StorageError(f"the target {self.url} is left, as the agent stops; try again")
+                raise StorageError(f"the agent stops, and {self.url} has not answered; try again")
         return answer.result()
 
     def list(self, folder: str) -> dict[str, int]:

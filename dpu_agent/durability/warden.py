@@ -59,7 +59,6 @@ class Warden:
         self._backups = self._newest_ms = self._verified_ms = 0
         self._spared_losses = self._scrubbed_losses = 0
         """The log's count of losses when a backup was last spared, and at the last scrub."""
-        self._spared: list[str] = []
         config = parts.config()
         own = f"{socket.gethostname()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
@@ -88,12 +87,12 @@ class Warden:
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
 
         def create_one(at: Repository, told: Advance) -> TaskOutcome:
-            self._spare_backup()
+            self._spare_backup(at)
             return create(self.parts, at, told)
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
             if keep:  # a full target may take no mark, and must let one backup be removed
-                self._spare_backup()
+                self._spare_backup(at)
             return upkeep.prune(at, keep, backup, told)
 
         works: dict[str, Callable[[Repository, Advance], TaskOutcome]] = {
@@ -141,15 +140,14 @@ class Warden:
         self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
 
     def _look(self, made: str = "") -> None:
-        """Read the times of the newest backup and of the newest verified one, and the spared."""
+        """Read the times of the newest and the newest verified backup; spare one after a loss."""
         try:
             if self.parts.config().backup.target:
                 ids = (repository := self.repository()).ids()
                 verified = set(ids).intersection(repository.ids(VERIFIED))
                 self._backups, self._newest_ms = len(ids), max(map(made_ms, ids), default=0)
                 self._verified_ms = max(map(made_ms, verified), default=0)
-                self._spare_backup(made)
-                self._spared = repository.spared()
+                self._spare_backup(repository, made)
             self._note("look", None)
         except KvlaneError as error:
             self._note("look", error)
@@ -173,13 +171,12 @@ class Warden:
     def _losses(self) -> int:
         return self.parts.files.log.losses if self.parts.files else 0
 
-    def _spare_backup(self, made: str = "") -> None:
+    def _spare_backup(self, repository: Repository, made: str = "") -> None:
         """Spare the newest backup after a loss, because the next ones lack the lost blocks.
 
         ``made`` is a backup that has only just ended, and may lack them too.
         """
-        if self._spared_losses < (losses := self._losses()) and self.parts.config().backup.target:
-            repository = self.repository()
+        if self._spared_losses < (losses := self._losses()):
             for newest in [each for each in repository.ids() if each != made][-1:]:
                 repository.target.put(SPARED, newest, b"")
             self._spared_losses = losses
@@ -191,11 +188,12 @@ class Warden:
         self._flaws["files_damaged"], self._scrubbed_losses = cause, log.losses
         outcome.is_flawed |= bool(cause)
         outcome.notes.extend([f"{cause}; {REMEDIES['files_damaged']}."] * bool(cause))
-        self._look()
-        outcome.notes.extend(
-            f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
-            for each in self._spared[-_MOST_TOLD:]
-        )
+        with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
+            self._spare_backup(repository := self.repository())
+            outcome.notes.extend(
+                f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
+                for each in repository.spared()[-_MOST_TOLD:]
+            )
         return outcome
 
     # By itself

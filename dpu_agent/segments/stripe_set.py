@@ -36,8 +36,8 @@ def place(
     ((usual, _),) = Counter(each.log_id for each in manifests.values()).most_common(1)
     if others := ", ".join(str(path) for path in manifests if manifests[path].log_id != usual):
         raise ConfigError(
-            f"the directories are of different logs, as {others} and the rest; mount the right "
-            f"device there, or empty it"
+            f"{others}: another log lies there than in the other directories; mount the right "
+            f"device, or empty it"
         )
     if (newest.parity, newest.directories) != (config.parity, len(paths)):
         raise ConfigError(

@@ -296,7 +296,7 @@ class NvmeTier:
         return max(capacity_bytes - spare * len(config.directories) * config.segment_bytes, 0)
 
     def spare_bytes(self) -> int:
-        """Return the bytes beyond those that fit while ``sparing``. Thread-safe."""
+        """Return the bytes that ``sparing`` adds to the usable ones. Thread-safe."""
         config = self.log.config
         reserved_bytes = RESERVED_SEGMENTS * len(config.directories) * config.segment_bytes
         return max(self.usage().capacity_bytes - reserved_bytes - self.usable_bytes(), 0)

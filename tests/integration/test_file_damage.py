@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.backups import blocks_of, disks, found, run, running, store, target_in
+from tests.support.backups import blocks_of, delete, disks, found, run, running, store, target_in
 from tests.support.chats import stats
 from tests.support.waiting import wait_until
 
@@ -64,14 +64,19 @@ def test_the_last_backup_before_a_loss_outlasts_pruning_until_it_is_restored(
         assert run(agent, "backup prune --keep 1")["kept"] == 1
 
 
+@pytest.mark.parametrize("compression", ["none", "zstd"])
 @pytest.mark.parametrize("part", ["block", "header"])
-def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, part):
-    options = disks(tmp_path / "files")
+def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, part, compression):
+    options = *disks(tmp_path / "files"), f"--set=nvme.compression={compression}"
     with running(*options) as agent:
         store_singly(agent)
+        delete(agent, ALL[-2:])
         damage(tmp_path / "files", 1, part)
         scrubbed = run(agent, "storage scrub", exit_code=part == "header")
         assert scrubbed["renewed_blocks"] == (part == "block")
         wait_until(lambda: is_scrub_clean(agent))
-    with running(*options) as agent:
-        assert found(agent, ALL) == ALL
+    with running(*options, target_in(tmp_path / "target")) as agent:
+        assert found(agent, ALL) == ALL[:-2]
+        assert run(agent, "backup create")["persistent_blocks"] == 19
+        delete(agent, ALL[:-2])
+        assert run(agent, "backup restore --tenant team-a")["blocks"] == 18

@@ -211,7 +211,7 @@ def check_can_write(path: Path, *others: Path | None) -> None:
     """Raise ``ConfigError`` if ``write_page`` would fail, or replace one of the command's other
     files. Call this before a long run."""
     if os.path.realpath(path) in map(os.path.realpath, filter(None, others)):
-        raise ConfigError(f"{path}: this command also reads or writes it otherwise; name another")
+        raise ConfigError(f"{path}: this command uses the file already; name another")
     with _written_beside(path, ""):
         pass
 

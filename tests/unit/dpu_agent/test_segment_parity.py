@@ -284,7 +284,7 @@ def test_a_directory_of_another_log_is_named(tmp_path, at):
     (config, _), (other, _) = filled(tmp_path / "log", 1), filled(tmp_path / "other", 1)
     paths = list(config.directories)
     paths[at] = other.directories[at]
-    with pytest.raises(ConfigError, match=f"as {paths[at]} and the rest"):
+    with pytest.raises(ConfigError, match=f"^{paths[at]}: another log"):
         SegmentLog.open(replace(config, directories=tuple(paths)))
 
 

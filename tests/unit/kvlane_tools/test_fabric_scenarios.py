@@ -118,6 +118,16 @@ def test_the_named_buffer_holds_the_named_headroom():
     assert told(played("short-headroom", changes)) == {}
 
 
+@pytest.mark.parametrize(
+    "command", ["replay", "replay --virtual --tier hbm=4GiB", "fabric simulate kv-cache --trace"]
+)
+def test_a_report_does_not_replace_its_trace(tmp_path, command):
+    row = {"timestamp": 0, "input_length": 512, "output_length": 1, "hash_ids": [0]}
+    (trace := tmp_path / "trace.jsonl").write_text(text := json.dumps(row))
+    result = CliRunner().invoke(main, [*command.split(), str(trace), f"--report={trace}"])
+    assert ("uses the file already" in result.output, trace.read_text()) == (True, text)
+
+
 @pytest.mark.parametrize("words", ["--report s.yaml", "--pcap ./s.yaml", "--report a --pcap a"])
 def test_an_output_replaces_no_other_file_of_the_command(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
