@@ -24,7 +24,7 @@ from dpu_agent.conversations import parcels
 from dpu_agent.conversations.catalogue import COPIES, OWN
 from dpu_agent.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.conversations.keeper import Keeper, keys_of, now_ms
-from dpu_agent.conversations.ledger import is_cold, stamp_of
+from dpu_agent.conversations.ledger import is_cold, number_of, stamp_of
 from dpu_agent.tenants.sources import Sources
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying
@@ -51,6 +51,8 @@ class ConversationCopies:
     ) -> None:
         self._edge, self._keeper, self._fetcher, self._sources = edge, keeper, fetcher, sources
         self._node, self._ledger, self._heads = edge.node, keeper.ledger, heads
+        self.uncompared: set[str] = set()
+        """The members that may have a second side of a conversation that is here."""
 
     @property
     def are_wanted(self) -> bool:
@@ -106,7 +108,7 @@ class ConversationCopies:
         if keepers != former:
             await keeper.run(self._note_keepers, conversation, keepers)
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
-            call = ConversationCall(discard=conversation)
+            call = ConversationCall(discard=conversation, originals=[record])
             await ask_each(self._edge, surplus, call, self._edge.call_timeout_s)
         return True
 
@@ -152,7 +154,11 @@ class ConversationCopies:
     async def keep(self, parcel: ConversationParcel, sender: Rumor) -> bool:
         """Sync a copy with its blocks; return False if that is refused."""
         keeper, me = self._keeper, self._node.roster.me.member
-        if me.draining or not await keeper.run(parcels.takes_copy, self._ledger, parcel):
+        if me.draining:
+            return False
+        if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
+            if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
+                self._node.repairs.ask(time.monotonic_ns())
             return False
         keeper.is_used = True
         async with self.blocks_of(parcel, sender):
@@ -197,6 +203,20 @@ class ConversationCopies:
         """Remove the copies of conversations, whose ids follow each other."""
         await self._remove([parcels.copy_id(each) for each in _ids_in(conversations)])
 
+    async def discard_superseded(self, originals: Sequence[ConversationRecord]) -> None:
+        """Remove the copies of these records. A repair decides on those with other commits."""
+
+        def remove() -> bool:
+            load = self._ledger.catalogue.load
+            pairs = [(each, load(parcels.copy_id(each.facts.id))) for each in originals]
+            present = [(original, copy) for original, copy in pairs if copy is not None]
+            old = [copy for original, copy in present if parcels.supersedes(original, copy)]
+            self._remove_records(old)
+            return len(old) == len(present)
+
+        if not await self._keeper.run(remove):
+            self._node.repairs.ask(time.monotonic_ns())
+
     async def remove(self, conversations: bytes) -> None:
         """Remove conversations that were dropped elsewhere, and their copies."""
         for conversation in _ids_in(conversations):
@@ -212,34 +232,34 @@ class ConversationCopies:
 
     async def _remove(self, ids: Sequence[bytes]) -> None:
         def remove() -> None:
-            if records := list(filter(None, map(self._ledger.catalogue.load, ids))):
-                self._ledger.remove(records)
-                self._ledger.catalogue.wipe_journal()
+            self._remove_records(list(filter(None, map(self._ledger.catalogue.load, ids))))
 
         await self._keeper.run(remove)
 
+    def _remove_records(self, records: Sequence[ConversationRecord]) -> None:
+        if records:
+            self._ledger.remove(records)
+            self._ledger.catalogue.wipe_journal()
+
     # After a loss
 
-    async def take_over(self, conversation: bytes, found: Found, *, is_final: bool) -> bool:
+    async def take_over(self, conversation: bytes, copies: Found, *, is_final: bool) -> bool:
         """Promote the best copy of a conversation that no present member has; False for none.
 
         With etcd it must have the head, unless the loss ``is_final`` because no member is away.
         """
         me = self._node.roster.me
-        own = await self._keeper.load(parcels.copy_id(conversation))
-        if not (copies := [*found, *([(me, own)] if own else [])]):
-            return False
         head = (await self._heads.get(conversation)).stamp if self._heads else b""
 
         def rank(copy: tuple[Rumor, ConversationRecord]) -> tuple[bool, int, int, bool]:
             member, record = copy
-            number = record.facts.versions[-1].number if record.tips else 0
-            return not head or head in heads_of(record), record.moves, number, member is me
+            has_head = not head or head in heads_of(record)
+            return has_head, record.moves, number_of(record), member.boot == me.boot
 
         member, _ = best = max(copies, key=rank)
         if not ((has_head := rank(best)[0]) or is_final):
             return False
-        if member is me:
+        if member.boot == me.boot:
             await self.promote(conversation, is_restored=not has_head)
         else:
             await ask(self._edge, member, ConversationCall(id=conversation, promote=not has_head))
@@ -278,15 +298,44 @@ class ConversationCopies:
             conversation, originals = copy.copy_of, [each for _, each in found[copy.copy_of]]
             if not originals:
                 async with members.alone_with(conversation, takes=False) as place:
-                    is_here = await self._keeper.load(conversation) is not None
-                    lacking += not (is_here or place.is_elsewhere)
-                    if is_here:
-                        await self.discard(conversation)
-            elif all(parcels.follows(copy, e) and not parcels.follows(e, copy) for e in originals):
-                await self.promote(conversation, is_restored=False)  # their member has lagged
+                    if not place.is_elsewhere:
+                        lacking += not await self._settle_here(conversation)
+            elif not any(parcels.supersedes(each, copy) for each in originals):
+                # The copy has commits of its own, so the two sides are compared.
+                await self.promote(conversation, is_restored=False)
+                self.uncompared.update(member.address for member, _ in found[conversation])
             elif not self.are_wanted:
-                await self.discard(conversation)
+                await self.discard_superseded(originals[:1])
         return lacking
+
+    async def _settle_here(self, conversation: bytes) -> bool:
+        """Decide between a locked conversation and the copy beside it; False if it is not here."""
+        keeper = self._keeper
+        if (record := await keeper.load(conversation)) is None:
+            return False
+        if (copy := await keeper.load(parcels.copy_id(conversation))) is None:
+            return True
+        if await self.settle(record, copy, is_first=True):
+            await keeper.run(parcels.retire_copy, self._ledger, record)
+        else:
+            await self.promote(conversation, is_restored=False)
+        return True
+
+    async def settle(
+        self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool
+    ) -> bool:
+        """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
+        head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
+        is_head = [head in heads_of(each) for each in (ours, theirs)]
+        has_own_commits = not parcels.follows(theirs, ours)
+        discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
+        wins = await self._keeper.run(parcels.settle, self._ledger, ours, theirs, is_head, is_first)
+        if has_own_commits and not wins:  # it is a fork now, which gets copies under its new name
+            members = others(self._edge)
+            await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
+            self.uncompared.update(member.address for member in members)
+        self._node.repairs.ask(time.monotonic_ns())
+        return wins
 
     async def _check_own(self, records: Sequence[ConversationRecord]) -> int:
         found = await self._elsewhere([parcels.copy_id(each.facts.id) for each in records])

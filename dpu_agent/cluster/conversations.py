@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from typing import NamedTuple
 
 from dpu_agent.cluster.conversation_calls import (
     LONG_CALL_S,
@@ -23,7 +23,7 @@ from dpu_agent.cluster.conversation_calls import (
     send,
     while_alive,
 )
-from dpu_agent.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies
+from dpu_agent.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies, Found
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import Fetcher
 from dpu_agent.cluster.heads import Head, Heads, head_text, heads_of
@@ -61,6 +61,19 @@ _MOST_DEAD_HEADS = 1 << 16
 _HEIRS_TRIED = 3
 
 
+class _Survey(NamedTuple):
+    """The answers of all members about one conversation."""
+
+    holder: Rumor | None
+    copies: Found
+    is_busy: bool
+    """A member may be about to create, take or serve it."""
+    unheard: list[str]
+    """The members that are away, silent or withholding."""
+    have_all_answered: bool
+    """No member that counts as present was silent."""
+
+
 class ConversationMembers(Members):
     """Lives on the agent's loop."""
 
@@ -73,10 +86,9 @@ class ConversationMembers(Members):
         self._heads = Heads(config) if config.etcd else None
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
-        self.uncompared: set[str] = set()
-        """The members that may have a second copy of a conversation that is here."""
         self.serves_soon: Callable[[], bool] = lambda: True
         self.copies = ConversationCopies(edge, keeper, fetcher, sources, self._heads)
+        self.uncompared = self.copies.uncompared
         edge.handlers["conversation"] = self._on_call
 
     # Finding a conversation
@@ -89,24 +101,32 @@ class ConversationMembers(Members):
         answers, silent = await ask_each(self._edge, members, call, limit_s)
         return answers, self._roster.away() + silent
 
-    async def _seek(
-        self, conversation: bytes, *, takes_over: bool = True
-    ) -> tuple[Rumor | None, bool, list[str]]:
-        """Return the member that has a conversation, whether to ask again, and the unheard.
-
-        If every present member has answered, and none has it or is about to serve it, a copy takes
-        over.
-        """
+    async def _survey(self, conversation: bytes) -> _Survey:
         call = ConversationCall(id=conversation, ask=True)
         answers, unheard = await self._ask_all(call, self._edge.call_timeout_s)
         holder = next((member for member, answer in answers if answer.has), None)
         is_busy = any(each.is_busy and not (each.withholds and holder) for _, each in answers)
         have_all_answered = unheard == self._roster.away()
         unheard += [member.address for member, answer in answers if answer.withholds]
-        if takes_over and holder is None and not is_busy and have_all_answered:
-            found = [(member, record) for member, answer in answers for record in answer.records]
-            is_busy = await self.copies.take_over(conversation, found, is_final=not unheard)
-        return holder, is_busy, unheard
+        copies = [(member, record) for member, answer in answers for record in answer.records]
+        if (own := await self._keeper.load(parcels.copy_id(conversation))) is not None:
+            copies.append((self._roster.me, own))
+        return _Survey(holder, copies, is_busy, unheard, have_all_answered)
+
+    async def _seek(self, conversation: bytes) -> tuple[Rumor | None, bool, list[str]]:
+        """Return the member that has a conversation, whether to ask again, and the unheard.
+
+        A copy proves that the conversation exists. It takes over when every present member has
+        answered, and none has the conversation or is about to serve it.
+        """
+        found = await self._survey(conversation)
+        if found.holder is not None or found.is_busy or not found.copies:
+            return found.holder, found.is_busy, found.unheard
+        if not found.have_all_answered:
+            return None, True, found.unheard
+        is_final = not found.unheard
+        is_taken = await self.copies.take_over(conversation, found.copies, is_final=is_final)
+        return None, is_taken, found.unheard
 
     async def _tries(self) -> AsyncIterator[None]:
         """Yield after random pauses that grow, so that one of two rivals comes first."""
@@ -116,7 +136,10 @@ class ConversationMembers(Members):
             yield
             await asyncio.sleep(pause_s * secrets.randbelow(1000) / 1000)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-        raise ConversationUnavailableError("other members keep the conversation busy; call again")
+        raise ConversationUnavailableError(
+            "a member that may have the conversation is busy with it, or does not answer; see "
+            "`kvlane cluster status`, and call again"
+        )
 
     @contextlib.asynccontextmanager
     async def alone_with(self, conversation: bytes, *, takes: bool) -> AsyncIterator[Whereabouts]:
@@ -162,7 +185,7 @@ class ConversationMembers(Members):
         call = await asyncio.wait_for(receive(channel, ConversationCall, packet), TCP_TIMEOUT_S)
         sender = await self._edge.meet(packet)
         try:
-            if self._roster.me.member.withholds and not call.discard:
+            if self._roster.me.member.withholds and not call.HasField("discard"):
                 send(channel, await self._answer_withholding(call))
             elif call.HasField("copy"):
                 send(channel, ConversationAnswer(has=await self._keep_copy(call.copy, sender)))
@@ -176,7 +199,8 @@ class ConversationMembers(Members):
     async def _answer_withholding(self, call: ConversationCall) -> ConversationAnswer:
         if not call.ask:
             raise ConversationUnavailableError(f"{self.address} withholds its conversations")
-        is_busy = self.serves_soon() and await self._keeper.load(call.id) is not None
+        kept = await self._keeper.load(call.id) or await self._keeper.load(parcels.copy_id(call.id))
+        is_busy = kept is not None and self.serves_soon()
         return ConversationAnswer(withholds=True, is_busy=is_busy)
 
     async def _answer(self, call: ConversationCall, sender: str) -> ConversationAnswer:
@@ -204,6 +228,8 @@ class ConversationMembers(Members):
                         await self.copy(record)
             case "promote":
                 await self.copies.promote(call.id, is_restored=call.promote)
+            case "discard" if call.originals:
+                await self.copies.discard_superseded(call.originals)
             case "discard":
                 await self.copies.discard(call.discard)
             case "compare":
@@ -366,7 +392,7 @@ class ConversationMembers(Members):
     async def _require_orphaned(self, record: ConversationRecord, head: Head) -> None:
         """A first or restored version may replace a head that no member has any more."""
         self.uncompared.update(self._roster.peers)
-        holder, _, unheard = await self._seek(record.facts.id, takes_over=False)
+        holder, _, _, unheard, _ = await self._survey(record.facts.id)
         if (record.tips and not record.is_restored) or holder is not None:
             raise StaleVersionError(
                 f"member {head.member} has committed a newer version; read the conversation, and "
@@ -381,8 +407,10 @@ class ConversationMembers(Members):
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
         removed = [record for record in removed if not record.copy_of]
-        if copied := b"".join(record.facts.id for record in removed if record.keepers):
-            await self._ask_all(ConversationCall(discard=copied), self._edge.call_timeout_s)
+        if copied := [record for record in removed if record.keepers]:
+            ids = b"".join(record.facts.id for record in copied)
+            call = ConversationCall(discard=ids, originals=copied)
+            await self._ask_all(call, self._edge.call_timeout_s)
         if keys:
             await self._ask_all(ConversationCall(release=b"".join(keys)), self._edge.call_timeout_s)
         if self._heads is not None:
@@ -442,10 +470,5 @@ class ConversationMembers(Members):
         async with self.turn(theirs.facts.id):
             if (ours := await keeper.load(theirs.facts.id)) is None:
                 return None
-            head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
-            is_head = [head in heads_of(each) for each in (ours, theirs)]
-            wins = await keeper.run(
-                parcels.settle, keeper.ledger, ours, theirs, is_head, self.address < member
-            )
-            self._edge.node.repairs.ask(time.monotonic_ns())
+            wins = await self.copies.settle(ours, theirs, is_first=self.address < member)
             return ours if wins else None

@@ -39,6 +39,11 @@ def stamp_of(record: ConversationRecord | None) -> bytes:
     return record.facts.versions[-1].stamp if record and record.tips else b""
 
 
+def number_of(record: ConversationRecord) -> int:
+    """Return the number of the newest version; 0 without one."""
+    return record.facts.versions[-1].number if record.tips else 0
+
+
 def tip_of(record: ConversationRecord, number: int = 0) -> int:
     """Return the tip of a version, by default of the newest."""
     kept = [each.number for each in record.facts.versions]
@@ -185,7 +190,7 @@ class Ledger:
                 f"the version would have {blocks} blocks, and the limit is "
                 f"{MAX_CONVERSATION_BLOCKS}; use larger blocks, or a window with drop_middle"
             )
-        number = facts.versions[-1].number + 1 if record.tips else 1
+        number = number_of(record) + 1
         facts.versions.add(number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms)
         record.tips.append(tip)
         record.is_restored, facts.used_ms = False, now_ms

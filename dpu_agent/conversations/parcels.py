@@ -8,14 +8,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import blake2b
 
-from dpu_agent.conversations.ledger import Ledger, new_record, stamp_of
+from dpu_agent.conversations.ledger import Ledger, number_of, stamp_of
 from dpu_agent.conversations.tree import StoredBlock, root_of
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationParcel
-from kvlane.control.conversations import blocks_message, blocks_of
+from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS
 
 _KEPT_ARRIVALS = 8
+_KEPT_TAKEOVERS = 64
 
 
 def pack(ledger: Ledger, record: ConversationRecord) -> ConversationParcel:
@@ -55,6 +56,7 @@ def unpack(ledger: Ledger, parcel: ConversationParcel) -> None:
     """Add a conversation that is not here, in the place of its copy."""
     record = _arrived(parcel.record)
     ledger.require_room()
+    _fork_diverged_copy(ledger, record)
     with ledger.changing(record):
         _place(ledger, record, parcel)
         _remove_within(ledger, copy_id(record.facts.id))
@@ -97,10 +99,7 @@ def takes_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
     stamps = {each.stamp for each in kept.facts.versions}
     if is_part and not stamps.issuperset(each.stamp for each in sent.facts.versions[:-1]):
         return False
-    if follows(sent, kept):
-        return True
-    # After a partition, the side that has taken over wins. A sender may also have begun anew.
-    return not follows(kept, sent) and (sent.moves > kept.moves or sent.sender == kept.sender)
+    return supersedes(sent, kept)
 
 
 def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
@@ -127,6 +126,7 @@ def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
 
 def demote(ledger: Ledger, record: ConversationRecord) -> None:
     """Keep a conversation that has moved to another member as a copy."""
+    _fork_diverged_copy(ledger, record)
     conversation = record.copy_of = record.facts.id
     record.facts.id = copy_id(conversation)
     with ledger.changing(record):
@@ -143,6 +143,9 @@ def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int)
     record = _arrived(kept)
     record.copy_of, record.facts.id, record.facts.used_ms = b"", conversation, now_ms
     record.is_restored |= is_restored
+    record.takeovers[now_ms] = number_of(record)
+    if len(record.takeovers) > _KEPT_TAKEOVERS:
+        del record.takeovers[min(record.takeovers)]
     with ledger.changing(record):
         ledger.catalogue.delete(kept.facts.id)
     ledger.counts["taken_total"] += 1
@@ -162,22 +165,60 @@ def settle(
     """
 
     def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:
-        number = one.facts.versions[-1].number if one.tips else 0
+        number = number_of(one)
         return follows(one, other), is_head[at], number, one.moves, stamp_of(one), is_first != at
 
     if rank(ours, theirs, 0) > rank(theirs, ours, 1):
         return True
     if follows(theirs, ours):
         ledger.remove([ours])
-        return False
-    former, mark = ours.facts.id, f"~fork-{stamp_of(ours).hex()}"
-    name = ours.facts.name[: MAX_CONVERSATION_NAME_CHARS - len(mark)] + mark
-    ours.facts.id = new_record(ours.facts.namespace, ours.scope, name, 0).facts.id
-    ours.facts.name, ours.facts.is_rival = name, True
-    with ledger.changing(ours):
+    else:
+        _rename_as_fork(ledger, ours)
+    return False
+
+
+def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
+    """Remove the copy beside a conversation that is here, or keep it as a fork."""
+    _fork_diverged_copy(ledger, record)
+    if (copy := ledger.catalogue.load(copy_id(record.facts.id))) is not None:
+        ledger.remove([copy])
+
+
+def _fork_diverged_copy(ledger: Ledger, record: ConversationRecord) -> None:
+    copy = ledger.catalogue.load(copy_id(record.facts.id))
+    if copy is not None and not supersedes(record, copy):
+        _rename_as_fork(ledger, copy)
+
+
+def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
+    facts = record.facts
+    mark = f"~fork-{stamp_of(record).hex()}"
+    name = facts.name[: MAX_CONVERSATION_NAME_CHARS - len(mark)] + mark
+    fork = conversation_id(facts.namespace, record.scope, name)
+    if ledger.catalogue.load(fork) is not None:  # it was made from the same version
+        ledger.remove([record])
+        return
+    former = facts.id
+    facts.id = fork
+    facts.name = name
+    facts.is_rival = True
+    record.copy_of = b""
+    with ledger.changing(record):
         ledger.catalogue.delete(former)
     ledger.list_rivals()
-    return False
+
+
+def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
+    """Return whether a record has all commits of a copy, which may be older than its versions."""
+    if follows(record, copy):
+        return True
+    if not record.tips or record.facts.created_ms != copy.facts.created_ms:
+        return False
+    if number_of(copy) >= record.facts.versions[0].number:
+        return False
+    # Two histories part at a takeover that only one of them has seen.
+    partings = set(record.takeovers.items()) ^ set(copy.takeovers.items())
+    return all(number >= number_of(copy) for _, number in partings)
 
 
 def follows(one: ConversationRecord, other: ConversationRecord) -> bool:

@@ -242,7 +242,14 @@ class ChangeConversationResponse(_message.Message):
     def __init__(self, conversations: _Optional[_Iterable[_Union[Conversation, _Mapping]]] = ...) -> None: ...
 
 class ConversationRecord(_message.Message):
-    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender")
+    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers")
+    class TakeoversEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     FACTS_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     TIPS_FIELD_NUMBER: _ClassVar[int]
@@ -253,6 +260,7 @@ class ConversationRecord(_message.Message):
     COPY_OF_FIELD_NUMBER: _ClassVar[int]
     KEEPERS_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
+    TAKEOVERS_FIELD_NUMBER: _ClassVar[int]
     facts: Conversation
     scope: bytes
     tips: _containers.RepeatedScalarFieldContainer[int]
@@ -263,4 +271,5 @@ class ConversationRecord(_message.Message):
     copy_of: bytes
     keepers: _containers.RepeatedScalarFieldContainer[int]
     sender: int
-    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ...) -> None: ...
+    takeovers: _containers.ScalarMap[int, int]
+    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ...) -> None: ...
