@@ -1,6 +1,8 @@
 """Settings that change while an agent runs: the key file, and the shared settings in etcd.
 
 No command ever waits for either. A source that fails or has a mistake leaves the last settings.
+etcd's document overrides the settings that it names. Its number of copies outlasts it, because a
+lower one discards data: members pass that number on until a document names another.
 """
 
 from __future__ import annotations
@@ -11,7 +13,9 @@ import logging
 import time
 from collections.abc import Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.edge import Edge
@@ -19,9 +23,11 @@ from dpu_agent.cluster.etcd import poll
 from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.tenants.table import Tenants
+from kvlane.cluster.limits import MAX_COPIES
+from kvlane.cluster.roster import DEAD, Rumor
 from kvlane.cluster.settings import SharedSettings
 from kvlane.errors import ConfigError, KvlaneError
-from kvlane.settings.config import load_text
+from kvlane.settings.config import named_values
 from kvlane.settings.key_file import read_keys
 
 _LOOK_EVERY_S = 1.0
@@ -39,15 +45,27 @@ class LiveSettings:
         self.revision = 0
         """etcd's revision of the settings in effect; 0 for those of the agent's file."""
         self._document = b""
+        self._named: dict[str, Any] = {}
+        """The settings of that document."""
+        self._etcd_copies = 0
         self.has_etcd = False
-        self._apply(config.shared)
+        self._apply(self._named)
 
     def reconfigure(self, config: ClusterConfig, tenants: Tenants) -> None:
         """Take a reloaded file. Settings from etcd stay in force."""
-        settings = self._edge.node.settings if self.revision else config.shared
+        settings = replace(config.shared, **self._named)
         tenants.set_shares({name: quota.share for name, quota in settings.quotas.items()}, ())
         self._config, self._tenants = config, tenants
-        self._apply(settings)
+        self._apply(self._named)
+
+    def note_member(self, member: Rumor) -> None:
+        """Take over a higher number of copies that another member has had from etcd."""
+        if not self._config.etcd or "copies" in self._named or member.state >= DEAD:
+            return
+        if self._etcd_copies < member.member.etcd_copies <= MAX_COPIES:
+            self._etcd_copies = member.member.etcd_copies
+            # The node is in the middle of a change.
+            asyncio.get_running_loop().call_soon(lambda: self._apply(self._named))
 
     async def follow_key_file(self) -> None:
         """Read the key file again and again."""
@@ -82,23 +100,27 @@ class LiveSettings:
             self._edge.troubles.end(SETTINGS_STALE, "etcd")
             return
         try:
-            read = load_text(
-                SharedSettings, document.decode(errors="replace"), self._config.etcd_key
-            )
-            self._apply(read if revision else self._config.shared)
+            text = document.decode(errors="replace")
+            self._apply(named_values(SharedSettings, text, self._config.etcd_key))
         except ConfigError as error:
             self._note_stale("etcd", "the last settings stay in use: %s", error)
         else:
             self.revision, self._document = revision, document
             _log.info("the shared settings of revision %d are in use", revision)
 
-    def _apply(self, settings: SharedSettings) -> None:
+    def _apply(self, named: dict[str, Any]) -> None:
+        copies = max(self._config.shared.copies, self._etcd_copies)
+        settings = replace(self._config.shared, **{"copies": copies, **named})
         shares = {name: quota.share for name, quota in settings.quotas.items()}
         self._tenants.set_shares(shares, self._stores)
+        self._named = named
+        self._etcd_copies = named.get("copies", self._etcd_copies)
         node, now = self._edge.node, time.monotonic_ns()
         node.configure(settings, now)
-        if (sums := settings.sums()) != list(node.roster.me.member.shared_sums):
-            node.roster.announce(now, shared_sums=sums)
+        told = node.roster.me.member
+        sums = settings.sums()
+        if sums != list(told.shared_sums) or self._etcd_copies != told.etcd_copies:
+            node.roster.announce(now, shared_sums=sums, etcd_copies=self._etcd_copies)
         self._choose_key()
         self._edge.flush()
 

@@ -331,6 +331,7 @@ class ClusterMember:
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
         self._known.changed.set()
         self.deletions.changed.set()
+        self._settings.note_member(new)
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:

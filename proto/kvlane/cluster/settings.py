@@ -21,7 +21,7 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class SharedSettings:
-    """Settings of the whole cluster. With cluster.etcd, the document there replaces them."""
+    """Settings of the whole cluster. With cluster.etcd, those that its document names win."""
 
     replicas: int = setting(2, "Members that keep each directory entry.", minimum=1, maximum=8)
     mirror_members: int = setting(

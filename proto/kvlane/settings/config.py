@@ -203,6 +203,13 @@ def load_text(cls: type[T], text: str, where: str) -> T:
     return load_mapping(cls, _mapping_of(text, where), where)
 
 
+def named_values(cls: type[Any], text: str, where: str) -> dict[str, Any]:
+    """Check a document as ``load_text`` does, and return only the settings that it names."""
+    mapping = _mapping_of(text, where)
+    loaded = load_mapping(cls, mapping, where)
+    return {name: getattr(loaded, name) for name in mapping}
+
+
 def _mapping_of(text: str, where: str) -> dict[str, Any]:
     document = parse_yaml(text, where)
     if document is not None and not isinstance(document, Mapping):

@@ -1,0 +1,60 @@
+"""A changed, absent, restored or full etcd costs no copy and no conversation."""
+
+from contextlib import contextmanager
+
+import pytest
+from aetcd import rpc
+
+from tests.support.chats import figure, host, say
+from tests.support.clusters import cluster_of, command, files_in, shared
+from tests.support.etcd_server import etcd
+from tests.support.ports import held_address
+from tests.support.waiting import wait_until
+
+KEY = b"/kvlane/settings"
+LOCAL = "--set=cluster.network=local"
+
+
+@pytest.fixture
+def address():
+    with held_address() as held:
+        yield held
+
+
+@contextmanager
+def serving(folder, address, *options):
+    """An etcd that answers, as a channel to it."""
+    with etcd(folder, f"http://{address}", options=options) as channel:
+        rpc.KVStub(channel).Range(rpc.RangeRequest(key=KEY), timeout=60, wait_for_ready=True)
+        yield channel
+
+
+def put(channel, cluster, document):
+    """Write the shared settings, and wait until all members use them."""
+    answer = rpc.KVStub(channel).Put(rpc.PutRequest(key=KEY, value=document.encode()))
+    revision = answer.header.revision
+    cluster.wait_for(lambda rows: all(each["settings_revision"] == revision for each in rows))
+
+
+def setting(agent, name):
+    return command(agent, "status", "--json")["settings"][name]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("in_files", "first_document"), [(2, "{}"), (1, "{copies: 2}")])
+def test_only_a_document_that_names_copies_lowers_them(tmp_path, address, in_files, first_document):
+    options = shared(copies=in_files, replicas=3), f"--set=cluster.etcd={address}", LOCAL
+    with serving(tmp_path / "etcd", address) as channel, cluster_of(0, *options) as cluster:
+        writer, keeper = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+        put(channel, cluster, first_document)
+        put(channel, cluster, "{key_epoch: 1}")
+        with host(writer) as dpu:
+            say(dpu.conversation("a"), 0, 21)
+        assert figure(keeper, "copies") == 1
+        cluster.add()
+        cluster.settle()
+        for agent in cluster.agents:
+            assert (setting(agent, "copies"), setting(agent, "replicas")) == (2, 3)
+        put(channel, cluster, "{copies: 1}")
+        wait_until(lambda: figure(keeper, "copies") == 0)
