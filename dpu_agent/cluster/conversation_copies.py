@@ -11,7 +11,7 @@ import contextlib
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 import numpy as np
 
@@ -31,6 +31,7 @@ from kvlane.cluster.copies import Copying
 from kvlane.cluster.limits import FINGERPRINT_BITS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
+from kvlane.cluster.settings import differing_names
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.control.conversations import ID_BYTES
@@ -53,6 +54,7 @@ class ConversationCopies:
         self._node, self._ledger, self._heads = edge.node, keeper.ledger, heads
         self.uncompared: set[str] = set()
         """The members that may have a second side of a conversation that is here."""
+        self.are_settings_current: Callable[[], bool] = lambda: True
 
     @property
     def are_wanted(self) -> bool:
@@ -305,8 +307,17 @@ class ConversationCopies:
                 await self.promote(conversation, is_restored=False)
                 self.uncompared.update(member.address for member, _ in found[conversation])
             elif not self.are_wanted:
-                await self.discard_superseded(originals[:1])
+                holder, original = found[conversation][0]
+                if self._agrees_on_copies(holder):
+                    await self.discard_superseded([original])
+                else:
+                    lacking += 1  # the next repair comes soon
         return lacking
+
+    def _agrees_on_copies(self, holder: Rumor) -> bool:
+        """Return whether the number of copies is sure here, and a holder has the same."""
+        differing = differing_names(self._node.settings.sums(), holder.member.shared_sums)
+        return self.are_settings_current() and "copies" not in differing
 
     async def _settle_here(self, conversation: bytes) -> bool:
         """Decide between a locked conversation and the copy beside it; False if it is not here."""

@@ -1,23 +1,44 @@
-"""The file in which a member notes the others, so that a restart hides none that is away."""
+"""The file in which a member notes the others, and the shared settings from etcd.
+
+So a restart hides no member that is away, and changes no setting while etcd is unreachable.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_files import write_durably
 from dpu_agent.tiers.nvme import readable_directories
+from kvlane.cluster.limits import MAX_COPIES
 from kvlane.cluster.roster import LEFT, Roster, rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.errors import StorageError
 
-_NAME, _FORMAT = "members.json", 1
+_NAME, _FORMAT = "members.json", 2
+_FORMAT_WITHOUT_SETTINGS = 1
 _RETRY_S = 5.0
 _log = logging.getLogger(__name__)
+
+
+class EtcdSettings(NamedTuple):
+    """The last valid document from etcd."""
+
+    revision: int = 0
+    document: str = ""
+    copies: int = 0
+    """The number of copies that a document has last named; 0 for none."""
+
+
+class _Saved(NamedTuple):
+    serial: int = 0
+    rumors: Sequence[bytes] = ()
+    etcd: EtcdSettings = EtcdSettings()
 
 
 class KnownMembers:
@@ -29,11 +50,14 @@ class KnownMembers:
         self._paths = [Path(folder, _NAME) for folder in folders if folder]
         copies = [_read(path) for path in self._paths]
         # A crash or a failed write leaves older copies, which would bring back forgotten members.
-        self._serial = max((serial for serial, _ in copies), default=0)
-        self.rumors = [each for serial, some in copies if serial == self._serial for each in some]
+        newest = max(copies, key=lambda copy: copy.serial, default=_Saved())
+        self._serial = newest.serial
+        self.etcd = newest.etcd
+        current = [copy for copy in copies if copy.serial == newest.serial]
+        self.rumors = [rumor for copy in current for rumor in copy.rumors]
         """The noted members as away, in an incarnation that any word of them outranks."""
         self.changed, self._saving = asyncio.Event(), asyncio.Lock()
-        self._written: list[tuple[str, int, int]] | None = None
+        self._written: Mapping[str, object] | None = None
 
     async def follow(self, roster: Roster) -> None:
         """Write the files whenever ``changed`` is set."""
@@ -45,16 +69,17 @@ class KnownMembers:
                 self.changed.set()
 
     async def save(self, roster: Roster) -> bool:
-        """Write the files if the members have changed; return False if no copy took that."""
+        """Write the files if their content has changed; return False if no copy took that."""
         async with self._saving:
             others = [roster.members[each] for each in sorted({*roster.peers, *roster.away()})]
             listed = [(each.address, each.boot, each.member.files_id) for each in others]
-            if self._paths and listed != self._written:
+            content = {"members": listed, "etcd": self.etcd}
+            if self._paths and content != self._written:
                 self._serial, self._written = self._serial + 1, None
-                text = json.dumps({"format": _FORMAT, "serial": self._serial, "members": listed})
+                text = json.dumps({"format": _FORMAT, "serial": self._serial, **content})
                 if not await asyncio.to_thread(_write, self._paths, text):
                     return False
-                self._written = listed
+                self._written = content
             return True
 
 
@@ -71,18 +96,21 @@ def _write(paths: Sequence[Path], text: str) -> bool:
     return len(errors) < len(paths)
 
 
-def _read(path: Path) -> tuple[int, list[bytes]]:
-    """Return a copy's serial number, which earlier releases left out, and its rumors."""
+def _read(path: Path) -> _Saved:
+    """Read one copy. Earlier releases left out the serial number."""
     try:
         saved = json.loads(path.read_bytes())
-        if saved["format"] == _FORMAT:
+        revision, document, copies = saved["etcd"] if saved["format"] == _FORMAT else EtcdSettings()
+        if saved["format"] in (_FORMAT_WITHOUT_SETTINGS, _FORMAT) and 0 <= copies <= MAX_COPIES:
             # Without a files_id, a member that has left counts as away.
-            return int(saved.get("serial", 0)), [
+            rumors = [
                 rumor_of(Member(address=at, boot=boot, state=LEFT, files_id=files or None)).raw
                 for at, boot, files in saved["members"]
             ]
+            etcd = EtcdSettings(int(revision), str(document), int(copies))
+            return _Saved(int(saved.get("serial", 0)), rumors, etcd)
     except FileNotFoundError:
-        return 0, []
+        return _Saved()
     except (OSError, ValueError, LookupError, TypeError, OverflowError):
         pass
     raise StorageError(

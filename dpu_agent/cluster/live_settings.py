@@ -20,6 +20,7 @@ from typing import Any
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.edge import Edge
 from dpu_agent.cluster.etcd import poll
+from dpu_agent.cluster.known_members import EtcdSettings, KnownMembers
 from dpu_agent.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.tenants.table import Tenants
@@ -38,18 +39,30 @@ class LiveSettings:
     """Applies keys and shared settings to the node and to the tenants' shares."""
 
     def __init__(
-        self, config: ClusterConfig, edge: Edge, tenants: Tenants, stores: Sequence[BlockStore]
+        self,
+        config: ClusterConfig,
+        edge: Edge,
+        tenants: Tenants,
+        stores: Sequence[BlockStore],
+        known: KnownMembers,
     ) -> None:
         self._config, self._edge, self._tenants, self._stores = config, edge, tenants, stores
         self._secrets = read_keys(Path(config.key_file))
         self.revision = 0
         """etcd's revision of the settings in effect; 0 for those of the agent's file."""
-        self._document = b""
+        self._document = ""
         self._named: dict[str, Any] = {}
         """The settings of that document."""
-        self._etcd_copies = 0
+        self._known = known
+        saved = known.etcd if config.etcd else EtcdSettings()
+        self._etcd_copies = saved.copies
         self.has_etcd = False
+        self.are_current = not config.etcd
+        """False until etcd has given this run a valid document, or has said that there is none."""
+        self.has_asked_etcd = asyncio.Event()
         self._apply(self._named)
+        if saved.revision:
+            self._take(saved.revision, saved.document)
 
     def reconfigure(self, config: ClusterConfig, tenants: Tenants) -> None:
         """Take a reloaded file. Settings from etcd stay in force."""
@@ -60,10 +73,12 @@ class LiveSettings:
 
     def note_member(self, member: Rumor) -> None:
         """Take over a higher number of copies that another member has had from etcd."""
-        if not self._config.etcd or "copies" in self._named or member.state >= DEAD:
+        is_named = self.are_current and "copies" in self._named
+        if is_named or not self._config.etcd or member.state >= DEAD:
             return
         if self._etcd_copies < member.member.etcd_copies <= MAX_COPIES:
             self._etcd_copies = member.member.etcd_copies
+            self._named.pop("copies", None)  # the saved document may be outdated
             # The node is in the middle of a change.
             asyncio.get_running_loop().call_soon(lambda: self._apply(self._named))
 
@@ -87,26 +102,29 @@ class LiveSettings:
                     async for revision, document in documents:
                         self.has_etcd = True
                         self._edge.troubles.end(ETCD_FAILED, "")
-                        self._take(revision, document)
+                        self.are_current |= self._take(revision, document.decode(errors="replace"))
+                        self.has_asked_etcd.set()
             except KvlaneError as error:
                 self.has_etcd = False
+                self.has_asked_etcd.set()
                 self._edge.warn("etcd at %s fails (%s), so settings cannot change", address, error)
                 self._edge.troubles.note(ETCD_FAILED, "", f"etcd at {address} fails ({error})")
             await asyncio.sleep(_LOOK_EVERY_S)
 
-    def _take(self, revision: int, document: bytes) -> None:
+    def _take(self, revision: int, document: str) -> bool:
+        """Apply a document; return False if it is invalid."""
         # A rebuilt or restored etcd gives old revisions to new documents.
-        if (revision, document) == (self.revision, self._document):
-            self._edge.troubles.end(SETTINGS_STALE, "etcd")
-            return
-        try:
-            text = document.decode(errors="replace")
-            self._apply(named_values(SharedSettings, text, self._config.etcd_key))
-        except ConfigError as error:
-            self._note_stale("etcd", "the last settings stay in use: %s", error)
-        else:
+        if (revision, document) != (self.revision, self._document) or not self.are_current:
+            try:
+                self._apply(named_values(SharedSettings, document, self._config.etcd_key))
+            except ConfigError as error:
+                self._note_stale("etcd", "the last settings stay in use: %s", error)
+                return False
             self.revision, self._document = revision, document
+            self._save_soon()
             _log.info("the shared settings of revision %d are in use", revision)
+        self._edge.troubles.end(SETTINGS_STALE, "etcd")
+        return True
 
     def _apply(self, named: dict[str, Any]) -> None:
         copies = max(self._config.shared.copies, self._etcd_copies)
@@ -122,7 +140,12 @@ class LiveSettings:
         if sums != list(told.shared_sums) or self._etcd_copies != told.etcd_copies:
             node.roster.announce(now, shared_sums=sums, etcd_copies=self._etcd_copies)
         self._choose_key()
+        self._save_soon()
         self._edge.flush()
+
+    def _save_soon(self) -> None:
+        self._known.etcd = EtcdSettings(self.revision, self._document, self._etcd_copies)
+        self._known.changed.set()
 
     def _choose_key(self) -> None:
         node = self._edge.node

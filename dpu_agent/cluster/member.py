@@ -97,7 +97,7 @@ class ClusterMember:
         self._known = KnownMembers(config)
         node.roster.hear(self._known.rumors, time.monotonic_ns())
         self.edge = edge = Edge(node, resources.sockets, self._transfer, _secure_of(agent.guard))
-        self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores)
+        self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
         self._announcer = announcer = BlockAnnouncer(edge, own)
         self._open_data_path(resources, tiers)
         offers = Offers(edge, own, self._fetcher, sources, agent.purge)
@@ -107,6 +107,7 @@ class ClusterMember:
         self._holder.note = self.deletions.note
         self._conversations = ConversationMembers(cluster, edge, keeper, self._fetcher, sources)
         self._conversations.serves_soon = self.deletions.serves_soon
+        self._conversations.copies.are_settings_current = lambda: self._settings.are_current
         keeper.members = self._conversations
         self._purges = Purges(edge, agent.purge)
         self._commands = Commands(edge, own, self._holder, self._copies)
@@ -187,7 +188,10 @@ class ClusterMember:
         edge.spawn(self._copies.keep_repairing(lambda: self.deletions.is_settled, repair))
         edge.spawn(follow_rejections(self._agent.guard, self._packet_counters))
         _log.info("member %s of a cluster", self.node.mail.address)
-        if joins := [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]:
+        joins = [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]
+        if self._config.cluster.etcd:
+            joins.append(edge.spawn(self._settings.has_asked_etcd.wait()))
+        if joins:
             await asyncio.wait(joins, timeout=_FIRST_JOIN_S)
         if not self.deletions.serves.is_set():
             await asyncio.wait([edge.spawn(self.deletions.serves.wait())], timeout=_FIRST_JOIN_S)
@@ -196,7 +200,7 @@ class ClusterMember:
         """Leave the cluster; the agent's tiers must still be open."""
         await self.edge.stop()
         self.node.follow_journal(time.monotonic_ns())
-        await self.deletions.save()
+        await self.save_members()
         await asyncio.to_thread(self._sending.stop)
         await asyncio.to_thread(self._lane.stop)
         self.own.close()

@@ -6,7 +6,7 @@ import pytest
 from aetcd import rpc
 
 from tests.support.chats import figure, host, say
-from tests.support.clusters import cluster_of, command, files_in, shared
+from tests.support.clusters import await_repair, cluster_of, command, files_in, shared
 from tests.support.etcd_server import etcd
 from tests.support.ports import held_address
 from tests.support.waiting import wait_until
@@ -58,3 +58,39 @@ def test_only_a_document_that_names_copies_lowers_them(tmp_path, address, in_fil
             assert (setting(agent, "copies"), setting(agent, "replicas")) == (2, 3)
         put(channel, cluster, "{copies: 1}")
         wait_until(lambda: figure(keeper, "copies") == 0)
+
+
+@pytest.mark.slow
+def test_members_that_start_without_etcd_keep_its_settings_and_their_copies(tmp_path, address):
+    folders = [files_in(tmp_path / name) for name in "ab"]
+    with cluster_of(0, f"--set=cluster.etcd={address}", LOCAL) as cluster:
+        with serving(tmp_path / "etcd", address) as channel:
+            writer, _ = cluster.add_together(folders)
+            cluster.settle()
+            put(channel, cluster, "{copies: 2, replicas: 3}")
+            with host(writer) as dpu:
+                say(dpu.conversation("a"), 0, 21)
+        for agent in cluster.agents:
+            agent.process.terminate()
+            assert agent.process.wait() == 0
+        restarted = cluster.add_together(folders)
+        newcomer = cluster.add()
+        await_repair(cluster)
+        for agent in restarted:
+            assert (setting(agent, "copies"), setting(agent, "replicas")) == (2, 3)
+        assert setting(newcomer, "copies") == 2
+        assert sum(figure(agent, "copies") for agent in restarted) == 1
+
+
+@pytest.mark.slow
+def test_a_member_whose_file_lacks_copies_keeps_those_of_others(tmp_path):
+    with cluster_of(0, LOCAL) as cluster:
+        writer = cluster.add(*files_in(tmp_path / "a"), shared(copies=2))
+        keeper = cluster.add(*files_in(tmp_path / "b"), shared(copies=2))
+        cluster.settle()
+        with host(writer) as dpu:
+            say(dpu.conversation("a"), 0, 21)
+        keeper.kill()
+        keeper = cluster.add(*files_in(tmp_path / "b"))
+        wait_until(lambda: keeper.figures()["lacking_copies"])  # its first repair has ended
+        assert figure(keeper, "copies") == 1

@@ -1,0 +1,23 @@
+"""The file of members opens in both of its versions."""
+
+from dpu_agent.cluster.known_members import EtcdSettings, KnownMembers
+from dpu_agent.config import AgentConfig
+from kvlane.cluster.roster import Roster
+from kvlane.cluster.timing import TIMINGS
+from kvlane.cluster.v1.gossip_pb2 import Member
+from kvlane.settings.config import load_mapping
+
+VERSION_1 = '{"format": 1, "serial": 3, "members": [["127.0.0.1:40313", 7, 9]]}'
+
+
+async def test_a_file_of_version_1_keeps_its_members_and_gains_the_settings(tmp_path):
+    (tmp_path / "members.json").write_text(VERSION_1)
+    config = load_mapping(AgentConfig, {"state": {"directory": str(tmp_path)}})
+    known = KnownMembers(config)
+    roster = Roster(Member(address="127.0.0.1:1", boot=1), TIMINGS["lan"])
+    roster.hear(known.rumors, 0)
+    assert (roster.away(), known.etcd) == (["127.0.0.1:40313"], EtcdSettings())
+    known.etcd = EtcdSettings(5, "{key_epoch: 2}", 2)
+    assert await known.save(roster)
+    again = KnownMembers(config)
+    assert (again.rumors, again.etcd) == (known.rumors, known.etcd)
