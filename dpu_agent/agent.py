@@ -57,6 +57,10 @@ _QUIET_S = 0.05
 _log = logging.getLogger(__name__)
 
 
+async def _admit_at_once() -> None:
+    """The gate of an agent outside a cluster."""
+
+
 class Agent:
     """Implements ``dpu_agent.interface.AgentCore``. The caller closes the devices."""
 
@@ -106,6 +110,8 @@ class Agent:
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.count_members: Callable[[], dict[str, int]] = dict
         """Counts the members of the agent's cluster by state."""
+        self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
+        """The gate of all hosts. A member's raises while it withholds its blocks."""
         self.count_conversations: Callable[[], Awaitable[dict[str, int]]] | None = None
         self.count_backups: Callable[[], dict[str, int]] = dict
         self.count_nvmeof: Callable[[], dict[str, int]] = dict
@@ -174,6 +180,7 @@ class Agent:
         steps = await asyncio.to_thread(
             self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
         )
+        await self.await_admission()
         terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
         self._require_descriptors()
         self.conditions.require_memory()

@@ -118,6 +118,7 @@ class ClusterMember:
         agent.conditions.sources += self._away, self._checkup.causes
         agent.conditions.sources += self.deletions.causes, self._copies.causes
         agent.count_members = self._count_members
+        agent.await_admission = self.deletions.await_admission
 
     def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
         blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions

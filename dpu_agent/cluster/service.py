@@ -30,7 +30,7 @@ def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentServ
     """Serve a member's API beside the agent's, and return the service's name."""
     service = ClusterService(member, agent.drain)
     agent.on_cancelled_drain = service.cancel_handovers
-    agent.await_admission = member.deletions.await_admission
+    agent.is_member = True
     if not member.deletions.serves.is_set():
         member.edge.spawn(_withhold(member, agent))
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]

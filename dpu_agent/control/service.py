@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -58,8 +58,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self._health = health
         self.is_stopping = False
         self.on_cancelled_drain: Callable[[], None] = lambda: None
-        self.await_admission: Callable[[], Awaitable[None]] | None = None
-        """A member's gate, which raises while it withholds its blocks."""
+        self.is_member = False
         self._is_draining = self._withholds = False
 
     async def GetCapabilities(
@@ -70,7 +69,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             require_compatible_client(request)
         offered = getattr(self._core, "accelerators", None)  # a core need not offload
         more = ["conversations"] if getattr(self._core, "count_conversations", None) else []
-        more += ["members"] if self.await_admission else []
+        more += ["members"] if self.is_member else []
         protections = self._guard.features() if self._guard else []
         return control_pb2.GetCapabilitiesResponse(
             features=(["offload", "pipelines"] if offered else []) + more + protections,
@@ -92,8 +91,6 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         async with errors_as_status(context):
             require_compatible_client(request)
             require_complete(request)
-            if self.await_admission is not None:
-                await self.await_admission()
             opened = await self._core.open_session(
                 request.client_name,
                 convert.namespace_from_message(request.namespace),

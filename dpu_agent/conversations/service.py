@@ -191,6 +191,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
     ) -> messages.FindConversationsResponse:
         for text in filter(None, (request.conversation.name, request.conversation.tenant)):
             require_name(text, "the name or tenant")
+        await self._agent.await_admission()  # calls by name have no session
         others, unheard = await self._keeper.members.find(ConversationCall(find=request))
         found = sorted([*others, *await self._keeper.find(request)], key=lambda each: each.id)
         page = found[: limits.CONVERSATIONS_PER_PAGE]

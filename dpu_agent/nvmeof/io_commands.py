@@ -31,6 +31,7 @@ async def run_io(controller: Controller, exchange: Exchange) -> int:
         raise NvmeStatusError(Status.INVALID_KEY_SIZE)
     key = (command.key_low + command.key_high)[:length]
     if opcode == Kv.LIST:
+        await session(values)  # an agent that refuses sessions lists no key
         await _list(controller, exchange, values, key)
     elif not key:
         raise NvmeStatusError(Status.INVALID_KEY_SIZE)

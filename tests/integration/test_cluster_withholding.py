@@ -1,0 +1,49 @@
+"""A member that may have missed deletions serves nothing, by any way into it."""
+
+import pytest
+
+from dpu_agent.nvmeof.wire import Status
+from host_driver import ConversationClient, errors
+from kvlane_tools.nvme_host import NvmeHost
+from tests.support.chats import host, say, stats
+from tests.support.clusters import cluster_of, command, files_in
+from tests.support.nvme import status_of
+from tests.support.waiting import wait_until
+
+OPTIONS = (
+    "--set=cluster.network=local",
+    "--nvmeof=tcp://127.0.0.1:0",
+    "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}",
+)
+
+
+def nvme(agent):
+    return NvmeHost(agent.nvmeof[0], buffer_bytes=65536)
+
+
+def test_a_withholding_member_refuses_nvme_commands_and_calls_by_name(tmp_path):
+    folders = [files_in(tmp_path / name) for name in "ab"]
+    with cluster_of(0, *OPTIONS) as cluster:
+        sound, outdated = cluster.add_together(folders)
+        cluster.settle()
+        with nvme(outdated) as device, host(outdated) as dpu:
+            device.store(b"key", b"old")
+            say(dpu.conversation("a"), 0, 21)
+        outdated.process.terminate()
+        assert outdated.process.wait() == 0
+        cluster.settle()
+        command(sound, "forget", outdated.address)
+        with nvme(sound) as device:
+            device.store(b"key", b"new")
+        outdated = cluster.add(*folders[1])
+        wait_until(lambda: "forgotten" in stats(outdated).conditions.get("blocks_withheld", ""))
+        with nvme(outdated) as device:
+            calls = device.retrieve, device.exist, device.delete, device.list_keys
+            statuses = {status_of(call, b"key") for call in calls}
+            statuses.add(status_of(device.store, b"key", b"third"))
+            assert statuses == {Status.NAMESPACE_NOT_READY}
+            with pytest.raises(errors.DrainingError, match="withholds"):
+                ConversationClient(outdated.control).fork("a", "b")
+            command(outdated, "drop")
+            cluster.settle()
+            assert device.retrieve(b"key")[0] == b"new"
