@@ -423,6 +423,10 @@ class Agent:
     async def end_sessions(self, reason: str) -> None:
         """Drain, and close every session that is still open."""
         await self.drain()
+        await self.close_sessions(reason)
+
+    async def close_sessions(self, reason: str) -> None:
+        """Close every open session."""
         for session_id in self._table.ids():
             await self._close_if_open(session_id, reason)
 

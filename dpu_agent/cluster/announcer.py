@@ -30,10 +30,12 @@ class BlockAnnouncer:
         self._looked_at = time.monotonic_ns()
         self._vanished: KeyArray = np.zeros((0, KEY_BYTES), np.uint8)
         """Keys that the last look saw, and that were gone before their announcement."""
+        self.is_withdrawn = False
+        """True if the node has withdrawn all blocks, so that the next look announces them anew."""
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that some home lacks."""
-        is_behind = self._own.has_changed or self._turn.locked()
+        is_behind = self._own.has_changed or self.is_withdrawn or self._turn.locked()
         is_behind &= not self._node.roster.me.member.withholds
         return max(self._node.publisher.lag_ns(now), now - self._looked_at if is_behind else 0)
 
@@ -52,6 +54,9 @@ class BlockAnnouncer:
             if self._node.roster.me.member.withholds:
                 return
             changes, again = await self._own.changes(), self._vanished
+            if self.is_withdrawn and not self._node.roster.me.member.withholds:
+                self.is_withdrawn = False
+                changes = [await self._own.everything()]
             self._vanished = none = again[:0]
             for each in changes:
                 stored, removed = each.stored.view(np.uint8), each.removed.view(np.uint8)

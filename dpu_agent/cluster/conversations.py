@@ -246,13 +246,18 @@ class ConversationMembers(Members):
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:
         """Refuse a copy while the conversation itself is here, unless the sender's side wins."""
         conversation = parcel.record.facts.id
-        if sender is not None and await self._keeper.load(conversation) is not None:
+        if sender is not None and sender.member.withholds:  # that rumor may be outdated
+            await self._edge.exchange(sender.address)
+            sender = self._roster.by_boot.get(sender.boot)
+        if sender is None or sender.member.withholds:
+            return False
+        if await self._keeper.load(conversation) is not None:
             self.uncompared.add(sender.address)
             if conversation in self.turns:  # its call may be waiting for the sender's lock
                 return False
             if await self._judge(parcel.record, sender.address) is not None:
                 return False
-        return sender is not None and await self.copies.keep(parcel, sender)
+        return await self.copies.keep(parcel, sender)
 
     # Moving a conversation
 

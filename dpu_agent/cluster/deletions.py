@@ -95,6 +95,9 @@ class Deletions:
                     for deletion in self._journal.missed(answer):
                         await self._apply(deletion)
                     self._journal.merge(peer, answer)
+                if self._journal.standing is Standing.OUTDATED:
+                    self._node.follow_journal(time.monotonic_ns())
+                    self._edge.flush()
                 if not answer.has_more:
                     return
         except PEER_ERRORS as error:
@@ -121,7 +124,8 @@ class Deletions:
                 await before_serving()
                 node.serve(time.monotonic_ns())
                 await self._edge.tell_peers()  # or they give it no copies, while hosts use it
-                self.serves.set()
+                if not node.roster.me.member.withholds:
+                    self.serves.set()
             elif (
                 self._journal.standing is Standing.WAITING
                 and time.monotonic() > called_at_s + _ADMISSION_S

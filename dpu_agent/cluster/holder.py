@@ -65,6 +65,11 @@ class Holder:
         if number in self._channels:
             self._channels[number].close()
 
+    def end_sessions(self) -> None:
+        """End all peer sessions, whose wants are answered without a look at the member's state."""
+        for number, channel in list(self._channels.items()):
+            self._end(number, channel)
+
     async def delete(self, keys: KeyArray) -> Statuses:
         """Delete blocks, and wait for the sends that began before: a search then sees all copies.
 

@@ -8,7 +8,7 @@ import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random, SystemRandom
 
@@ -114,6 +114,7 @@ class ClusterMember:
         path = PathCheck(self._lane, protects=config.security.requires_psp())
         self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
         self.advisor = Advisor(node, agent.load, self._kept_bytes)
+        self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
         agent.conditions.sources += self._away, self._checkup.causes
         agent.conditions.sources += self.deletions.causes, self._copies.causes
@@ -337,6 +338,8 @@ class ClusterMember:
         self._known.changed.set()
         self.deletions.changed.set()
         self._settings.note_member(new)
+        if new is self.node.roster.me and new.member.withholds and old and not old.member.withholds:
+            self._withhold()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
@@ -348,6 +351,15 @@ class ClusterMember:
         is_new &= new.state < DEAD and not new.member.withholds
         if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
             self._handover.welcome(new)
+
+    def _withhold(self) -> None:
+        """Stop serving, because the cluster has forgotten this member while it ran."""
+        self.deletions.serves.clear()
+        self._announcer.is_withdrawn = True
+        self._holder.end_sessions()
+        reason = "the cluster has forgotten this agent, which withholds its blocks"
+        self.edge.spawn(self._agent.close_sessions(reason))
+        self.on_withholding()
 
     async def _apply(self, deletion: Deletion) -> None:
         """Carry out a deletion that this member has missed."""

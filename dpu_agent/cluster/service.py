@@ -31,8 +31,9 @@ def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentServ
     service = ClusterService(member, agent.drain)
     agent.on_cancelled_drain = service.cancel_handovers
     agent.is_member = True
+    member.on_withholding = lambda: member.edge.spawn(_withhold(member, agent))
     if not member.deletions.serves.is_set():
-        member.edge.spawn(_withhold(member, agent))
+        member.on_withholding()
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     return str(messages.DESCRIPTOR.services_by_name["ClusterService"].full_name)
 

@@ -218,7 +218,7 @@ def _tell_handover(done: HandOverResponse, as_json: bool) -> None:
 def forget(address: str, target: str, tls_directory: str, as_json: bool) -> None:
     """Declare that the member at ADDRESS never returns with its blocks.
 
-    Stop it first. No more deletions are noted for it, so if it starts with the same files, it
+    No more deletions are noted for it. If it is heard again, or starts with the same files, it
     withholds its blocks.
     """
     ClusterClient(target, tls_directory=tls_directory).forget(address)

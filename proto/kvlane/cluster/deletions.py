@@ -18,6 +18,7 @@ from kvlane.limits import KEY_BYTES
 from kvlane.seams import Rng
 
 _GIVEN_UP = -1
+_KEPT_RUNS = 16
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
 _ASKERS, _MOST_AT_ONCE = 8, 32
@@ -47,6 +48,10 @@ class DeletionJournal:
         self._current_until_ms = state.current_until_ms
         self.custody, self.awaited = set(state.custody), set(state.awaited)
         self.has_left = state.has_left
+        self._boot = me.boot
+        self._runs = list(state.runs)
+        """The boot numbers that others have met, since an operator has admitted these files."""
+        self._has_met_others = False
         self.standing = Standing.WAITING if saved else Standing.CURRENT
         self._deletions: dict[int, Deletion] = {}
         self.nbytes = 0
@@ -76,6 +81,7 @@ class DeletionJournal:
             awaited=sorted(self.awaited),
             is_current=self.is_current,
             has_left=self.has_left,
+            runs=self._runs,
         )
 
     # Saving
@@ -105,8 +111,14 @@ class DeletionJournal:
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
-            if not self.is_current and self._names.intersection(own.away):
-                self._current_until_ms = _GIVEN_UP
+            if self._names.intersection(own.away) and (own.id in self._runs or not self.is_current):
+                self._give_up(own.id)
+
+    def _give_up(self, boot: int) -> None:
+        self._runs = [each for each in self._runs if each != boot]
+        if not self.has_left:
+            self._current_until_ms = _GIVEN_UP
+            self.standing = Standing.OUTDATED
 
     def note(self, deletion: Deletion) -> bool:
         """Record a deletion that is under way; return whether its members will ask for it here."""
@@ -118,6 +130,12 @@ class DeletionJournal:
         """Record that no more deletions are noted for a member's files, if its rumor says so."""
         if files_id := member.member.forgotten_files:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
+
+    def hear_farewell(self, rumor: Rumor) -> None:
+        """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
+        if rumor.boot == self._boot or (rumor.member.forgotten_files and rumor.boot in self._runs):
+            self.note_farewell(rumor)
+            self._give_up(rumor.boot)
 
     def _add(self, deletion: Deletion) -> None:
         if deletion.id not in self._deletions and deletion.clock_ms >= self._horizon_ms:
@@ -205,6 +223,9 @@ class DeletionJournal:
 
         A member that drains may never return, so it gives up its custody, and none awaits it.
         """
+        if roster.peers and not self._has_met_others:
+            self._has_met_others = True
+            self._runs = [*self._runs, self._boot][-_KEPT_RUNS:]
         self._is_draining = roster.me.member.draining
         if self._is_draining:
             self.custody = set()
@@ -226,6 +247,7 @@ class DeletionJournal:
         """Serve with whatever blocks there are. The journal may have gaps, so it has no custody."""
         self.standing, self.has_left = Standing.CURRENT, False
         self.custody, self.awaited = set(), set()
+        self._runs = [each for each in self._runs if each == self._boot]
         self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
 
 
@@ -293,7 +315,7 @@ def _time_of(deletion: Deletion) -> int:
 
 def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
-    return list(state.custody), list(state.awaited), state.has_left, is_given_up
+    return list(state.custody), list(state.awaited), list(state.runs), state.has_left, is_given_up
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

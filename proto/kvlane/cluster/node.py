@@ -105,7 +105,7 @@ class Node:
         """Take in a datagram and return its packet; ``ProtocolError`` if no member has sent it."""
         packet = self.mail.open(datagram)
         self.roster.hear(packet.rumors, now)
-        if self.roster.changes:
+        if self.roster.changes or self.roster.farewells:
             self._take_changes(now)
         boot = packet.boot
         self.requests.silent.pop(boot, None)
@@ -162,9 +162,10 @@ class Node:
             raise ConfigError(f"member {address!r} {known}; name one that is away ({away})")
         roster = self.roster
         files_id = roster.members[address].member.files_id
+        present = {each.member.files_id for each in roster.by_boot.values()} - {0}
         for each in list(roster.gone):  # its files may still be listed at an earlier address
             if each == address or (files_id and roster.members[each].member.files_id == files_id):
-                roster.write_off(each, now, for_good=True)
+                roster.write_off(each, now, for_good=files_id not in present)
         self._take_changes(now)
 
     def note_refusal(self, address: str, now: int) -> None:
@@ -201,10 +202,17 @@ class Node:
         """Bring the journal's clock and standing up to date."""
         self.journal.follow(self.roster)
         self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
+        self._withhold_if_given_up(now)
+
+    def _withhold_if_given_up(self, now: int) -> None:
+        if not (self.journal.is_current or self.roster.me.member.withholds):
+            self.roster.announce(now, withholds=True)
+            self.publisher.withdraw_all(now)
+            self._take_changes(now)
 
     def serve(self, now: int) -> None:
         """Tell the cluster that this member serves its blocks."""
-        if self.roster.me.member.withholds:
+        if self.roster.me.member.withholds and self.journal.is_current:
             self.roster.announce(now, withholds=False)
             self._take_changes(now)
 
@@ -231,7 +239,8 @@ class Node:
 
     def publish(self, stored: KeyArray, removed: KeyArray, now: int) -> None:
         """Tell the directory that the agent has gained and lost blocks."""
-        self.publisher.change(fingerprints_of(stored), fingerprints_of(removed), now)
+        if not self.roster.me.member.withholds:
+            self.publisher.change(fingerprints_of(stored), fingerprints_of(removed), now)
 
     def search(
         self,
@@ -316,6 +325,9 @@ class Node:
             self.inquiries.note_member(old, new)
             self.repairs.note_member(old, new, now)
             self.on_change(old, new)
+        while self.roster.farewells:
+            self.journal.hear_farewell(self.roster.farewells.pop())
+        self._withhold_if_given_up(now)
 
     def _note_placement(self, now: int) -> None:
         self._around, self._settled_at = None, now + SETTLING_NS

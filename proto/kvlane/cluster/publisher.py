@@ -93,6 +93,13 @@ class Publisher:
         new = stored[self.held.apply(stored, self._layout.number)]
         self._queue(new, self._layout.runs_of(new), now)
 
+    def withdraw_all(self, now: int) -> None:
+        """Take all of this member's blocks out of the directory, by an empty run to each home."""
+        self.held.drop([self._layout.number, self._old.number])
+        self._unswept = self._unswept[:0]
+        for home in list(self._homes.values()):
+            self._begin_again(home, now)
+
     def may_be_listed(self, fingerprints: Words) -> NDArray[np.bool_]:
         """True for each fingerprint that some home may list for this member, now or later."""
         outboxes = self._busy.values()

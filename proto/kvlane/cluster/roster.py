@@ -24,6 +24,8 @@ STATE_NAMES = {ALIVE: "alive", SUSPECT: "suspect", DEAD: "dead", LEFT: "left"}
 FORGET_NS = 24 * 3600 * SECOND
 _FIELD_BYTES = 3
 """Tag and length of a rumor in a packet."""
+_FAREWELL_INCARNATIONS = 1 << 16
+"""A member that is given up may still run. No rumor of its own outranks a step of this size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,11 @@ class Rumor:
     def has_stopped(self) -> bool:
         """True for a member that is known not to run."""
         return self.state == LEFT or (self.state == DEAD and self.member.has_stopped)
+
+    @property
+    def has_left_empty(self) -> bool:
+        """True for a member that has stopped without files, or was written off."""
+        return self.state == LEFT and not self.is_away
 
     @property
     def identity(self) -> int:
@@ -109,6 +116,8 @@ class Roster:
         """Lifeguard's local health multiplier: signs that this node itself is slow."""
         self.changes: list[tuple[Rumor | None, Rumor]] = []
         """Each change as (old, new), until the node takes the list."""
+        self.farewells: list[Rumor] = []
+        """The rumors that may give this member up, until the node takes the list."""
         self.unsent: dict[str, list[Any]] = {}
         """[transmissions so far, rumor's bytes] by the member's address."""
         self.overruled: Counter[int] = Counter()
@@ -141,12 +150,16 @@ class Roster:
         if known is None:
             if rumor.state < DEAD or rumor.is_away:
                 self._replace(None, rumor, now)
+            elif rumor.member.forgotten_files:
+                self.farewells.append(rumor)
         elif rumor.rank <= known.rank:
             if rumor.state == SUSPECT and rumor.rank == known.rank:
                 self._confirm(rumor)
         elif known is not self.me:
             self._replace(known, rumor, now)
         elif known.state != LEFT:
+            if rumor.has_left_empty:
+                self.farewells.append(rumor)
             self.note_health(int(rumor.boot == known.boot))
             self.overruled[rumor.boot] += rumor.boot != known.boot
             self.announce(now, incarnation=rumor.member.incarnation + 1)
@@ -224,7 +237,11 @@ class Roster:
         Unless it is ``for_good``, its files are back at another address.
         """
         files_id = self.members[address].member.files_id
-        self._amend(address, now, state=LEFT, files_id=0, forgotten_files=files_id * for_good)
+        if for_good:
+            step = _FAREWELL_INCARNATIONS
+            self._amend(address, now, step, state=LEFT, files_id=0, forgotten_files=files_id)
+        else:
+            self._amend(address, now, state=LEFT, files_id=0, forgotten_files=0)
 
     def note_refusal(self, address: str, now: int) -> None:
         """Tell the cluster that a dead member does not run, since its machine says so."""
@@ -232,9 +249,9 @@ class Roster:
         if known is not None and known.state == DEAD and not known.has_stopped:
             self._amend(address, now, has_stopped=True)
 
-    def _amend(self, address: str, now: int, **fields: Any) -> None:
+    def _amend(self, address: str, now: int, step: int = 1, **fields: Any) -> None:
         known = self.members[address]
-        self.apply(known.but(incarnation=known.member.incarnation + 1, **fields), now)
+        self.apply(known.but(incarnation=known.member.incarnation + step, **fields), now)
 
     def forget(self, now: int) -> None:
         """Remove the members that have had no blocks for a day."""

@@ -144,3 +144,50 @@ def test_a_deletion_is_aborted_if_fewer_journals_than_copies_can_note_it():
     assert cluster.delete(0) == OK
     cluster.stop(1)
     assert cluster.delete(0, OTHERS) == ABORTED
+
+
+def forget(cluster, number):
+    asker = cluster.members[0]
+    asker.node.write_off(cluster.members[number].address, asker.now)
+    asker.flush()
+    cluster.run(5)
+
+
+@pytest.mark.parametrize("number", [2, 3], ids=["with files", "without files"])
+@pytest.mark.parametrize("own_rumors", [0, 9])
+def test_a_member_that_is_forgotten_while_cut_off_withholds_until_admitted(number, own_rumors):
+    cluster = Cluster()
+    cluster.files[3] = None
+    cluster.start(3)
+    cut_off = cluster.members[number]
+    inside = frozenset([cut_off.address])
+    outside = frozenset(each.address for each in cluster.members.values()) - inside
+    for _ in range(2):
+        Hosts(cluster.world).store(cut_off, KEYS)
+        cluster.world.network.cuts = [(inside, outside), (outside, inside)]
+        cluster.run(60)
+        for _ in range(own_rumors):
+            cut_off.node.roster.announce(cut_off.now)
+        forget(cluster, number)
+        assert cluster.delete(0) == OK
+        cluster.world.network.cuts = []
+        for _ in range(200):
+            found = Hosts(cluster.world).call(cluster.members[0], Opcode.EXIST, KEYS)
+            cluster.world.network.run(SECOND // 10)
+            assert KeyStatus.OK not in found.values()
+        assert cluster.served(number) is Standing.OUTDATED
+        assert cluster.delete(0) == OK
+        cut_off.node.journal.admit()
+        cluster.run(90)
+        assert cut_off.serves
+
+
+def test_the_member_that_stopped_last_withholds_if_it_was_forgotten():
+    cluster = Cluster()
+    cluster.stop(0, 1)
+    cluster.stop(2)
+    cluster.start(0, 1)
+    forget(cluster, 2)
+    assert cluster.delete(0) == OK
+    cluster.start(2)
+    assert cluster.served(2) is Standing.OUTDATED
