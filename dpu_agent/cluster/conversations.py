@@ -375,8 +375,7 @@ class ConversationMembers(Members):
             except ConversationUnavailableError as error:
                 cause = str(error).partition("; ")[0].partition(", so ")[0]
                 raise ConversationUnavailableError(
-                    f"{cause}, so the commit may or may not last; read the conversation, and "
-                    f"commit again"
+                    f"{cause}, so the commit may or may not last; commit again"
                 ) from None
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:

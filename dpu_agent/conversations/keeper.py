@@ -40,7 +40,7 @@ from dpu_agent.open_tiers import OpenedTiers
 from dpu_agent.tenant_names import names_of
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
-from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
+from kvlane.control.conversations import blocks_message, blocks_of, conversation_id, version_made_by
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import (
@@ -271,6 +271,10 @@ class Keeper:
             stamp = secrets.token_bytes(_STAMP_BYTES)
             if found.unheard and request.base:
                 raise out_of_reach(request.conversation.name, found.unheard)
+            if request.HasField("repeated_tokens") and (
+                made := await self._confirm(draft, request)
+            ):
+                return made
 
             def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
                 record = self._base(draft, request)
@@ -284,9 +288,30 @@ class Keeper:
             async with self.members.committing(former, stamp) as heads:
                 return await self.run(commit, heads)
 
+    async def _confirm(
+        self, draft: Draft, request: messages.WriteConversationRequest
+    ) -> ConversationRecord | None:
+        """Finish a commit whose version an earlier try has saved; None if there is no such one.
+
+        The returned record ends with that version, on which the writer then stands.
+        """
+        record = await self.load(draft.conversation) or ConversationRecord()
+        made = version_made_by(record.facts, request.commit_id)
+        if made is None or made.tokens != request.repeated_tokens:
+            return None
+        async with self.members.committing(record, stamp_of(record)):
+            await self.run(self.ledger.drafts.end, draft)
+        while record.facts.versions[-1].number > made.number:
+            del record.facts.versions[-1]
+        return record
+
     def _base(self, draft: Draft, request: messages.WriteConversationRequest) -> ConversationRecord:
         record, named = self.ledger.catalogue.load(draft.conversation), request.conversation
-        require_base(record, stamp_of(record) if request.overwrites else request.base)
+        made = version_made_by(record.facts, request.commit_id) if record else None
+        if made and made.tokens >= request.kept_tokens:
+            require_base(record, made.stamp)
+        elif not request.overwrites:
+            require_base(record, request.base)
         is_fixed = record and any(each.tokens for each in record.facts.versions)
         if record and is_fixed and record.facts.row_bytes != request.row_bytes:
             raise ConfigError(

@@ -172,6 +172,7 @@ class Ledger:
             if facts.terms.drop_middle:  # the whole path has no reference, and is collected
                 tip = tree.extend(root, root, split_by_window(tree.path(tip), facts.terms)[0])
             self._add_version(record, tip, stamp, now_ms)
+            facts.versions[-1].commit_id = request.commit_id
         self.drafts.end(draft)
         if not request.overwrites:
             self.drafts.outdate(facts.id)

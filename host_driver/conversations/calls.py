@@ -40,7 +40,7 @@ class ConversationCalls:
                     raise
                 raise AgentUnreachableError(
                     f"the session with {session.address} has ended during the call, which may have "
-                    "taken effect; read the conversation before you go on"
+                    "taken effect; repeat a commit, and read the conversation after any other call"
                 ) from error
 
     def read(self, version: int = 0, last_tokens: int = 0) -> messages.ReadConversationResponse:

@@ -27,7 +27,7 @@ from host_driver.conversations.rows import (
 from host_driver.conversations.transfers import retrieve_prefix, write_piece
 from host_driver.operations.buffers import view_of
 from host_driver.operations.typed_buffers import require_coded_rows, require_stored_type
-from kvlane.control.conversations import ListedBlock, blocks_of
+from kvlane.control.conversations import ListedBlock, blocks_of, version_made_by
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import ConfigError, StaleVersionError
 from kvlane.keys import token_array
@@ -89,6 +89,11 @@ class _Draft:
     blocks: int = 0
     waiting: list[tuple[Tokens, Rows]] = field(default_factory=list)
     waiting_tokens: int = 0
+    commit_id: int = field(default_factory=lambda: secrets.randbits(64))
+    is_in_doubt: bool = False
+    """A commit has failed, and may have made a version all the same."""
+    base: bytes = b""
+    """The stamp of that version, once the draft relies on its blocks."""
 
 
 class SyncConversation:
@@ -145,7 +150,8 @@ class SyncConversation:
     def commit(self) -> int:
         """Make the appends a version, and return its number. With files it survives a crash.
 
-        ``StaleVersionError``: another writer was first, and the appends are discarded.
+        ``StaleVersionError``: another writer was first, and the appends are discarded. After any
+        other error, call it again: the appends count once.
         """
         with self._lock:
             terms = messages.ConversationTerms()
@@ -301,17 +307,45 @@ class SyncConversation:
         draft.waiting, draft.waiting_tokens = waiting, left
 
     def _write(self, plan: Increment, row_bytes: int, commits: bool) -> None:
+        try:
+            self._write_pieces(plan, row_bytes, commits)
+        except StaleVersionError as error:
+            draft = self._draft
+            facts = self._calls.read(last_tokens=1).conversation if draft.is_in_doubt else None
+            made = version_made_by(facts, draft.commit_id) if facts else None
+            if made and draft.blocks and made.tokens >= draft.position.tokens:
+                # That version has ended the agent's draft, and has all its blocks.
+                draft.base = made.stamp
+                draft.blocks = 0
+                draft.kept_tokens = draft.position.tokens
+                self._write(plan, row_bytes, commits)
+                return
+            self._begin(self._facts, self._committed)
+            if draft.is_in_doubt:
+                cause = str(error).partition("; ")[0]
+                raise StaleVersionError(
+                    f"{cause}, and an earlier try of this commit may have lasted; read the "
+                    f"conversation, and append only the tokens that it lacks"
+                ) from None
+            raise
+
+    def _write_pieces(self, plan: Increment, row_bytes: int, commits: bool) -> None:
         draft, position = self._draft, self._draft.position.after(plan.blocks)
-        fields = {"draft": self._draft_number, "base": self._stamp, "terms": self._terms}
+        fields = {"draft": self._draft_number, "terms": self._terms}
+        fields["base"] = draft.base or self._stamp
         fields |= {"row_bytes": row_bytes, "kept_tokens": draft.kept_tokens}
+        fields["commit_id"] = draft.commit_id
+        if draft.is_in_doubt:
+            fields["repeated_tokens"] = position.tokens
         self._calls.tie.has_draft = True
         try:
             for piece in pieces_of(plan.blocks):
                 fields["offset"] = draft.blocks + piece.start
                 fields["commits"] = commits and piece.stop == len(plan.blocks)
                 answer = write_piece(self._calls, plan, piece, fields)
-        except StaleVersionError:
-            self._begin(self._facts, self._committed)
+        except BaseException as error:
+            if commits and not isinstance(error, StaleVersionError):
+                draft.is_in_doubt = True
             raise
         if commits:
             self._begin(answer.conversation, position)

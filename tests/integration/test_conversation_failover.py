@@ -2,8 +2,8 @@
 
 import pytest
 
-from host_driver import ConversationClient
-from tests.support.chats import figure, heard, host, say, stats
+from host_driver import ConversationClient, errors
+from tests.support.chats import figure, heard, host, lose_answer, say, stats
 from tests.support.clusters import await_repair, cluster_of, files_in, shared
 from tests.support.waiting import wait_until
 
@@ -51,3 +51,70 @@ def test_the_last_copy_outlives_a_namesake_that_began_while_it_was_away(tmp_path
             wait_until(lambda: len(client.find().conversations) == 2)
             names = sorted({each.name for each in client.find().conversations})
             assert [heard(dpu.conversation(name)) for name in names] == [older, newer]
+
+
+@pytest.mark.slow
+def test_a_commit_that_lacked_its_copy_counts_once_and_gets_the_copy(tmp_path):
+    with cluster_of(0, shared(copies=2), "--set=cluster.network=lan") as cluster:
+        writer, keeper = members(cluster, tmp_path, "ab")
+        with host(writer) as dpu:
+            said = say(chat := dpu.conversation("a"), 0, 21) + say(chat, 1, 300, commits=False)
+            keeper.kill()
+            for _ in range(2):
+                with pytest.raises(errors.ConversationUnavailableError):
+                    chat.commit()
+            (keeper,) = members(cluster, tmp_path, "b")
+            assert chat.commit() == 2
+        writer.kill()
+        with host(keeper) as dpu:
+            assert heard(dpu.conversation("a")) == said
+
+
+@pytest.fixture(scope="module")
+def dpu():
+    with cluster_of(1) as cluster, host(cluster.agents[0]) as connection:
+        yield connection
+
+
+@pytest.mark.parametrize("terms", [{}, {"window_tokens": 32, "drop_middle": True}], ids=len)
+@pytest.mark.parametrize("later", [0, 3, 300])
+@pytest.mark.parametrize("unanswered", [3, 20, 300])
+@pytest.mark.parametrize("first", [0, 21])
+def test_a_commit_whose_answer_was_lost_counts_once(dpu, request, first, unanswered, later, terms):
+    chat = dpu.conversation(request.node.name, **terms)
+    said = say(chat, 0, first, commits=bool(first)) + say(chat, 1, unanswered, commits=False)
+    lose_answer(chat)
+    said += say(chat, 2, later, commits=False)
+    lose_answer(chat)
+    assert chat.commit() == 1 + bool(first) + bool(later)
+    said += say(chat, 3, 5)
+    dropped = chat.read().dropped
+    assert heard(chat) == said[: dropped.start] + said[dropped.stop :]
+
+
+def test_a_repeated_commit_is_refused_if_the_version_with_its_blocks_has_gone(dpu):
+    say(chat := dpu.conversation("gone"), 0, 300, commits=False)
+    lose_answer(chat)
+    lose_answer(chat)
+    dpu.conversation("gone").drop()
+    with pytest.raises(errors.StaleVersionError):
+        chat.commit()
+
+
+def test_a_repeated_commit_is_recognised_behind_that_of_another_writer(dpu):
+    said = say(chat := dpu.conversation("followed"), 0, 300, commits=False)
+    lose_answer(chat)
+    said += say(dpu.conversation("followed"), 1, 5)
+    assert chat.commit() == 1
+    with pytest.raises(errors.StaleVersionError, match="append again"):
+        say(chat, 2, 5)
+    assert heard(chat) == said
+
+
+def test_a_stale_commit_says_that_its_earlier_try_may_have_lasted(dpu):
+    said = say(chat := dpu.conversation("overtaken"), 0, 21, commits=False)
+    lose_answer(chat)
+    said += say(dpu.conversation("overtaken"), 1, 5)
+    with pytest.raises(errors.StaleVersionError, match="only the tokens that it lacks"):
+        say(chat, 2, 5)
+    assert heard(chat) == said

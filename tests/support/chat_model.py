@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from host_driver import ConversationClient, errors
-from tests.support.chats import rows_for
+from tests.support.chats import lose_answer, rows_for
 from tests.support.waiting import wait_until
 
 VERSIONS, NAMES = 3, ("a", "b/c", "d")
@@ -52,12 +52,14 @@ class ChatSteps:
         return tokens
 
     def talk(self):
-        """Commit appends, sometimes after a rewind, and leave others uncommitted."""
+        """Commit appends, sometimes after a rewind or twice, and leave others uncommitted."""
         dpu, host, name, chat = self._chat()
         real, kept = dpu.conversation(name, increment_tokens=20), chat.newest or []
         if len(kept) > 150 or self._rng.random() < 0.2:
             real.rewind(len(kept := kept[: self._rng.randint(0, len(kept))]))
         said = kept + self._say(real, host) + self._say(real, host)
+        if len(said) % 3 == 0:
+            lose_answer(real)
         chat.add(real.commit(), said)
         self._say(real, host)
 

@@ -2,13 +2,17 @@
 
 import json
 from contextlib import closing
+from unittest.mock import patch
 
 import numpy as np
+import pytest
 from click.testing import CliRunner
 
 import host_driver
 from host_driver import DriverConfig, Namespace
 from host_driver.control import ControlClient
+from host_driver.conversations.calls import ConversationCalls
+from kvlane.errors import DeadlineError
 from kvlane_tools.command_line.main import main
 
 ROW_BYTES, BLOCK_TOKENS = 512, 16
@@ -72,3 +76,17 @@ def command(agent, *words, exit_code=0):
     result = CliRunner().invoke(main, ["conversations", *words, f"--target={agent.control}"])
     assert result.exit_code == exit_code, (result.output, result.exception)
     return json.loads(result.stdout)["conversations"] if "--json" in words else result.output
+
+
+def lose_answer(chat):
+    """Commit, and lose the agent's answer on its way to the host."""
+    write = ConversationCalls.write
+
+    def unanswered(calls, blocks, **fields):
+        answer = write(calls, blocks, **fields)
+        if answer.HasField("conversation"):
+            raise DeadlineError("the answer is lost")
+        return answer
+
+    with patch.object(ConversationCalls, "write", unanswered), pytest.raises(DeadlineError):
+        chat.commit()

@@ -6,7 +6,11 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from kvlane.control.v1.conversations_pb2 import ConversationBlocks
+from kvlane.control.v1.conversations_pb2 import (
+    Conversation,
+    ConversationBlocks,
+    ConversationVersion,
+)
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_HOLD_S
 
@@ -73,3 +77,9 @@ def ttl_ms_of(ttl_s: object) -> int:
     except (TypeError, OverflowError):
         pass
     raise ConfigError(f"ttl_s is {ttl_s!r:.40}; pass 0 to {MAX_HOLD_S} seconds")
+
+
+def version_made_by(facts: Conversation, commit_id: int) -> ConversationVersion | None:
+    """Return the newest kept version that a try of a commit has made."""
+    made = [each for each in facts.versions if commit_id and each.commit_id == commit_id]
+    return made[-1] if made else None

@@ -33,16 +33,18 @@ class ConversationTerms(_message.Message):
     def __init__(self, idle_s: _Optional[int] = ..., max_age_s: _Optional[int] = ..., window_tokens: _Optional[int] = ..., sink_tokens: _Optional[int] = ..., drop_middle: bool = ...) -> None: ...
 
 class ConversationVersion(_message.Message):
-    __slots__ = ("number", "stamp", "tokens", "committed_ms")
+    __slots__ = ("number", "stamp", "tokens", "committed_ms", "commit_id")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_MS_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_ID_FIELD_NUMBER: _ClassVar[int]
     number: int
     stamp: bytes
     tokens: int
     committed_ms: int
-    def __init__(self, number: _Optional[int] = ..., stamp: _Optional[bytes] = ..., tokens: _Optional[int] = ..., committed_ms: _Optional[int] = ...) -> None: ...
+    commit_id: int
+    def __init__(self, number: _Optional[int] = ..., stamp: _Optional[bytes] = ..., tokens: _Optional[int] = ..., committed_ms: _Optional[int] = ..., commit_id: _Optional[int] = ...) -> None: ...
 
 class Conversation(_message.Message):
     __slots__ = ("id", "namespace", "name", "versions", "terms", "row_bytes", "created_ms", "used_ms", "leases", "is_rival", "expires_ms", "member", "blocks", "bytes", "blocks_by_tier")
@@ -142,7 +144,7 @@ class BlockJoin(_message.Message):
     def __init__(self, sources: _Optional[_Iterable[bytes]] = ..., deletes_last: bool = ...) -> None: ...
 
 class WriteConversationRequest(_message.Message):
-    __slots__ = ("conversation", "draft", "offset", "blocks", "join", "needs_all", "commits", "base", "kept_tokens", "overwrites", "row_bytes", "terms")
+    __slots__ = ("conversation", "draft", "offset", "blocks", "join", "needs_all", "commits", "base", "kept_tokens", "overwrites", "row_bytes", "terms", "commit_id", "repeated_tokens")
     CONVERSATION_FIELD_NUMBER: _ClassVar[int]
     DRAFT_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +157,8 @@ class WriteConversationRequest(_message.Message):
     OVERWRITES_FIELD_NUMBER: _ClassVar[int]
     ROW_BYTES_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_ID_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     conversation: ConversationName
     draft: int
     offset: int
@@ -167,7 +171,9 @@ class WriteConversationRequest(_message.Message):
     overwrites: bool
     row_bytes: int
     terms: ConversationTerms
-    def __init__(self, conversation: _Optional[_Union[ConversationName, _Mapping]] = ..., draft: _Optional[int] = ..., offset: _Optional[int] = ..., blocks: _Optional[_Union[ConversationBlocks, _Mapping]] = ..., join: _Optional[_Union[BlockJoin, _Mapping]] = ..., needs_all: bool = ..., commits: bool = ..., base: _Optional[bytes] = ..., kept_tokens: _Optional[int] = ..., overwrites: bool = ..., row_bytes: _Optional[int] = ..., terms: _Optional[_Union[ConversationTerms, _Mapping]] = ...) -> None: ...
+    commit_id: int
+    repeated_tokens: int
+    def __init__(self, conversation: _Optional[_Union[ConversationName, _Mapping]] = ..., draft: _Optional[int] = ..., offset: _Optional[int] = ..., blocks: _Optional[_Union[ConversationBlocks, _Mapping]] = ..., join: _Optional[_Union[BlockJoin, _Mapping]] = ..., needs_all: bool = ..., commits: bool = ..., base: _Optional[bytes] = ..., kept_tokens: _Optional[int] = ..., overwrites: bool = ..., row_bytes: _Optional[int] = ..., terms: _Optional[_Union[ConversationTerms, _Mapping]] = ..., commit_id: _Optional[int] = ..., repeated_tokens: _Optional[int] = ...) -> None: ...
 
 class WriteConversationResponse(_message.Message):
     __slots__ = ("missing", "conversation")
