@@ -18,7 +18,7 @@ import numpy as np
 from dpu_agent.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import Fetcher
-from dpu_agent.cluster.heads import Heads, heads_of
+from dpu_agent.cluster.heads import Heads, has_seen
 from dpu_agent.cluster.sockets import PEER_ERRORS
 from dpu_agent.conversations import parcels
 from dpu_agent.conversations.catalogue import COPIES, OWN
@@ -255,7 +255,7 @@ class ConversationCopies:
 
         def rank(copy: tuple[Rumor, ConversationRecord]) -> tuple[bool, int, int, bool]:
             member, record = copy
-            has_head = not head or head in heads_of(record)
+            has_head = not head or has_seen(record, head)
             return has_head, record.moves, number_of(record), member.boot == me.boot
 
         member, _ = best = max(copies, key=rank)
@@ -337,7 +337,7 @@ class ConversationCopies:
     ) -> bool:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
         head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
-        is_head = [head in heads_of(each) for each in (ours, theirs)]
+        is_head = [has_seen(each, head) for each in (ours, theirs)]
         has_own_commits = not parcels.follows(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
         wins = await self._keeper.run(parcels.settle, self._ledger, ours, theirs, is_head, is_first)
@@ -362,7 +362,8 @@ class ConversationCopies:
                 if (record := await self._keeper.load(conversation)) is None:
                     continue
                 head = (await self._heads.get(conversation)).stamp if self._heads else b""
-                if head and head not in heads_of(record) and not record.is_restored:
+                rivals = [copy for _, copy in copies if not parcels.supersedes(record, copy)]
+                if not has_seen(record, head) and any(has_seen(copy, head) for copy in rivals):
                     lacking += 1  # another side is newer, and its copies must stay
                     continue
                 keepers = [*record.keepers, *(member.member.files_id for member, _ in copies)]

@@ -26,7 +26,7 @@ from dpu_agent.cluster.conversation_calls import (
 from dpu_agent.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies, Found
 from dpu_agent.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.cluster.fetcher import Fetcher
-from dpu_agent.cluster.heads import Head, Heads, head_text, heads_of
+from dpu_agent.cluster.heads import Head, Heads, has_seen, head_text, heads_of
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.cluster_config import ClusterConfig
 from dpu_agent.conversations import parcels
@@ -361,7 +361,7 @@ class ConversationMembers(Members):
         if self._heads is not None:
             head = await self._heads.get(conversation)
             if head.revision and head.stamp not in heads_of(record):
-                await self._require_orphaned(record, head)
+                await self._require_outdated(record, head)
         if not copies:
             if self._heads is not None and record.tips:  # a crash may come between the two changes
                 record.heads[:] = head.stamp, new.stamp
@@ -393,19 +393,32 @@ class ConversationMembers(Members):
         if self.copies.are_wanted or record.keepers:
             await self.copies.remove_everywhere(record.facts.id)
 
-    async def _require_orphaned(self, record: ConversationRecord, head: Head) -> None:
-        """A first or restored version may replace a head that no member has any more."""
+    async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
+        """A head may be replaced if the record has passed it, or if no member has its version.
+
+        That follows a restore of etcd or of the conversation, or the loss of a member.
+        """
         self.uncompared.update(self._roster.peers)
-        holder, _, _, unheard, _ = await self._survey(record.facts.id)
-        if (record.tips and not record.is_restored) or holder is not None:
+        if head.member not in self._roster.members:
+            await self._edge.tell_peers()  # they may know that member
+        found = await self._survey(record.facts.id)
+        is_newest = all(parcels.supersedes(record, copy) for _, copy in found.copies)
+        if found.holder is not None or not (is_newest or found.unheard):
             raise StaleVersionError(
-                f"member {head.member} has committed a newer version; read the conversation, and "
-                f"append again. If that member is gone for good, drop the conversation"
+                "another member has a newer version; read the conversation, and append again"
             )
-        if unheard or not (record.is_restored or head.member in self._roster.members):
+        if is_newest and has_seen(record, head.stamp):
+            return
+        if found.unheard or not (record.tips or head.member in self._roster.members):
             raise ConversationUnavailableError(
-                f"the conversation was committed by {head.member}, and not all members answer; "
-                f"start them, or drop it after `kvlane cluster forget`"
+                f"etcd names a version that {head.member} has committed, and not all members "
+                f"answer; start them, or run `kvlane cluster forget`, and drop the conversation "
+                f"if it is lost"
+            )
+        if record.tips and not record.is_restored:
+            self._edge.warn(
+                "etcd names a version of %r that no member has, so the one here goes on",
+                record.facts.name,
             )
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:

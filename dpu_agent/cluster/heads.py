@@ -36,6 +36,12 @@ def heads_of(record: ConversationRecord) -> set[bytes]:
     return {head_text(stamp_of(record)), *record.heads} - {b""}
 
 
+def has_seen(record: ConversationRecord, head: bytes) -> bool:
+    """Return whether a head names a record's newest version, or one that it knows as older."""
+    stamps = [*record.arrivals, *(each.stamp for each in record.facts.versions)]
+    return bool(head) and (head in record.heads or head in map(head_text, stamps))
+
+
 class Heads:
     """A call tries each server once, and then raises ``ConversationUnavailableError``."""
 

@@ -1,11 +1,12 @@
 """A changed, absent, restored or full etcd costs no copy and no conversation."""
 
+import shutil
 from contextlib import contextmanager
 
 import pytest
 from aetcd import rpc
 
-from tests.support.chats import figure, host, say
+from tests.support.chats import figure, heard, host, say
 from tests.support.clusters import await_repair, cluster_of, command, files_in, shared
 from tests.support.etcd_server import etcd
 from tests.support.ports import held_address
@@ -94,3 +95,25 @@ def test_a_member_whose_file_lacks_copies_keeps_those_of_others(tmp_path):
         keeper = cluster.add(*files_in(tmp_path / "b"))
         wait_until(lambda: keeper.figures()["lacking_copies"])  # its first repair has ended
         assert figure(keeper, "copies") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copies", [1, 2])
+def test_conversations_go_on_after_etcd_is_restored(tmp_path, address, copies):
+    later_commits = {"near": 2, "beyond the kept versions": 20, "orphaned": 2}
+    with cluster_of(0, shared(copies=copies), f"--set=cluster.etcd={address}", LOCAL) as cluster:
+        writer, other, _ = cluster.add_together([files_in(tmp_path / name) for name in "abc"])
+        cluster.settle()
+        with host(writer) as dpu:
+            with serving(tmp_path / "etcd", address):
+                said = {name: say(dpu.conversation(name), 0, 21) for name in later_commits}
+            shutil.copytree(tmp_path / "etcd", tmp_path / "snapshot")
+            with serving(tmp_path / "etcd", address):
+                for name, count in later_commits.items():
+                    for turn in range(count):
+                        said[name] += say(dpu.conversation(name), turn, 3)
+        with serving(tmp_path / "snapshot", address), host(other) as dpu:
+            for name, tokens in said.items():
+                if name == "orphaned" and copies == 2:
+                    writer.kill()
+                assert tokens + say(chat := dpu.conversation(name), 99, 5) == heard(chat)
