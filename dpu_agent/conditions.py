@@ -50,6 +50,8 @@ REMEDIES = {
     "cluster_settings_stale": "correct the key file, or the document in etcd",
     "etcd_failed": "the last shared settings stay in force, and no conversation commits; check "
     "etcd and cluster.etcd",
+    "etcd_full": "run `etcdctl compact REVISION`, `etcdctl defrag` and `etcdctl alarm disarm`, "
+    "and start etcd with --auto-compaction-retention=10m",
     "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
     "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",

@@ -83,7 +83,9 @@ class ConversationCopies:
     async def require_copies(self, conversation: bytes) -> None:
         """Give a locked conversation's newest version its copies, or raise."""
         if not await self.spread(conversation, is_commit=True):
-            raise ConversationUnavailableError("too few members have synced the version")
+            raise ConversationUnavailableError(
+                "too few members have synced the version; see `kvlane cluster status`"
+            )
 
     async def spread(self, conversation: bytes, *, is_commit: bool = False) -> bool:
         """Copy a locked conversation, and remove surplus copies; return whether it has enough."""

@@ -91,6 +91,10 @@ class ConversationMembers(Members):
         self.uncompared = self.copies.uncompared
         edge.handlers["conversation"] = self._on_call
 
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        return self._heads.causes() if self._heads else {}
+
     # Finding a conversation
 
     async def _ask_all(
@@ -359,6 +363,7 @@ class ConversationMembers(Members):
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self.address)
         copies = self.copies.are_wanted and self.copies.require_members()
         if self._heads is not None:
+            await self._heads.require_room()
             head = await self._heads.get(conversation)
             if head.revision and head.stamp not in heads_of(record):
                 await self._require_outdated(record, head)
@@ -373,9 +378,10 @@ class ConversationMembers(Members):
                 await self.copies.require_copies(conversation)
                 await self._move_head(conversation, head, new)
             except ConversationUnavailableError as error:
-                cause = str(error).partition("; ")[0].partition(", so ")[0]
+                effect, _, remedy = str(error).rpartition("; ")
+                cause = effect.partition(", so ")[0]
                 raise ConversationUnavailableError(
-                    f"{cause}, so the commit may or may not last; commit again"
+                    f"{cause}, so the commit may or may not last; {remedy}, then commit again"
                 ) from None
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
@@ -466,6 +472,8 @@ class ConversationMembers(Members):
                     self.uncompared.add(member.address)
             if self._heads is not None:
                 await self._delete_heads(self._heads)
+                with contextlib.suppress(KvlaneError):  # a condition tells of it
+                    await self._heads.require_room()
 
     async def compare_first(self) -> None:
         """Give way to the copies that have taken over, before this member serves again."""

@@ -13,9 +13,13 @@ import grpc
 
 from dpu_agent.cluster.etcd import TIMEOUT_S, log_in, open_channel
 from dpu_agent.cluster_config import ClusterConfig
+from dpu_agent.conditions import REMEDIES
 from dpu_agent.conversations.ledger import stamp_of
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError
+
+_FULL = "etcd has reached its quota"
+_NO_SPACE = "database space exceeded"
 
 
 class Head(NamedTuple):
@@ -49,6 +53,8 @@ class Heads:
         self._config, self._addresses = config, itertools.cycle(config.etcd)
         self._open: tuple[Any, list[tuple[str, str]]] | None = None
         self._opening = asyncio.Lock()
+        self.is_full = False
+        """True from a write that etcd has refused for its quota, until it would take one."""
 
     def _key(self, conversation: bytes) -> bytes:
         return f"{self._config.etcd_key}/heads/{conversation.hex()}".encode()
@@ -76,6 +82,16 @@ class Heads:
         # The first try may have succeeded without an answer.
         return bool(answer.succeeded or (new and (await self.get(conversation))[:2] == new[:2]))
 
+    async def require_room(self) -> None:
+        """Raise if etcd is still full. It then refuses even a put whose condition is false."""
+        if self.is_full:
+            await self.replace(b"", Head(revision=-1), Head(b"-"))
+            self.is_full = False
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        return {"etcd_full": f"{_FULL}, so no conversation commits"} if self.is_full else {}
+
     async def _call(self, method: str, request: Any) -> Any:
         from aetcd import rpc
 
@@ -88,6 +104,11 @@ class Heads:
                 return await call(request, timeout=TIMEOUT_S, metadata=token)
             except grpc.aio.AioRpcError as error:
                 cause = str(error.details()).rpartition("last error: ")[2]
+                if _NO_SPACE in cause:
+                    self.is_full = True
+                    raise ConversationUnavailableError(
+                        f"{_FULL}, so nothing is committed; {REMEDIES['etcd_full']}"
+                    ) from None
                 if self._open is opened:  # its token may have expired too
                     self._open = None
         raise ConversationUnavailableError(

@@ -118,6 +118,7 @@ class ClusterMember:
         self.count_sessions = agent.load.count_sessions
         agent.conditions.sources += self._away, self._checkup.causes
         agent.conditions.sources += self.deletions.causes, self._copies.causes
+        agent.conditions.sources.append(self._conversations.causes)
         agent.count_members = self._count_members
         agent.await_admission = self.deletions.await_admission
 

@@ -3,11 +3,21 @@
 import shutil
 from contextlib import contextmanager
 
+import grpc
 import pytest
 from aetcd import rpc
 
+from host_driver import errors
 from tests.support.chats import figure, heard, host, say
-from tests.support.clusters import await_repair, cluster_of, command, files_in, shared
+from tests.support.clusters import (
+    await_repair,
+    cluster_of,
+    command,
+    conditions_of,
+    files_in,
+    shared,
+    wait_for_cause,
+)
 from tests.support.etcd_server import etcd
 from tests.support.ports import held_address
 from tests.support.waiting import wait_until
@@ -117,3 +127,41 @@ def test_conversations_go_on_after_etcd_is_restored(tmp_path, address, copies):
                 if name == "orphaned" and copies == 2:
                     writer.kill()
                 assert tokens + say(chat := dpu.conversation(name), 99, 5) == heard(chat)
+
+
+def fill(store):
+    while True:
+        store.Put(rpc.PutRequest(key=b"filler", value=bytes(1 << 17)))
+
+
+def compact(channel):
+    """Do as the condition's remedy says."""
+    store, maintenance = rpc.KVStub(channel), rpc.MaintenanceStub(channel)
+    header = store.Range(rpc.RangeRequest(key=KEY)).header
+    store.Compact(rpc.CompactionRequest(revision=header.revision, physical=True))
+    maintenance.Defragment(rpc.DefragmentRequest())
+    disarm = rpc.AlarmRequest(action="DEACTIVATE", memberID=header.member_id, alarm="NOSPACE")
+    maintenance.Alarm(disarm)
+
+
+@pytest.mark.slow
+def test_a_full_etcd_is_a_condition_until_it_is_compacted(tmp_path, address):
+    with (
+        serving(tmp_path / "etcd", address, f"--quota-backend-bytes={1 << 20}") as channel,
+        cluster_of(0, shared(copies=2), f"--set=cluster.etcd={address}") as cluster,
+    ):
+        writer, _ = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+        with pytest.raises(grpc.RpcError, match="space exceeded"):
+            fill(rpc.KVStub(channel))
+        with host(writer) as dpu:
+            chats = [dpu.conversation(name) for name in "ab"]
+            for chat in chats:
+                said = say(chat, 0, 21, commits=False)
+                with pytest.raises(errors.ConversationUnavailableError, match="auto-compaction"):
+                    chat.commit()
+            assert not chats[1].versions()
+            wait_for_cause(writer, "etcd_full", "etcdctl compact")
+            compact(channel)
+            wait_until(lambda: "etcd_full" not in conditions_of(writer))
+            assert [(chat.commit(), heard(chat)) for chat in chats] == [(1, said)] * 2
