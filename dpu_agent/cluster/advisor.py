@@ -6,10 +6,11 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from dpu_agent.cluster.known_members import KnownMembers
 from dpu_agent.load_meter import LoadMeter
 from kvlane.cluster.node import Node
 from kvlane.cluster.roster import ALIVE, Rumor
-from kvlane.cluster.scaling import Advice, ScalingRule
+from kvlane.cluster.scaling import Advice, ScalingRule, counted_members
 from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse
 from kvlane.cluster.v1.gossip_pb2 import Load
 
@@ -20,12 +21,18 @@ class Advisor:
     """Gives operators a number of members, and hosts the members with their loads."""
 
     def __init__(
-        self, node: Node, meter: LoadMeter, kept_bytes: Callable[[], Awaitable[int]]
+        self,
+        node: Node,
+        meter: LoadMeter,
+        kept_bytes: Callable[[], Awaitable[int]],
+        known: KnownMembers,
     ) -> None:
         """``kept_bytes()`` gives the bytes of the persistent and the held blocks."""
         self._node, self._meter, self._kept_bytes = node, meter, kept_bytes
         self._rule, self._kept = ScalingRule(), 0.0
-        self._last = 0, Advice(0, "")
+        self._known = known
+        self._advice = Advice(0, "")
+        self._advised_for: tuple[int, int] | None = None
 
     def _load(self) -> Load:
         return Load(**self._meter.recent()._asdict(), kept=self._kept)
@@ -41,22 +48,30 @@ class Advisor:
             self._advise()
             await asyncio.sleep(_LOOK_EVERY_S)
 
+    def _count(self) -> tuple[int, int]:
+        """Return the number of members that serve, and of those that are down."""
+        known = self._known
+        counted = counted_members(self._node.roster, known.counted, self._advice.members)
+        if counted != known.counted:
+            known.counted = counted
+            known.changed.set()
+        serving = len(self._serving())
+        return serving, len(counted) - serving
+
     def _advise(self) -> None:
-        node, serving = self._node, self._serving()
+        node = self._node
         node.membership.load = own = self._load()
         known = node.membership.loads | {node.mail.boot: own}
-        loads = [known[each.boot] for each in serving if each.boot in known]
-        self._last = (
-            len(serving),
-            self._rule.advise(len(serving), loads, node.settings, time.monotonic_ns()),
-        )
+        loads = [known[each.boot] for each in self._serving() if each.boot in known]
+        serving, down = self._advised_for = self._count()
+        self._advice = self._rule.advise(serving, loads, node.settings, time.monotonic_ns(), down)
 
     @property
     def advice(self) -> Advice:
         """The advice for the present members."""
-        if self._last[0] != len(self._serving()) or not self._last[1].members:
+        if self._advised_for != self._count():
             self._advise()
-        return self._last[1]
+        return self._advice
 
     def contacts(self) -> ListMembersResponse:
         """This member, and the others that take sessions."""

@@ -39,6 +39,7 @@ class _Saved(NamedTuple):
     serial: int = 0
     rumors: Sequence[bytes] = ()
     etcd: EtcdSettings = EtcdSettings()
+    counted: Sequence[str] = ()
 
 
 class KnownMembers:
@@ -53,6 +54,8 @@ class KnownMembers:
         newest = max(copies, key=lambda copy: copy.serial, default=_Saved())
         self._serial = newest.serial
         self.etcd = newest.etcd
+        self.counted = newest.counted
+        """The addresses of the members that make up the cluster's size."""
         current = [copy for copy in copies if copy.serial == newest.serial]
         self.rumors = [rumor for copy in current for rumor in copy.rumors]
         """The noted members as away, in an incarnation that any word of them outranks."""
@@ -73,7 +76,8 @@ class KnownMembers:
         async with self._saving:
             others = [roster.members[each] for each in sorted({*roster.peers, *roster.away()})]
             listed = [(each.address, each.boot, each.member.files_id) for each in others]
-            content = {"members": listed, "etcd": self.etcd}
+            counted = sorted({each.address for each in others}.intersection(self.counted))
+            content = {"members": listed, "etcd": self.etcd, "counted": counted}
             if self._paths and content != self._written:
                 self._serial, self._written = self._serial + 1, None
                 text = json.dumps({"format": _FORMAT, "serial": self._serial, **content})
@@ -108,7 +112,8 @@ def _read(path: Path) -> _Saved:
                 for at, boot, files in saved["members"]
             ]
             etcd = EtcdSettings(int(revision), str(document), int(copies))
-            return _Saved(int(saved.get("serial", 0)), rumors, etcd)
+            counted = list(map(str, saved.get("counted", ())))
+            return _Saved(int(saved.get("serial", 0)), rumors, etcd, counted)
     except FileNotFoundError:
         return _Saved()
     except (OSError, ValueError, LookupError, TypeError, OverflowError):

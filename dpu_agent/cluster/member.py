@@ -113,7 +113,7 @@ class ClusterMember:
         self._commands = Commands(edge, own, self._holder, self._copies)
         path = PathCheck(self._lane, protects=config.security.requires_psp())
         self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
-        self.advisor = Advisor(node, agent.load, self._kept_bytes)
+        self.advisor = Advisor(node, agent.load, self._kept_bytes, self._known)
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
         agent.conditions.sources += self._away, self._checkup.causes
@@ -214,7 +214,7 @@ class ClusterMember:
         A member that ``leaves`` first lets its hosts move. If nothing that must be kept is left, it
         is not awaited after its stop, and drops its blocks at its next start.
         """
-        self.node.drain(time.monotonic_ns())
+        self.node.drain(time.monotonic_ns(), leaves=leaves)
         self.node.follow_journal(time.monotonic_ns())
         await self.deletions.save()
         await self.edge.tell_peers()  # an heir awaits this member until it knows of the drain

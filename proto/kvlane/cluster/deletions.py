@@ -270,7 +270,8 @@ class Inquiries:
         """Follow a change of the membership."""
         roster = self._roster
         if new is roster.me:  # it has refuted its death, or has ended a drain
-            if old is not None and old.but(incarnation=new.rank[0], draining=False).raw == new.raw:
+            serving = old and old.but(incarnation=new.rank[0], draining=False, leaves=False)
+            if serving and serving.raw == new.raw:
                 self.ask_some()
         elif new.state < DEAD and (old is None or _run_of(old) != _run_of(new)):
             is_chosen = self._rng.random() * len(roster.peers) < _ASKERS

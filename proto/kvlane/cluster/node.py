@@ -149,9 +149,9 @@ class Node:
         self.settings = settings
         self._note_placement(now)
 
-    def drain(self, now: int, *, draining: bool = True) -> None:
+    def drain(self, now: int, *, draining: bool = True, leaves: bool = False) -> None:
         """Have other members take over this node's directory entries, or take them back."""
-        self.roster.announce(now, draining=draining)
+        self.roster.announce(now, draining=draining, leaves=leaves)
         self._take_changes(now)
 
     def write_off(self, address: str, now: int) -> None:

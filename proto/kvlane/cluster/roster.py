@@ -238,8 +238,8 @@ class Roster:
         """
         files_id = self.members[address].member.files_id
         if for_good:
-            step = _FAREWELL_INCARNATIONS
-            self._amend(address, now, step, state=LEFT, files_id=0, forgotten_files=files_id)
+            farewell = {"files_id": 0, "forgotten_files": files_id, "leaves": True}
+            self._amend(address, now, _FAREWELL_INCARNATIONS, state=LEFT, **farewell)
         else:
             self._amend(address, now, state=LEFT, files_id=0, forgotten_files=0)
 

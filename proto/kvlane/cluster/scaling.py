@@ -3,6 +3,7 @@
 Each signal is a demand in members, which hardly changes when members come and go. The cluster grows
 when a demand stays above its size, and shrinks by one when on average all would fit three
 quarters of the smaller cluster. Between the two it stays, so a steady load causes no oscillation.
+It never shrinks while a member is down, because an autoscaler would remove a healthy one.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from kvlane.cluster.limits import SECOND
+from kvlane.cluster.roster import DEAD, Roster
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.v1.gossip_pb2 import Load
 
@@ -37,6 +39,26 @@ class _Demand(NamedTuple):
     cause: str
 
 
+def counted_members(roster: Roster, before: Sequence[str], wanted: int) -> list[str]:
+    """Return the addresses that make up the cluster's size: present members, and those down.
+
+    A member that counted ``before`` counts until it leaves or is forgotten, or until a newcomer
+    replaces it. Newcomers replace nobody while they bring the cluster to its ``wanted`` size.
+    """
+    staying = {
+        address: each
+        for address, each in roster.members.items()
+        if not (each.member.leaves or each.member.forgotten_files)
+    }
+    present = [address for address, each in staying.items() if each.state < DEAD]
+    files_here = {staying[address].member.files_id for address in present} - {0}
+    counted = [staying[address] for address in before if address in staying]
+    down = [e.address for e in counted if e.state >= DEAD and e.member.files_id not in files_here]
+    size = len({roster.me.address, *(each.address for each in counted)})
+    vacancies = max(size, wanted) - len(present)
+    return sorted(present + down[: max(vacancies, 0)])
+
+
 class ScalingRule:
     """``advise`` is to be called about once a second."""
 
@@ -46,9 +68,23 @@ class ScalingRule:
         """Time, pressing demand and whole demand, since the last change of the members."""
 
     def advise(
+        self, members: int, loads: Sequence[Load], shared: SharedSettings, now: int, down: int = 0
+    ) -> Advice:
+        """Advise a cluster of so many serving members, and of further ones that are ``down``.
+
+        ``loads`` are of some or all serving members.
+        """
+        advice = self._advise_serving(members, loads, shared, now)
+        size = members + down
+        if not down:
+            return advice
+        if advice.members > size:  # by one, so that no newcomer is taken for a replacement
+            return Advice(size + 1, advice.reason)
+        return Advice(size, f"only {members} of them serve; start, replace or forget the others")
+
+    def _advise_serving(
         self, members: int, loads: Sequence[Load], shared: SharedSettings, now: int
     ) -> Advice:
-        """Advise a cluster of so many serving members; ``loads`` are of some or all of them."""
         least, window_ns = max(_LEAST_MEMBERS, shared.copies), shared.scaling_window_s * SECOND
         if members != self._members or not loads:
             self._members, self._since = members, now

@@ -6,9 +6,11 @@ from random import Random
 import pytest
 
 from kvlane.cluster.limits import SECOND
-from kvlane.cluster.scaling import ScalingRule
+from kvlane.cluster.roster import ALIVE, DEAD, LEFT, Roster, rumor_of
+from kvlane.cluster.scaling import ScalingRule, counted_members
 from kvlane.cluster.settings import SharedSettings
-from kvlane.cluster.v1.gossip_pb2 import Load
+from kvlane.cluster.timing import TIMINGS
+from kvlane.cluster.v1.gossip_pb2 import Load, Member
 
 SHARED = SharedSettings(scaling_window_s=30)
 SIGNALS = {
@@ -64,3 +66,32 @@ def test_the_copies_are_the_least_size():
     shared = SharedSettings(copies=3, scaling_window_s=5)
     assert changes(follow([0.1] * 99, SIGNALS["lanes are busy"], 5, shared)) == [5, 4, 3]
     assert ScalingRule().advise(1, [], shared, 0).members == 3
+
+
+@pytest.mark.parametrize(("part", "sizes"), [(0.1, [4]), (1.2, [4]), (9, [4, 5])])
+def test_a_cluster_with_a_member_down_does_not_shrink(part, sizes):
+    rule, loads = ScalingRule(), [SIGNALS["persistent and held"](part)] * 3
+    advice = [rule.advise(3, loads, SHARED, second * SECOND, down=1) for second in range(99)]
+    assert changes(each.members for each in advice) == sizes
+
+
+@pytest.mark.parametrize(
+    ("others", "wanted", "counted"),
+    [
+        ({"b": {"state": DEAD}}, 2, "ab"),
+        ({"b": {"state": LEFT, "files_id": 0}}, 2, "ab"),
+        ({"b": {"draining": True}}, 2, "ab"),
+        ({"b": {"draining": True, "leaves": True}}, 2, "a"),
+        ({"b": {"state": LEFT, "forgotten_files": 7}}, 2, "a"),
+        ({"b": {"state": DEAD}, "c": {}}, 2, "ac"),
+        ({"b": {"state": DEAD}, "c": {}}, 3, "abc"),
+        ({"b": {"state": DEAD, "files_id": 7}, "c": {"files_id": 7}}, 3, "ac"),
+        ({"b": {}, "c": {"state": DEAD}}, 3, "ab"),
+    ],
+)
+def test_a_member_counts_until_it_leaves_or_is_replaced(others, wanted, counted):
+    roster = Roster(Member(address="a", boot=1), TIMINGS["lan"])
+    for address, facts in others.items():
+        alive = rumor_of(Member(address=address, boot=ord(address), state=ALIVE))
+        roster.hear([alive.raw, alive.but(incarnation=1, **facts).raw], 0)
+    assert counted_members(roster, ["a", "b"], wanted) == list(counted)
