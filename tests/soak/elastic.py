@@ -27,7 +27,7 @@ from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.replay.payload import fill, verify
 from tests.support.clusters import keys_of
 
-HOSTS, LEAST, MOST = 12, 2, 6
+HOSTS, LEAST, MOST = 12, 3, 6
 BLOCK_BYTES, CHAIN, RECENT_CHAINS, PERSISTENT_EVERY = 65536, 8, 12, 150
 SHARED = {"copies": 2, "target_evicted_age_s": 62, "scaling_window_s": 15}
 OPTIONS = (

@@ -24,7 +24,6 @@ _MOST_KEPT = 0.7
 _MARGIN = 0.75
 _GROWTH_PART = 5
 """Growth needs only this part of the window."""
-_LEAST_MEMBERS = 2
 
 
 class Advice(NamedTuple):
@@ -85,12 +84,13 @@ class ScalingRule:
     def _advise_serving(
         self, members: int, loads: Sequence[Load], shared: SharedSettings, now: int
     ) -> Advice:
-        least, window_ns = max(_LEAST_MEMBERS, shared.copies), shared.scaling_window_s * SECOND
+        least = shared.copies + 1  # writes go on while one member restarts
+        window_ns = shared.scaling_window_s * SECOND
         if members != self._members or not loads:
             self._members, self._since = members, now
             self._readings.clear()
         if members < least:
-            return Advice(least, f"a cluster with copies: {shared.copies} needs {least} members")
+            return Advice(least, f"copies is {shared.copies}, and a restart needs one member more")
         if not loads:
             return Advice(members, "no load is known yet")
         pressing, whole = _demands(members, loads, shared)

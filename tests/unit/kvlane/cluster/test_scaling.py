@@ -62,10 +62,10 @@ def test_tiers_that_are_filling_fast_keep_their_members_before_they_evict():
     assert changes(follow([4] * 99, lambda part: Load(turnover_s=300 / part), 4)) == [4]
 
 
-def test_the_copies_are_the_least_size():
+def test_the_least_size_keeps_all_copies_while_one_member_restarts():
     shared = SharedSettings(copies=3, scaling_window_s=5)
-    assert changes(follow([0.1] * 99, SIGNALS["lanes are busy"], 5, shared)) == [5, 4, 3]
-    assert ScalingRule().advise(1, [], shared, 0).members == 3
+    assert changes(follow([0.1] * 99, SIGNALS["lanes are busy"], 6, shared)) == [6, 5, 4]
+    assert ScalingRule().advise(1, [], shared, 0).members == 4
 
 
 @pytest.mark.parametrize(("part", "sizes"), [(0.1, [4]), (1.2, [4]), (9, [4, 5])])
