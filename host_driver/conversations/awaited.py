@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from asyncio import to_thread
-from typing import Any
+import asyncio
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
 
 from host_driver.conversations.conversation import ConversationRows, SyncConversation
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Conversation:
     """Made by ``Dpu.conversation``, with the calls of ``SyncConversation``.
 
-    Each call runs in a thread. Cancelling discards only its result: it still ends before the next.
+    The calls run in a thread, one at a time and in their order. A call that is cancelled while it
+    waits never runs. One that has begun goes on, with its buffers, and ends before the next.
     """
 
     def __init__(self, blocking: SyncConversation) -> None:
         self._blocking = blocking
         self.name, self.block_tokens = blocking.name, blocking.block_tokens
+        self._turn = asyncio.Lock()
 
     @property
     def version(self) -> int:
@@ -30,40 +38,57 @@ class Conversation:
 
     async def append(self, tokens: Any, rows: Any) -> None:
         """Add tokens, each with its row."""
-        await to_thread(self._blocking.append, tokens, rows)
+        await self._in_turn(self._blocking.append, tokens, rows)
 
     async def commit(self) -> int:
         """Make the appends a version, and return its number."""
-        return await to_thread(self._blocking.commit)
+        return await self._in_turn(self._blocking.commit)
 
     async def read(self, version: int | None = None, *, into: Any = None) -> ConversationRows:
         """Return a version, as far as its blocks are left."""
-        return await to_thread(self._blocking.read, version, into=into)
+        return await self._in_turn(self._blocking.read, version, into=into)
 
     async def versions(self) -> dict[int, int]:
         """Return the length of each kept version, by its number."""
-        return await to_thread(self._blocking.versions)
+        return await self._in_turn(self._blocking.versions)
 
     async def revert(self, version: int) -> int:
         """Commit a kept version's content as the next version."""
-        return await to_thread(self._blocking.revert, version)
+        return await self._in_turn(self._blocking.revert, version)
 
     async def rewind(self, length: int) -> None:
         """Go on behind the first ``length`` committed tokens."""
-        await to_thread(self._blocking.rewind, length)
+        await self._in_turn(self._blocking.rewind, length)
 
     async def fork(self, name: str, version: int | None = None) -> Conversation:
         """Return a new conversation with a committed version."""
-        return Conversation(await to_thread(self._blocking.fork, name, version))
+        return Conversation(await self._in_turn(self._blocking.fork, name, version))
 
     async def hold(self, ttl_s: float) -> None:
         """Keep the conversation from eviction and expiry; 0 ends the hold."""
-        await to_thread(self._blocking.hold, ttl_s)
+        await self._in_turn(self._blocking.hold, ttl_s)
 
     async def prefetch(self) -> None:
         """Promote the newest version's blocks."""
-        await to_thread(self._blocking.prefetch)
+        await self._in_turn(self._blocking.prefetch)
 
     async def drop(self) -> None:
         """Remove the conversation, and free the blocks that nothing else needs."""
-        await to_thread(self._blocking.drop)
+        await self._in_turn(self._blocking.drop)
+
+    async def _in_turn(self, call: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
+        """Run a call after all earlier ones. The turn ends with its thread, not with its caller."""
+        work = partial(call, *arguments, **options)
+        await self._turn.acquire()
+        try:
+            running = asyncio.get_running_loop().run_in_executor(None, copy_context().run, work)
+        except BaseException:
+            self._turn.release()
+            raise
+        running.add_done_callback(self._end_turn)
+        return await asyncio.shield(running)
+
+    def _end_turn(self, ended: asyncio.Future[Any]) -> None:
+        self._turn.release()
+        if not ended.cancelled():
+            ended.exception()  # asyncio would log the error of a call whose caller has gone
