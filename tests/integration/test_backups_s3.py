@@ -70,7 +70,7 @@ def test_a_silent_server_does_not_delay_a_stop(tmp_path):
 )
 def test_keys_are_read_as_people_save_them(tmp_path, text, encoding):
     (path := tmp_path / "keys").write_text(text, encoding)
-    assert read_s3_keys(str(path)) == (ACCESS_KEY, SECRET_KEY)
+    assert read_s3_keys(str(path)) == (ACCESS_KEY, SECRET_KEY, "")
 
 
 @pytest.mark.parametrize("text", ["", SECRET_KEY, f"[other]\n{KEYS}", KEYS.replace("test\n", "\n")])

@@ -56,7 +56,8 @@ BANS = (
     Ban(
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
-        rf"{_EDGE}|^proto/kvlane/(jit/folder|pytest_plugin)\.py$",
+        # Backups hide the AWS variables from their S3 client.
+        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/durability/targets)\.py$",
     ),
     Ban(
         # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.
