@@ -183,7 +183,7 @@ class ConnectedEngine(SimulatedEngine):
         super().__init__(model, rng, kinds, blocks, options)
         self.link, self._saves = FakeLink(), []
         connector = self.scheduler.connector
-        connector._connect = lambda _: self.link
+        connector._connect = lambda _namespace, _layout: self.link
         rank = RankMetadata(Namespace(), [_ROOT], [1] * len(kinds))
         connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
         self._groups = connector._groups
