@@ -6,7 +6,7 @@ with split heads that of all its heads, each with all layers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -15,6 +15,9 @@ import torch
 from numpy.typing import NDArray
 
 from kvlane.errors import ConfigError
+
+_BATCH_BYTES = 16 << 20
+"""Blocks of separate storages move in batches of this size, which take memory on the device."""
 
 
 class PagedCache:
@@ -42,17 +45,23 @@ class PagedCache:
         self.num_layers = len(ordered)
         self.block_bytes = self.layer_bytes * self.num_layers
         self.device = first.device
-        storage = first.untyped_storage()
-        octets = torch.empty(0, dtype=torch.uint8, device=first.device).set_(storage)
         # A layer's bytes are runs of one head each, in which the heads take turns.
         run = self.layer_bytes if heads == 1 else _run_bytes(*ordered[0], heads)
-        blocks = octets.as_strided(
-            (num_blocks, heads, self.num_layers, self.layer_bytes // (heads * run), run),
-            (stride, run, steps.pop() if steps else self.layer_bytes, heads * run, 1),
-            first.data_ptr() - storage.data_ptr(),
-        )
-        # Copy with numpy on a CPU, because torch's thread pools would take cores from the model.
-        self._blocks: Any = blocks.numpy() if self.device.type == "cpu" else blocks
+        self._heads = heads
+        self._runs = self.layer_bytes // (heads * run), run
+        strides = stride, run, steps.pop() if steps else self.layer_bytes, heads * run, 1
+
+        def view_from(tensor: torch.Tensor, num_layers: int) -> torch.Tensor:
+            storage = tensor.untyped_storage()
+            octets = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(storage)
+            shape = num_blocks, heads, num_layers, *self._runs
+            return octets.as_strided(shape, strides, tensor.data_ptr() - storage.data_ptr())
+
+        self._storages: _OneStorage | _LayerStorages
+        if len({tensor.untyped_storage().data_ptr() for _, tensor in ordered}) == 1:
+            self._storages = _OneStorage(view_from(first, self.num_layers))
+        else:
+            self._storages = _LayerStorages([view_from(each, 1)[:, :, 0] for _, each in ordered])
 
     def new_staging(self, num_bytes: int) -> NDArray[np.uint8]:
         """Memory for as many whole blocks as ``num_bytes`` holds, and one at least."""
@@ -73,8 +82,7 @@ class PagedCache:
 
     def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
         """Copy each block into one row."""
-        for block_id, row in zip(block_ids, self._layered(rows), strict=True):
-            row[:] = self._blocks[block_id]
+        self._storages.gather(block_ids, self._layered(rows))
 
     def scatter(
         self, rows: NDArray[np.uint8], block_ids: Sequence[int], first_layer: int = 0
@@ -82,15 +90,60 @@ class PagedCache:
         """Copy rows into blocks from ``first_layer`` on, and wait for the copy."""
         layered = self._layered(rows)
         layers = slice(first_layer, first_layer + layered.shape[2])
-        for row, block_id in zip(layered, block_ids, strict=True):
-            self._blocks[block_id, :, layers] = row
+        self._storages.scatter(layered, block_ids, layers)
         self.written()()
 
-    def _layered(self, rows: NDArray[np.uint8]) -> Any:
-        """View rows with the cache's axes, in its array library."""
-        _, heads, _, *runs = self._blocks.shape
-        layered = rows.reshape(len(rows), heads, rows.shape[1] // self.layer_bytes, *runs)
-        return layered if isinstance(self._blocks, np.ndarray) else torch.from_numpy(layered)
+    def _layered(self, rows: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """View rows as [block, head, layer, run, byte]."""
+        return rows.reshape(len(rows), self._heads, rows.shape[1] // self.layer_bytes, *self._runs)
+
+
+class _OneStorage:
+    """Layers in one torch storage. One view covers them all, so a block takes one copy."""
+
+    def __init__(self, blocks: torch.Tensor) -> None:
+        # Copy with numpy on a CPU, because torch's thread pools would take cores from the model.
+        self._blocks: Any = blocks.numpy() if blocks.device.type == "cpu" else blocks
+
+    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
+        for block_id, row in zip(block_ids, self._like_blocks(rows), strict=True):
+            row[:] = self._blocks[block_id]
+
+    def scatter(self, rows: NDArray[np.uint8], block_ids: Sequence[int], layers: slice) -> None:
+        for row, block_id in zip(self._like_blocks(rows), block_ids, strict=True):
+            self._blocks[block_id, :, layers] = row
+
+    def _like_blocks(self, rows: NDArray[np.uint8]) -> Any:
+        return rows if isinstance(self._blocks, np.ndarray) else torch.from_numpy(rows)
+
+
+class _LayerStorages:
+    """Layers with a storage each, as in vLLM's extensible cache. No view may span two of them.
+
+    A batch of blocks takes one copy within the device for each layer, and one across the bus.
+    """
+
+    def __init__(self, layers: Sequence[torch.Tensor]) -> None:
+        self._layers = layers
+        self._device = layers[0].device
+
+    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
+        for ids, batch in self._batches(block_ids, rows):
+            batch.copy_(torch.stack([layer[ids] for layer in self._layers], dim=2))
+
+    def scatter(self, rows: NDArray[np.uint8], block_ids: Sequence[int], layers: slice) -> None:
+        for ids, batch in self._batches(block_ids, rows):
+            parts = batch.to(self._device).unbind(dim=2)
+            for layer, part in zip(self._layers[layers], parts, strict=True):
+                layer[ids] = part
+
+    def _batches(
+        self, block_ids: Sequence[int], rows: NDArray[np.uint8]
+    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        if len(rows):
+            count = max(_BATCH_BYTES // rows[0].nbytes, 1)
+            ids = torch.tensor(block_ids, dtype=torch.int64, device=self._device)
+            yield from zip(ids.split(count), torch.from_numpy(rows).split(count), strict=True)
 
 
 def _run_bytes(name: str, tensor: Any, heads: int) -> int:
