@@ -12,10 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from host_driver.integrations.naming import files_digest
+from host_driver.integrations.vllm.adapters import AdapterSuffixes
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import STATE, CacheGroups
@@ -42,7 +41,7 @@ class _Tracked:
 
     request: Any
     suffix: bytes
-    """Appended to each block hash: the LoRA adapter's digest and the reset epoch."""
+    """Appended to each block hash: the LoRA adapter's suffix and the reset epoch."""
     answer: Future[Hit]
     due: float
     """The lookup's deadline."""
@@ -103,14 +102,14 @@ class SchedulerSide:
         self._patience_s = _ANSWER_WAIT_S
         """The wait left in this step. After one timeout, other lookups are not waited for."""
         self._epoch = b""
-        self._adapters: dict[str, bytes] = {}
+        self._adapters = AdapterSuffixes()
         self.figures, self.gain = Figures(), Gain()
 
     def add(self, request: Any) -> None:
         """Track a new request and start its lookup."""
         if request.request_id in self._tracked:
             return
-        suffix = self._adapter(request.lora_request) + self._epoch
+        suffix = self._adapters.of(request.lora_request) + self._epoch
         tracked = _Tracked(request, suffix, Future(), time.monotonic() + self._deadline_s)
         self._tracked[request.request_id] = tracked
         # The last token must be computed to know the next.
@@ -328,16 +327,6 @@ class SchedulerSide:
 
     def _hashed_tokens(self, request: Any) -> int:
         return len(request.block_hashes) * self._groups.hash_tokens
-
-    def _adapter(self, lora: Any) -> bytes:
-        """Identify a LoRA adapter by its files, because vLLM hashes only its name."""
-        if lora is None:
-            return b""
-        path = lora.lora_path
-        # With load_inplace the workers reread the adapter for each request, so rehash it.
-        if path not in self._adapters or lora.load_inplace:
-            self._adapters[path] = (files_digest(Path(path)) or path).encode()
-        return self._adapters[path]
 
 
 def _wants_all_computed(request: Any) -> bool:

@@ -221,10 +221,14 @@ def test_nothing_is_found_after_a_reset(side: SchedulerSide, link: FakeLink) -> 
     assert not {name for name in load.names if name in before.block_hashes}
 
 
+def adapter(path: Path | str, number: int, *, in_place: bool = False) -> SimpleNamespace:
+    return SimpleNamespace(lora_path=str(path), lora_int_id=number, load_inplace=in_place)
+
+
 def test_adapters_of_one_name_are_told_apart(side: SchedulerSide, link: FakeLink) -> None:
     # 4: the engine's hash has only the adapter's name.
-    first = FakeRequest("a", 9, lora_request=SimpleNamespace(lora_path="there/one"))
-    second = FakeRequest("b", 9, lora_request=SimpleNamespace(lora_path="there/two"))
+    first = FakeRequest("a", 9, lora_request=adapter("there/one", 1))
+    second = FakeRequest("b", 9, lora_request=adapter("there/two", 2))
     names = []
     for request in (first, second):
         loadable(side, request)
@@ -284,20 +288,24 @@ def test_a_question_that_fails_finds_nothing(
     assert loadable(side, FakeRequest("a", 9)) == 0
 
 
+@pytest.mark.parametrize("changed", ["adapter.safetensors", "adapter_config.json"])
+@pytest.mark.parametrize(("number", "in_place"), [(2, False), (1, True), (1, False)])
 def test_an_adapter_that_was_loaded_anew_has_other_blocks(
-    side: SchedulerSide, tmp_path: Path
+    side: SchedulerSide, tmp_path: Path, changed: str, number: int, in_place: bool
 ) -> None:
     # 4: an adapter that is trained on keeps its name and its folder.
-    names = []
-    for version, in_place in enumerate([False, False, True]):
-        (tmp_path / "adapter.safetensors").write_bytes(bytes([version]) * 8)
-        adapter = SimpleNamespace(lora_path=str(tmp_path), load_inplace=in_place)
-        request = FakeRequest(str(version), 9, lora_request=adapter)
-        loadable(side, request)
-        step = FakeStep({request.request_id: 9}, {request.request_id: [1, 2, 3]})
-        names += [run.names for run in side.plan_step(step).saves]
-    assert names[0] == names[1], "the engine has read the files once"
-    assert not set(names[1]) & set(names[2])
+    def saved_names(name: str, lora: SimpleNamespace) -> set[bytes]:
+        loadable(side, FakeRequest(name, 9, lora_request=lora))
+        (run,) = side.plan_step(FakeStep({name: 9}, {name: [1, 2, 3]})).saves
+        return set(run.names)
+
+    (tmp_path / "adapter.safetensors").write_text("first")
+    (tmp_path / "adapter_config.json").write_text("first")
+    before = saved_names("a", adapter(tmp_path, 1))
+    (tmp_path / changed).write_text("second")
+    after = saved_names("b", adapter(tmp_path, number, in_place=in_place))
+    assert not before & after
+    assert saved_names("c", adapter(tmp_path, number, in_place=in_place)) == after
 
 
 def test_what_was_computed_with_blocks_on_their_way_is_saved_when_they_have_come(

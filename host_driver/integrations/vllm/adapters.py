@@ -1,0 +1,98 @@
+"""Identifies LoRA adapters by their files, because vLLM hashes only their names and paths.
+
+Engines share an adapter's blocks while its files stay as each engine first saw them. After a
+change, the workers may have either weights, and vLLM's own cache still has the former blocks. So
+such an adapter, like one whose files cannot be read, gets a suffix that no other engine has.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from hashlib import blake2b
+from importlib import import_module
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from host_driver.integrations.naming import files_digest
+
+_CONFIG_FILE = "adapter_config.json"
+_SUFFIX_BYTES = 16
+_logger = logging.getLogger(__name__)
+
+Stamp = set[tuple[int, int, int]]
+"""Inode, size and time of change of each file."""
+
+
+class _Load(NamedTuple):
+    """One loaded adapter, as its last request found it."""
+
+    stamp: Stamp
+    digest: bytes
+    suffix: bytes
+
+
+class AdapterSuffixes:
+    """Gives the part of a block's name that stands for the request's adapter."""
+
+    def __init__(self) -> None:
+        self._loads: dict[tuple[str, int, bool], _Load] = {}
+        self._digests: dict[str, set[bytes]] = {}
+        """All contents that each path has had."""
+
+    def of(self, lora: Any) -> bytes:
+        """Return the suffix for a ``LoRARequest``, or an empty one for None."""
+        if lora is None:
+            return b""
+        name = lora.lora_path, lora.lora_int_id, lora.load_inplace
+        known = self._loads.get(name)
+        try:
+            folder = _folder_of(lora.lora_path)
+            stamp = _stamp_of(folder)
+            digest = known.digest if known and known.stamp == stamp else _digest_of(folder)
+        except OSError:
+            stamp, digest = set(), b""
+        if known and known.digest == digest:
+            suffix = known.suffix
+        else:
+            suffix = self._new_suffix(lora.lora_path, digest)
+        self._loads[name] = _Load(stamp, digest, suffix)
+        return suffix
+
+    def _new_suffix(self, path: str, digest: bytes) -> bytes:
+        if digest:
+            self._digests.setdefault(path, set()).add(digest)
+            if len(self._digests[path]) == 1:
+                return digest
+        _logger.warning(
+            "the files of the LoRA adapter %s %s, so no other engine shares its blocks; load each "
+            "version from a folder of its own",
+            path,
+            "have changed" if digest else "cannot be read",
+        )
+        return os.urandom(_SUFFIX_BYTES)
+
+
+def _folder_of(path: str) -> Path:
+    """Return an adapter's folder, or its download if the path names a repository of the hub."""
+    folder = Path(os.path.expanduser(path))
+    if not folder.exists():
+        with suppress(ImportError, ValueError):
+            config = import_module("huggingface_hub").try_to_load_from_cache(path, _CONFIG_FILE)
+            if isinstance(config, str):
+                return Path(config).parent
+    return folder
+
+
+def _stamp_of(folder: Path) -> Stamp:
+    files = [path.stat() for path in folder.glob("adapter*")]
+    return {(each.st_ino, each.st_size, each.st_ctime_ns) for each in files}
+
+
+def _digest_of(folder: Path) -> bytes:
+    """Hash the weights and their configuration; the digest is empty without weights."""
+    if not (weights := files_digest(folder)):
+        return b""
+    config = (folder / _CONFIG_FILE).read_bytes()
+    return blake2b(weights.encode() + config, digest_size=_SUFFIX_BYTES).digest()

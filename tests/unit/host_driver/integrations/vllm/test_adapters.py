@@ -1,0 +1,50 @@
+"""The LoRA adapters whose blocks engines share."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from host_driver.integrations.vllm.adapters import AdapterSuffixes
+
+
+def loaded(path, number=1):
+    return SimpleNamespace(lora_path=str(path), lora_int_id=number, load_inplace=False)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "adapter_model.safetensors").write_text("weights")
+    (tmp_path / "adapter_config.json").write_text("{}")
+    return tmp_path
+
+
+def test_equal_files_are_shared_by_all_loads_and_engines(folder):
+    engine = AdapterSuffixes()
+    first = engine.of(loaded(folder))
+    (folder / "adapter_config.json").touch()
+    assert first == engine.of(loaded(folder, 2)) == AdapterSuffixes().of(loaded(folder, 3))
+
+
+def test_changed_files_are_not_shared_because_the_engine_may_save_former_blocks(folder):
+    engine = AdapterSuffixes()
+    first = engine.of(loaded(folder))
+    (folder / "adapter_config.json").write_text('{"lora_alpha": 32}')
+    assert len({first, engine.of(loaded(folder, 2)), AdapterSuffixes().of(loaded(folder))}) == 3
+
+
+def test_missing_files_give_each_load_its_own_blocks(tmp_path, caplog):
+    engine = AdapterSuffixes()
+    first = engine.of(loaded(tmp_path))
+    assert engine.of(loaded(tmp_path)) == first
+    assert caplog.text.count("cannot be read") == 1
+    assert first not in (engine.of(loaded(tmp_path, 2)), AdapterSuffixes().of(loaded(tmp_path)))
+
+
+@pytest.mark.parametrize("path", ["~", "owner/adapter"])
+def test_files_are_found_at_home_and_among_downloads(folder, path, monkeypatch):
+    downloads = {("owner/adapter", "adapter_config.json"): str(folder / "adapter_config.json")}
+    hub = SimpleNamespace(try_to_load_from_cache=lambda *asked: downloads.get(asked))
+    monkeypatch.setitem(sys.modules, "huggingface_hub", hub)
+    monkeypatch.setenv("HOME", str(folder))
+    assert AdapterSuffixes().of(loaded(path)) == AdapterSuffixes().of(loaded(folder))
