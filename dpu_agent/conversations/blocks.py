@@ -75,7 +75,10 @@ class ConversationBlocks(TierAccess):
         """Evict from the upper tiers the blocks that the lowest has."""
         if self.has_files:
             keys = keys[self.is_in_files(keys)]
-        keys = keys[self.stores[-1].exist(keys) == OK]
+        self.evict_from_upper_tiers(keys[self.stores[-1].exist(keys) == OK])
+
+    def evict_from_upper_tiers(self, keys: KeyArray) -> None:
+        """Evict the unpinned blocks from all tiers but the lowest."""
         for store in self.stores[:-1]:
             slots = hold(store.arrays, key_words(keys))
             leaving = describe(store.arrays, slots[slots >= 0])

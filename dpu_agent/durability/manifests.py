@@ -14,7 +14,9 @@ from typing import Any
 
 import numpy as np
 from google.protobuf.message import DecodeError
+from numpy.typing import NDArray
 
+from dpu_agent.segments.layout import EntryFlags
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import CapacityError, StorageFormatError
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BLOCK_BYTES
@@ -47,6 +49,12 @@ _KEY, _IDENTITY = (
 def keys_in(entries: Entries) -> Any:
     """Return the keys as strings that numpy can sort and search."""
     return entries.view(_KEY)["first"]
+
+
+def are_persistent(entries: Entries) -> NDArray[np.bool_]:
+    """Return which blocks a host has stored as persistent."""
+    found: NDArray[np.bool_] = entries["flags"] & EntryFlags.PERSISTENT != 0
+    return found
 
 
 def identities(entries: Entries) -> Any:

@@ -17,20 +17,20 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.conversations.blocks import ConversationBlocks
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array, tenant_settings
+from dpu_agent.durability.checkpoint import AgentParts, key_array, tenant_settings
 from dpu_agent.durability.kept_tables import restore_tables
-from dpu_agent.durability.manifests import Backup, Entries, keys_in
-from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack, rooms_of
+from dpu_agent.durability.manifests import Backup, Entries, are_persistent, keys_in
+from dpu_agent.durability.packs import Bytes, PackWorkers, are_right, by_pack, read_pack
 from dpu_agent.durability.repository import SPARED, Repository
 from dpu_agent.durability.restored_conversations import RestoredConversations
+from dpu_agent.durability.restored_room import fitting
 from dpu_agent.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import KEY_ID_BYTES
-from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenant_names import names_of
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.lower_tier import Mask, fitting_count, reserve_for
+from dpu_agent.tiers.lower_tier import Mask, reserve_for
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.control.v1.backups_pb2 import BackupContents
@@ -38,8 +38,6 @@ from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
 _ROOM_TRIES, _KEPT_AT_ONCE, _MOST_TOLD = 4, 1024, 8
-_FILLED = 0.85
-"""Blocks that may be evicted fill this part of the room, so that they evict no others."""
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 Sized = dict[str, list[tuple[bytes, int]]]
 
@@ -87,14 +85,18 @@ class RestoredBlocks(ConversationBlocks):
         self.store.abort(slots[~is_copied])
         self.store.publish(slots[is_copied], entries["checksum"][is_copied], time.monotonic_ns())
         await self.secure(entries)
-        self.demote(key_array(entries))
+        if self.has_files:
+            # A block without room goes too, because its demotion could evict a persistent one.
+            self.evict_from_upper_tiers(key_array(entries))
+        else:
+            self.demote(key_array(entries))
 
     async def secure(self, entries: Entries) -> None:
         """Copy present blocks to the lowest tier, as persistent ones if they were that."""
         for first in range(0, len(entries) if self._lower else 0, _KEPT_AT_ONCE):
             assert self._lower is not None
             some = entries[first : first + _KEPT_AT_ONCE]
-            is_persistent = _are_persistent(some) & self.has_files
+            is_persistent = are_persistent(some) & self.has_files
             if is_persistent.any():
                 await self.persist(key_array(some[is_persistent]))
             if not is_persistent.all():
@@ -117,8 +119,8 @@ def restore(
         entries, is_listed = entries[is_own], is_listed[is_own]
         if not len(entries) and not chats.records:
             raise ConfigError(f"backup {name} has nothing of tenant {tenant!r}; check the name")
-    is_needed = _are_persistent(entries) | _are_among(entries, held)
-    chosen = entries[_fitting(parts, entries, is_needed, is_listed)]
+    is_needed = are_persistent(entries) | _are_among(entries, held)
+    chosen = entries[fitting(parts, entries, is_needed, is_listed)]
     _adopt_key_ids(parts, backup.contents, tenant)
     lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
@@ -127,7 +129,7 @@ def restore(
         parts.on_loop(blocks.secure(chosen[is_present]))
         damaged = _copy(parts, repository, backup, chosen[~is_present], blocks, advance)
     if parts.files is None:
-        parts.once_persistent.update(keys_in(chosen[_are_persistent(chosen)]).tolist())
+        parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
     for record in chats.records:
         parts.on_loop(chats.add(record))
         advance(0, 0)
@@ -156,11 +158,6 @@ def restore(
     return TaskOutcome(backup=name, figures=figures, notes=notes)
 
 
-def _are_persistent(entries: Entries) -> Mask:
-    found: Mask = entries["flags"] & EntryFlags.PERSISTENT != 0
-    return found
-
-
 def _are_among(entries: Entries, blocks: Sized) -> Mask:
     keys = keys_in(entries)
     return np.isin(keys, np.array([key for own in blocks.values() for key, _ in own], keys.dtype))
@@ -174,42 +171,6 @@ def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
             f"the blocks of {tenant!r} are not told apart; restore {names_of(tenant)[-1]!r}"
         )
     return np.array([*map(tenant_id, names)], np.uint64)
-
-
-def _fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
-    """Choose all needed blocks or raise, then those of conversations, then the newest others."""
-    lowest, files = parts.tiers.ports[0].stores[-1], parts.files
-    if files is not None and not files.log.takes_appends():
-        raise StorageError("the files take no blocks; see `kvlane storage status`")
-    is_short = entries["length"] <= lowest.block_bytes
-    if (is_needed & ~is_short).any():
-        raise ConfigError(
-            f"the backup has a block of {entries['length'][is_needed].max()} bytes, and the limit "
-            f"is {lowest.block_bytes}; raise store.block_bytes"
-        )
-    own = TierReader(parts).in_files()
-    own = own[_are_persistent(own) & ~np.isin(keys_in(own), keys_in(entries))]
-    order = np.lexsort((-np.arange(len(entries)), ~is_listed, ~is_needed))
-    order = order[is_short[order]]
-    both, needed = np.concatenate([own, entries[order]]), len(own) + int(is_needed.sum())
-    limits = [(lowest.shape.rooms_of(both["length"]), lowest.shape.capacity_bytes)]
-    if files is not None:
-        lengths = both["stored_length" if files.compresses else "length"]
-        limits.append((rooms_of(lengths), files.usable_bytes()))
-    # A burst may have filled the spare room of the backup's agent. Using that room here could
-    # evict, so it is left alone if the agent has persistent blocks of its own.
-    spares = [0, 0 if files is None or len(own) else files.spare_bytes()]
-    for (rooms, usable), spare in zip(limits, spares, strict=False):
-        most = usable + spare
-        if (nbytes := int(rooms[:needed].sum())) > most:
-            raise CapacityError(
-                f"the persistent and held blocks need {nbytes} bytes, and the agent has room for "
-                f"{most}; raise its capacity, or restore single tenants"
-            )
-    count = min(fitting_count(rooms, int(_FILLED * most)) for rooms, most in limits)
-    is_chosen = np.zeros(len(entries), np.bool_)
-    is_chosen[order[: max(count, needed) - len(own)]] = True
-    return is_chosen
 
 
 def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> None:

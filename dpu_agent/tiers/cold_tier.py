@@ -99,7 +99,7 @@ class ColdTier(LowerTier):
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
         self.spares_promised = False
-        """Whether persistent blocks, too, evict persistent ones only when the medium refuses."""
+        """Whether a new block is refused if only a persistent one could make room for it."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -190,9 +190,12 @@ class ColdTier(LowerTier):
             rooms[row] = max(rooms[row], copy.length)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            self._evict(nbytes, spares=self.spares_promised or not persistent)
+            self._evict(nbytes, spares=not persistent)
         displaced = self.store.displaced_blocks
-        slots = super().reserve(keys, rooms, owners)
+        if self.spares_promised:
+            slots = self._reserve_sparing(keys, rooms, owners, list(aside))
+        else:
+            slots = super().reserve(keys, rooms, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
         self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
         for row, copy in aside.items():
@@ -203,6 +206,32 @@ class ColdTier(LowerTier):
                 # Another block of this batch took the slot.
                 self.evicted_promised += copy.is_promised
             self._forget([copy.location])
+        return slots
+
+    def _reserve_sparing(
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64] | None,
+        aside: list[int],
+    ) -> SlotArray:
+        """Evict first and then take only free slots, because the store would evict any block.
+
+        The rows ``aside`` have just given their slots up, so they get theirs before the others.
+        """
+        store, rooms = self.store, self.store.shape.rooms_of(lengths)
+        while True:
+            lacking_bytes = int(rooms.sum()) - store.free_bytes
+            slotless_bytes = int(rooms[store.free_slots :].sum())
+            if not self._evict(max(lacking_bytes, slotless_bytes), spares=True):
+                break
+        owners = np.full(len(keys), ANYBODY) if owners is None else owners
+        slots = np.full(len(keys), -1)
+        is_aside = np.isin(np.arange(len(keys)), aside)
+        for rows in (is_aside, ~is_aside):
+            slots[rows], _ = reserve_for(
+                store, keys[rows], lengths[rows], owners[rows], evicts=False
+            )
         return slots
 
     def _publish(self, slot: int, location: int, checksum: int, now: int) -> None:
@@ -382,6 +411,7 @@ class ColdTier(LowerTier):
 
     def _evict(self, nbytes: int, *, spares: bool = False) -> int:
         """Evict so many bytes, and count the blocks; with ``spares``, no persistent one."""
+        spares = spares or self.spares_promised
         count = 0
         while nbytes > 0:
             leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)

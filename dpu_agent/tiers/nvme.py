@@ -303,7 +303,7 @@ class NvmeTier:
 
     @contextmanager
     def sparing(self) -> Iterator[None]:
-        """Evict no persistent block ahead of need meanwhile. One thread may call."""
+        """Evict no persistent block meanwhile, not even for a host. One thread may call."""
         self._tier.spares_promised = True
         try:
             yield

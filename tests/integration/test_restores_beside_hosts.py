@@ -1,0 +1,71 @@
+"""A restore removes nothing that lives."""
+
+import pytest
+
+from tests.support.backups import disks, found, run, running, store, target_in
+from tests.support.chats import heard, host, say, stats
+from tests.support.paused_bucket import PausedBucket
+
+SAVED, CACHED, OWN = list(range(260)), list(range(500, 760)), list(range(1000, 1260))
+"""Each of these is a little more than half of ``small_files``."""
+
+
+def small_files(folder):
+    return *disks(folder / "files", capacity="16MiB"), "--nvme-segment=1MiB"
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("saved")
+    with running(*disks(folder / "files"), target_in(folder / "target")) as agent:
+        store(agent, SAVED)
+        store(agent, CACHED, persistent=False)
+        run(agent, "backup create")
+    return folder / "target"
+
+
+@pytest.mark.parametrize("commits", [True, False], ids=["committed", "draft"])
+def test_held_blocks_count_against_the_room(saved, tmp_path, commits):
+    with running(*small_files(tmp_path), target_in(saved)) as agent, host(agent) as dpu:
+        store(agent, OWN[:80])
+        chat = dpu.conversation("a")
+        chat.hold(3600)
+        said = say(chat, 0, 12_000, commits=commits)
+        assert "has room for" in run(agent, "backup restore", 2)
+        chat.commit()
+        assert (found(agent, SAVED + OWN), heard(chat)) == (OWN[:80], said)
+
+
+def test_blocks_that_became_persistent_after_the_backup_count_against_the_room(saved, tmp_path):
+    with running(*small_files(tmp_path), target_in(saved)) as agent:
+        store(agent, CACHED)
+        assert "has room for" in run(agent, "backup restore", 2)
+        assert found(agent, SAVED + CACHED) == CACHED
+
+
+def test_an_index_with_too_few_slots_refuses_the_restore(saved, tmp_path):
+    options = *small_files(tmp_path), "--set=nvme.mean_block_bytes=64KiB"
+    with running(*options, target_in(saved)) as agent:
+        store(agent, OWN[:10])
+        assert "has room for 256;" in run(agent, "backup restore", 2)
+        assert found(agent, SAVED + OWN) == OWN[:10]
+
+
+def test_ordinary_blocks_give_their_slots_to_restored_ones(saved, tmp_path):
+    options = *small_files(tmp_path), "--set=nvme.mean_block_bytes=48KiB"
+    with running(*options, target_in(saved), memory="1MiB") as agent:
+        store(agent, OWN[:10])
+        store(agent, range(2000, 2400), persistent=False)
+        run(agent, "backup restore")
+        assert found(agent, SAVED + OWN) == SAVED + OWN[:10]
+
+
+@pytest.mark.parametrize("mean_bytes", ["4KiB", "48KiB"], ids=["files fill", "index fills"])
+def test_persistent_blocks_that_come_during_a_restore_stay(saved, tmp_path, mean_bytes):
+    options = *small_files(tmp_path), f"--set=nvme.mean_block_bytes={mean_bytes}"
+    with PausedBucket(saved) as bucket, running(*options, *bucket.options, memory="1MiB") as agent:
+        with bucket.restoring(agent, exit_code=2) as restored:
+            assert not store(agent, OWN).any()
+        assert "have found no room" in restored.result()
+        assert found(agent, OWN) == OWN
+        assert stats(agent).device_counters["nvme_evicted_persistent"] == 0
