@@ -6,11 +6,14 @@ its children and the versions that end in it; ``holds`` count those of them that
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from dpu_agent.conversations.catalogue import Catalogue
+from dpu_agent.offload.frames import data_key_id
 from kvlane.control.conversations import ListedBlock
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
@@ -40,6 +43,10 @@ def root_of(record: ConversationRecord) -> int:
     """Return the parent of a scope's first nodes, which is negative and has no row."""
     digest = blake2b(record.facts.namespace.encode(), digest_size=8, key=record.scope).digest()
     return -1 - (int.from_bytes(digest, "big") >> 1)
+
+
+def _are_lost(key: bytes, tokens: bytes, destroyed_ids: Container[bytes]) -> bool:
+    return not tokens or data_key_id(key, np.frombuffer(tokens, np.uint8)) in destroyed_ids
 
 
 class Tree:
@@ -108,8 +115,19 @@ class Tree:
         rows = self._catalogue.run("SELECT depth, start + size FROM nodes WHERE id = ?", tip)
         return rows[0] if rows else (0, 0)
 
-    def extend(self, root: int, tip: int, blocks: Sequence[StoredBlock]) -> int:
-        """Add blocks behind a node, and return the last one's node. It has no reference yet."""
+    def extend(
+        self,
+        root: int,
+        tip: int,
+        blocks: Sequence[StoredBlock],
+        destroyed_ids: Container[bytes] | None = None,
+    ) -> int:
+        """Add blocks behind a node, and return the last one's node. It has no reference yet.
+
+        A host's new tokens replace those of an equal node, which may have lost their data key.
+        Older tokens may have lost theirs. They come with the ids of the destroyed keys, and
+        replace only tokens that are absent or under one of these.
+        """
         catalogue, known = self._catalogue, 0
         for block in blocks:
             found = catalogue.run(
@@ -123,7 +141,9 @@ class Tree:
             if not found:
                 break
             (tip, tokens), known = found[0], known + 1
-            if block.tokens not in (tokens, b""):  # the former ones may have lost their data key
+            if block.tokens in (tokens, b""):
+                continue
+            if destroyed_ids is None or _are_lost(block.key, tokens, destroyed_ids):
                 catalogue.run("UPDATE nodes SET tokens = ? WHERE id = ?", block.tokens, tip)
         if not (new := blocks[known:]):
             return tip

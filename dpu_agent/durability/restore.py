@@ -108,7 +108,9 @@ def restore(
 ) -> TaskOutcome:
     """Restore a backup, or one tenant of it. Before the first change, all that can is checked."""
     backup = repository.read(name := repository.chosen(asked))
-    chats = RestoredConversations(backup.contents, tenant, parts.keeper)
+    directory = parts.offload.key_directory
+    destroyed_ids = directory.destroyed_ids() if directory else frozenset()
+    chats = RestoredConversations(backup.contents, tenant, parts.keeper, destroyed_ids)
     held, entries = chats.blocks(only_held=True), backup.entries
     blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
     for each in parts.config().nvmeof.served():  # an old value would hide the present one

@@ -16,7 +16,11 @@ from kvlane.errors import OverQuotaError, StorageFormatError
 class RestoredConversations:
     """Adds those of one tenant or of all. One that exists, here or elsewhere, stays as it is."""
 
-    def __init__(self, contents: BackupContents, tenant: str, keeper: Keeper) -> None:
+    def __init__(
+        self, contents: BackupContents, tenant: str, keeper: Keeper, destroyed_ids: Container[bytes]
+    ) -> None:
+        """``destroyed_ids`` name the data keys whose tokens the backup's may replace."""
+        self._destroyed_ids = destroyed_ids
         self._keeper, self._nodes = keeper, {node.id: node for node in contents.nodes}
         self.records = [
             each
@@ -83,7 +87,7 @@ class RestoredConversations:
                     listed = node.key or node.stored_key, node.start, node.size, node.length
                     block = StoredBlock(node.stored_key, node.stored_length, *listed, node.tokens)
                     parent = placed.get(node.parent, root)
-                    placed[node.id] = ledger.tree.extend(root, parent, [block])
+                    placed[node.id] = ledger.tree.extend(root, parent, [block], self._destroyed_ids)
             record.tips[:] = [placed.get(tip, root) for tip in saved.tips]
             ledger.refer(record, record.tips, 1)
         self._placed, self._collected = placed, ledger.tree.collected

@@ -5,6 +5,7 @@ import pytest
 from tests.support.backups import disks, found, run, running, store, target_in
 from tests.support.chats import heard, host, say, stats
 from tests.support.paused_bucket import PausedBucket
+from tests.support.pipelines import AES, KeyPlace
 
 SAVED, CACHED, OWN = list(range(260)), list(range(500, 760)), list(range(1000, 1260))
 """Each of these is a little more than half of ``small_files``."""
@@ -69,3 +70,25 @@ def test_persistent_blocks_that_come_during_a_restore_stay(saved, tmp_path, mean
         assert "have found no room" in restored.result()
         assert found(agent, OWN) == OWN
         assert stats(agent).device_counters["nvme_evicted_persistent"] == 0
+
+
+def test_readable_tokens_win_over_those_of_a_destroyed_key(tmp_path):
+    keys = KeyPlace(tmp_path)
+    options = *keys.agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"
+    with running(*options, target_in(tmp_path / "target")) as agent, host(agent, "team-a") as dpu:
+        old, live = dpu.conversation("old"), dpu.conversation("live")
+        say(old, 0, 32)
+        former = run(agent, "backup create")["backup"]
+        old.drop()
+        keys.run("destroy", "team-a", "--yes")
+        said = say(live, 0, 32) + say(live, 1, 40)
+        run(agent, "backup create")
+        run(agent, f"backup restore {former}")
+        assert heard(live) == said
+
+        live.drop()
+        old.drop()
+        run(agent, f"backup restore {former}")
+        run(agent, "backup restore")
+        got = live.read()
+        assert [*got.tokens, *got.lost_tokens] == said
