@@ -32,7 +32,7 @@ from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, reserve_for
 from dpu_agent.tiers.lower_tiers import LowerTiers
-from kvlane.capsule import KeyStatus, Opcode
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
@@ -42,11 +42,40 @@ _UNDOES = "Blocks and conversations that were deleted after this backup are back
 Sized = dict[str, list[tuple[bytes, int]]]
 
 
+class NewerValues:
+    """Finds the NVMe values of a backup that would hide present ones. Any thread may call."""
+
+    def __init__(self, parts: AgentParts, entries: Entries) -> None:
+        self._tiers = parts.keeper.blocks
+        self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        saved = keys_in(entries)
+        is_twin = self._in_other_place(
+            entries, lambda keys: np.isin(keys.view(saved.dtype).ravel(), saved)
+        )
+        self._twins = saved[is_twin]
+        """A backup from the middle of an overwrite has two values of one key."""
+
+    def supersede(self, entries: Entries) -> Mask:
+        """Return which values have another in the agent, even one whose last read has failed."""
+        return self._in_other_place(entries, lambda keys: self._tiers.exist(keys) == KeyStatus.OK)
+
+    def have_overtaken(self, entries: Entries) -> Mask:
+        """Return which values a host has superseded, while the restore itself adds others."""
+        return self.supersede(entries) & ~np.isin(keys_in(entries), self._twins)
+
+    def _in_other_place(self, entries: Entries, are_present: Callable[[KeyArray], Mask]) -> Mask:
+        found = np.zeros(len(entries), np.bool_)
+        for each in self._maps:
+            found |= each.are_superseded(key_array(entries), are_present)
+        return found
+
+
 class RestoredBlocks(ConversationBlocks):
     """All methods belong to the agent's loop."""
 
-    def __init__(self, blocks: Blocks, lower: LowerTiers | None) -> None:
+    def __init__(self, blocks: Blocks, lower: LowerTiers | None, newer: NewerValues) -> None:
         super().__init__(blocks, lower)
+        self._newer = newer
         self._passing: set[asyncio.Future[None]] = set()
         """The pieces of all packs that take room in the top tier."""
 
@@ -82,8 +111,10 @@ class RestoredBlocks(ConversationBlocks):
         """Fill reserved slots, and move their blocks down."""
         copies = map(self._slots.write, slots.tolist(), blocks)
         is_copied = await asyncio.to_thread(np.fromiter, copies, np.bool_)
-        self.store.abort(slots[~is_copied])
-        self.store.publish(slots[is_copied], entries["checksum"][is_copied], time.monotonic_ns())
+        is_wanted = is_copied & ~self._newer.have_overtaken(entries)
+        self.store.abort(slots[~is_wanted])
+        entries = entries[is_wanted]
+        self.store.publish(slots[is_wanted], entries["checksum"], time.monotonic_ns())
         await self.secure(entries)
         if self.has_files:
             # A block without room goes too, because its demotion could evict a persistent one.
@@ -112,9 +143,9 @@ def restore(
     destroyed_ids = directory.destroyed_ids() if directory else frozenset()
     chats = RestoredConversations(backup.contents, tenant, parts.keeper, destroyed_ids)
     held, entries = chats.blocks(only_held=True), backup.entries
-    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower)
-    for each in parts.config().nvmeof.served():  # an old value would hide the present one
-        entries = entries[~KeyMap(each).are_superseded(key_array(entries), blocks.is_readable)]
+    newer = NewerValues(parts, entries)
+    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower, newer)
+    entries = entries[~newer.supersede(entries)]
     is_listed = _are_among(entries, chats.blocks(only_held=False))
     if tenant:
         is_own = is_listed | np.isin(entries["tenant"], _ids_of(tenant, backup.contents))
@@ -143,6 +174,8 @@ def restore(
             f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
             f"restore an older backup too, which may have them"
         )
+    is_wanted = ~newer.have_overtaken(entries)
+    entries, is_needed = entries[is_wanted], is_needed[is_wanted]
     is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
     if lost := int(np.count_nonzero(~is_kept(key_array(entries[is_needed])))):
         raise CapacityError(

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvlane_tools.nvme_host import NvmeHost
 from tests.support.backups import disks, found, run, running, store, target_in
 from tests.support.chats import heard, host, say, stats
 from tests.support.paused_bucket import PausedBucket
@@ -92,3 +93,29 @@ def test_readable_tokens_win_over_those_of_a_destroyed_key(tmp_path):
         run(agent, "backup restore")
         got = live.read()
         assert [*got.tokens, *got.lost_tokens] == said
+
+
+def test_nvme_values_that_come_during_a_restore_stay(tmp_path):
+    options = (
+        "--nvmeof=tcp://127.0.0.1:0",
+        "--set=nvmeof.namespaces={nvme: {hosts: any, persistent: true}}",
+    )
+    target = tmp_path / "target"
+    with (
+        running(*options, *disks(tmp_path / "first"), target_in(target)) as agent,
+        NvmeHost(agent.nvmeof[0]) as nvme,
+    ):
+        for key in (b"untouched", b"emptied", b"a", b"b", b"b"):
+            nvme.store(key, b"old")
+        run(agent, "backup create")
+    with (
+        PausedBucket(target) as bucket,
+        running(*options, *disks(tmp_path / "second"), *bucket.options) as agent,
+        NvmeHost(agent.nvmeof[0]) as nvme,
+    ):
+        with bucket.restoring(agent):
+            nvme.store(b"emptied", b"")
+            for key in (b"a", b"a", b"b"):  # each value ends in another place than the backup's
+                nvme.store(key, b"new")
+        wanted = {b"untouched": b"old", b"emptied": b"", b"a": b"new", b"b": b"new"}
+        assert {key: nvme.retrieve(key)[0] for key in wanted} == wanted
