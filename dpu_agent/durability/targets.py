@@ -141,6 +141,8 @@ class FolderTarget:
                 nbytes = file.readinto(into)
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             return nbytes
+        with self._explained():
+            self._path.stat()  # without its mount, nothing is known about the file
         return -1
 
     def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
@@ -268,15 +270,20 @@ class BucketTarget:
 
     def read(self, folder: str, name: str, into: memoryview) -> int:
         """Read an object as a stream, because some servers fail on ranges."""
-        with self._explained(), suppress(FileNotFoundError):
+        with self._explained():
+            try:
+                found = self._store.get(f"{folder}/{name}")
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                return -1
             at = 0
-            for chunk in self._store.get(f"{folder}/{name}").stream(min(len(into), 1 << 20)):
+            for chunk in found.stream(min(len(into), 1 << 20)):
                 taken = memoryview(chunk)[: len(into) - at]
                 into[at : at + len(taken)] = taken
                 if (at := at + len(taken)) == len(into):
                     break
             return at
-        return -1
 
     def put(self, folder: str, name: str, content: bytes | memoryview) -> None:
         """Write an object in one request; an unfinished upload in parts would stay unseen."""

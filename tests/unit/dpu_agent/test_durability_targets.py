@@ -10,6 +10,7 @@ import pytest
 
 from dpu_agent.config import BackupConfig
 from dpu_agent.durability.targets import open_target
+from kvlane.errors import StorageError
 
 
 class Recorder(BaseHTTPRequestHandler):
@@ -19,6 +20,11 @@ class Recorder(BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header("ETag", '"1"')
         self.end_headers()
+
+    def do_GET(self):
+        self.send_response(404)
+        self.end_headers()
+        self.wfile.write(b"<Error><Code>%s</Code></Error>" % self.server.error_code)
 
 
 @contextmanager
@@ -68,3 +74,21 @@ def test_the_present_session_token_of_the_key_file_is_sent(tmp_path):
         for token in tokens:
             bucket_at(server, tmp_path, f"aws_session_token = {token}").put("packs", "a", b"bytes")
     assert [headers.get("x-amz-security-token") for _, headers in server.requests] == tokens
+
+
+def test_a_missing_folder_is_a_failure_and_no_missing_object(tmp_path):
+    target, into = open_target(str(tmp_path), BackupConfig()), memoryview(bytearray(1))
+    assert target.read("packs", "a", into) == -1
+    tmp_path.rmdir()
+    with pytest.raises(StorageError, match="mount the folder"):
+        target.read("packs", "a", into)
+
+
+def test_a_missing_bucket_is_a_failure_and_no_missing_object(tmp_path):
+    with serving(Recorder) as server:
+        target, into = bucket_at(server, tmp_path), memoryview(bytearray(1))
+        server.error_code = b"NoSuchKey"
+        assert target.read("packs", "a", into) == -1
+        server.error_code = b"NoSuchBucket"
+        with pytest.raises(StorageError, match="create the bucket"):
+            target.read("packs", "a", into)
