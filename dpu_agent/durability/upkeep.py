@@ -32,7 +32,7 @@ from dpu_agent.durability.repository import (
 from dpu_agent.durability.targets import DRAFT
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
-from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import StorageError, StorageFormatError
 
 _LEAST_USED = 0.5
@@ -87,7 +87,9 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     target = repository.target
     with repository.locked("alone") as renew:
         ids = repository.ids()
-        reasons = dict.fromkeys(_last_of_logs(repository), "of other directories")
+        listed = repository.listed()
+        reasons = dict.fromkeys(_last_whole_of_logs(repository, listed), "that is whole")
+        reasons |= dict.fromkeys(_last_of_logs(listed), "of other directories")
         reasons |= dict.fromkeys(repository.spared(), "from before a loss, until it is restored")
         spared = reasons.keys() & (old := ids[:-keep] if keep else [])
         gone = {*old} - spared | {*([repository.chosen(remove)] if remove else ())}
@@ -119,10 +121,23 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     return TaskOutcome(figures=figures, notes=notes)
 
 
-def _last_of_logs(repository: Repository) -> set[str]:
+def _last_of_logs(listed: list[ListedBackup]) -> set[str]:
     """Return each log's newest backup, so that an agent with new disks cannot prune its past."""
-    newest = {each.summary.log_id: each.id for each in repository.listed()}
+    newest = {each.summary.log_id: each.id for each in listed}
     return {backup for log_id, backup in newest.items() if log_id}
+
+
+def _last_whole_of_logs(repository: Repository, listed: list[ListedBackup]) -> set[str]:
+    """Return each log's newest backup that has left no block out, and has all its packs."""
+    sound = repository.sound_packs()
+    newest: dict[bytes, str] = {}
+    for each in reversed(listed):
+        if each.summary.log_id in newest or each.summary.unreadable_blocks:
+            continue
+        with suppress(StorageFormatError):
+            if repository.read(each.id).packs.items() <= sound.items():
+                newest[each.summary.log_id] = each.id
+    return set(newest.values())
 
 
 def _used_entries(repository: Repository, ids: list[str]) -> dict[str, Entries]:

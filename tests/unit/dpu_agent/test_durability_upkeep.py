@@ -1,0 +1,42 @@
+"""The backups that a prune leaves."""
+
+from hashlib import sha256
+
+import numpy as np
+import pytest
+
+from dpu_agent.durability.manifests import ENTRY, Backup
+from dpu_agent.durability.repository import BACKUPS, PACKS, Repository
+from dpu_agent.durability.targets import FolderTarget
+from dpu_agent.durability.upkeep import prune
+from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
+
+
+def add_backup(repository, flaw=""):
+    """Add a backup of one block in a pack of its own, and return its id."""
+    name = repository.next_id()
+    content = name.encode()
+    pack = sha256(content).hexdigest()
+    entries = np.zeros(1, ENTRY)
+    entries["length"] = entries["stored_length"] = len(content)
+    summary = BackupSummary(log_id=b"log", unreadable_blocks=int(flaw == "unreadable blocks"))
+    backup = Backup(summary, BackupContents(), entries)
+    backup.name_packs([(pack, len(content))])
+    if flaw != "missing pack":
+        repository.target.put(PACKS, pack, content[:5] if flaw == "cut pack" else content)
+    if flaw == "damaged pack":
+        repository.distrust([pack])
+    repository.target.put(BACKUPS, name, backup.emit())
+    return name
+
+
+@pytest.mark.parametrize("flaw", ["unreadable blocks", "missing pack", "cut pack", "damaged pack"])
+def test_the_last_whole_backup_stays_until_a_newer_one_is_whole(tmp_path, flaw):
+    repository = Repository(FolderTarget(str(tmp_path)), "writer")
+    _, whole, _, flawed = (add_backup(repository, each) for each in ("", "", flaw, flaw))
+    outcome = prune(repository, 1, "", lambda *_: None)
+    assert repository.ids() == [whole, flawed]
+    assert f"{whole} stays as the last one that is whole" in outcome.notes[0]
+    newest = add_backup(repository)
+    prune(repository, 1, "", lambda *_: None)
+    assert repository.ids() == [newest]
