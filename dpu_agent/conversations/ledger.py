@@ -6,7 +6,7 @@ One thread calls all methods, and passes the time in milliseconds since 1970.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 
@@ -14,8 +14,8 @@ from dpu_agent.config import ConversationsConfig
 from dpu_agent.conversations.catalogue import NEVER_MS, Catalogue
 from dpu_agent.conversations.drafts import Draft, Drafts
 from dpu_agent.conversations.holds import Holds
-from dpu_agent.conversations.tree import StoredBlock, Tree, root_of
-from kvlane.control.conversations import conversation_id
+from dpu_agent.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
+from kvlane.control.conversations import TOKEN_BYTES, conversation_id
 from kvlane.control.v1.conversations_pb2 import (
     Conversation,
     ConversationHold,
@@ -88,6 +88,8 @@ class Ledger:
         """Put the catalogue's holds in force."""
         self.catalogue, self.holds, self.drafts, self.config = catalogue, holds, drafts, config
         self.tree = Tree(catalogue)
+        self.destroyed_ids: Callable[[], frozenset[bytes]] = frozenset
+        """Gives the ids of the destroyed data keys."""
         self.counts: Counter[str] = Counter()
         self.rivals: list[str] = []
         """The names of some conversations that a partition has forked. Any thread may read."""
@@ -146,6 +148,12 @@ class Ledger:
         with suppress(StorageError), self.catalogue.explained():
             self.save(record, durable=False)
 
+    def placeable(self, blocks: Sequence[StoredBlock]) -> Sequence[StoredBlock]:
+        """Prepare blocks that come from another place or member, and not from a host."""
+        is_encrypted = any(len(each.tokens) > TOKEN_BYTES * each.size for each in blocks)
+        destroyed_ids = self.destroyed_ids() if is_encrypted else None
+        return without_lost_tokens(blocks, destroyed_ids) if destroyed_ids else blocks
+
     # Versions
 
     def commit(
@@ -170,7 +178,8 @@ class Ledger:
                     root, tree.cut(tip, run[0].start) if request.row_bytes else tip, run
                 )
             if facts.terms.drop_middle:  # the whole path has no reference, and is collected
-                tip = tree.extend(root, root, split_by_window(tree.path(tip), facts.terms)[0])
+                ends, _ = split_by_window(tree.path(tip), facts.terms)
+                tip = tree.extend(root, root, self.placeable(ends))
             self._add_version(record, tip, stamp, now_ms)
             facts.versions[-1].commit_id = request.commit_id
         self.drafts.end(draft)

@@ -74,7 +74,7 @@ def _arrived(sent: ConversationRecord) -> ConversationRecord:
 
 def _place(ledger: Ledger, record: ConversationRecord, parcel: ConversationParcel) -> None:
     nodes = [root := root_of(record)]
-    for parent, block in zip(parcel.parents, blocks_in(parcel), strict=True):
+    for parent, block in zip(parcel.parents, ledger.placeable(blocks_in(parcel)), strict=True):
         nodes.append(ledger.tree.extend(root, nodes[parent], [block]))
     record.tips[:] = [nodes[tip] for tip in record.tips]
     ledger.refer(record, record.tips, 1)
@@ -116,7 +116,8 @@ def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
             tips = dict(zip((each.stamp for each in kept.facts.versions), kept.tips, strict=True))
             older = [tips[each.stamp] for each in record.facts.versions[:-1]]
             shared = ledger.tree.ancestor(older[-1], parcel.shared_blocks)
-            record.tips[:] = *older, ledger.tree.extend(root_of(record), shared, blocks_in(parcel))
+            blocks = ledger.placeable(blocks_in(parcel))
+            record.tips[:] = *older, ledger.tree.extend(root_of(record), shared, blocks)
             ledger.refer(record, record.tips, 1)
         else:
             _place(ledger, record, parcel)

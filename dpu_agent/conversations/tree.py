@@ -49,6 +49,16 @@ def _are_lost(key: bytes, tokens: bytes, destroyed_ids: Container[bytes]) -> boo
     return not tokens or data_key_id(key, np.frombuffer(tokens, np.uint8)) in destroyed_ids
 
 
+def without_lost_tokens(
+    blocks: Sequence[StoredBlock], destroyed_ids: Container[bytes]
+) -> list[StoredBlock]:
+    """Empty the tokens of destroyed data keys, so that they replace none in a shared node."""
+    return [
+        each._replace(tokens=b"") if _are_lost(each.key, each.tokens, destroyed_ids) else each
+        for each in blocks
+    ]
+
+
 class Tree:
     """Changes need a transaction of the catalogue."""
 

@@ -284,7 +284,7 @@ async def _serve(
     undo.push_async_callback(agent.stop)
     try:
         target = _open_nvmeof(config, agent, opened, after_stop) if config.nvmeof.listen else None
-        keeper = _open_conversations(config, agent, opened.tiers, undo)
+        keeper = _open_conversations(config, agent, opened, undo)
         warden = await _open_warden(agent, keeper, opened, undo)
         upkeep += start_recoders(warden.parts, agent.is_draining)
         control, member, ready = await _listen(config, agent, warden, opened, undo)
@@ -337,9 +337,11 @@ def _open_nvmeof(config: AgentConfig, agent: Agent, opened: _Opened, undo: ExitS
 
 
 def _open_conversations(
-    config: AgentConfig, agent: Agent, tiers: OpenedTiers, undo: AsyncExitStack
+    config: AgentConfig, agent: Agent, opened: _Opened, undo: AsyncExitStack
 ) -> Keeper:
-    keeper = Keeper(config, tiers)
+    keeper = Keeper(config, opened.tiers)
+    if opened.offload.key_directory is not None:
+        keeper.ledger.destroyed_ids = opened.offload.key_directory.destroyed_ids
     undo.push_async_callback(asyncio.to_thread, keeper.close)
     agent.conditions.sources.append(keeper.causes)
     agent.count_conversations = keeper.figures

@@ -3,8 +3,10 @@
 import pytest
 
 from host_driver import ConversationClient, errors
+from host_driver.cluster import ClusterClient
 from tests.support.chats import figure, heard, host, lose_answer, say, stats
 from tests.support.clusters import await_repair, cluster_of, files_in, shared
+from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
 TWO_COPIES = shared(copies=2), "--set=cluster.network=local"
@@ -118,3 +120,17 @@ def test_a_stale_commit_says_that_its_earlier_try_may_have_lasted(dpu):
     with pytest.raises(errors.StaleVersionError, match="only the tokens that it lacks"):
         say(chat, 2, 5)
     assert heard(chat) == said
+
+
+def test_a_conversation_that_arrives_with_a_destroyed_key_erases_no_shared_tokens(tmp_path):
+    keys = KeyPlace(tmp_path)
+    options = *keys.agent_options, f"--set=tenants.chat={{pipeline: {AES}}}"
+    with cluster_of(2, *options) as cluster:
+        giver, heir = cluster.agents
+        with host(giver) as dpu:
+            say(dpu.conversation("old"), 0, 32)
+        keys.run("destroy", "chat", "--yes")
+        with host(heir) as dpu:
+            said = say(live := dpu.conversation("live"), 0, 32) + say(live, 1, 5)
+            assert ClusterClient(giver.control).drain().handed_conversations == 1
+            assert heard(live) == said
