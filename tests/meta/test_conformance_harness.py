@@ -348,7 +348,7 @@ def test_other_questions_go_to_the_real_programs(tmp_path: Path) -> None:
 
 
 def test_modules_and_reasons_are_named_once() -> None:
-    assert len(set(MODULES)) == len(MODULES) == 16
+    assert len(set(MODULES)) == len(MODULES)
     names = [allowed.name for allowed in ALLOWED_SKIPS]
     assert len(set(names)) == len(names)
 

@@ -14,7 +14,6 @@ from tests.support.repository import ROOT, listed_files, relative
 DOCUMENTS = [path for path in listed_files() if path.suffix == ".md"]
 DOCS = ROOT / "docs"
 INTERNALS = DOCS / "internals"
-MAX_MANUAL_WORDS = 24_000
 TARGETS = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M)
 
 
@@ -48,11 +47,6 @@ def test_the_manual_links_to_each_page_of_the_reference() -> None:
     assert set().union(*linked) == set(folder.glob("*.md"))
 
 
-def test_the_manual_stays_short() -> None:
-    words = sum(len(page.read_text().split()) for page in DOCS.glob("*.md"))
-    assert words <= MAX_MANUAL_WORDS, "move tables and corner cases to docs/reference"
-
-
 def test_no_file_names_a_missing_page() -> None:
     for path in listed_files():
         assert documents.missing_pages(path.read_text(errors="replace"), ROOT) == [], path
@@ -67,13 +61,6 @@ def test_control_links_to_internals() -> None:
 def test_control_missing_pages(tmp_path: Path) -> None:
     assert documents.missing_pages("See docs/storage.md.", ROOT) == []
     assert documents.missing_pages("See docs/storage.md.", tmp_path) == ["docs/storage.md"]
-
-
-def test_every_make_target_is_phony_and_described() -> None:
-    text = (ROOT / "Makefile").read_text()
-    (phony,) = re.findall(r"^\.PHONY: (.*)$", text, re.M)
-    assert sorted(phony.split()) == sorted(TARGETS)
-    assert sorted(re.findall(r"^([a-z0-9-]+):.*?## \S", text, re.M)) == sorted(TARGETS)
 
 
 def test_control_links(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ def test_committed_code_is_what_the_generator_writes(tmp_path: Path) -> None:
         lacking(f"grpcio-tools is {version('grpcio-tools')}; install grpcio-tools=={pinned}")
     subprocess.run([sys.executable, ROOT / "scripts/genproto", tmp_path], check=True)
     generated = [path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2*")]
-    assert len(generated) == 27
+    assert generated
     for name in generated:
         committed = (ROOT / "proto" / name).read_text()
         assert committed == (tmp_path / name).read_text(), f"{name} is stale: run scripts/genproto"

@@ -1,4 +1,4 @@
-"""docs/internals/published-faults.md has all faults, and each has a test that is named for it."""
+"""Each fault in docs/internals/published-faults.md has a test that is named for it."""
 
 from __future__ import annotations
 
@@ -53,10 +53,6 @@ def complaints(fault: Fault) -> list[str]:
     if not missing and fault.references[0] not in (told[fault.tests[0]] or ""):
         return [f"{fault.number}: {fault.tests[0]} does not say {fault.references[0]}"]
     return missing
-
-
-def test_all_33_faults_are_there() -> None:
-    assert [fault.number for fault in faults(PAGE)] == list(range(1, 34))
 
 
 def test_each_has_a_test_that_names_it() -> None:

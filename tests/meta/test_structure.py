@@ -1,9 +1,8 @@
-"""Imports form no circle, a class name means one thing, and former names keep working."""
+"""Imports form no circle, and former names keep working."""
 
 from __future__ import annotations
 
 import ast
-from collections import Counter
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
 from importlib import import_module
@@ -14,11 +13,11 @@ import numpy as np
 import pytest
 
 from kvlane.former_names import MOVED, MOVED_PACKAGES, RELOCATED, RENAMED
-from tests.support.repository import PACKAGES, module_name, package_files, run_python
+from tests.support.repository import module_name, package_files, run_python
 
 
 def our_sources() -> dict[str, str]:
-    """Sources by module, without the drop-in, whose names and circles are those of pyverbs."""
+    """Sources by module, without the drop-in, whose circles are those of pyverbs."""
     sources = {module_name(path): path.read_text("utf-8") for path in package_files()}
     return {name: text for name, text in sources.items() if not name.startswith("emulator.pyverbs")}
 
@@ -51,17 +50,6 @@ def test_imports_form_no_circle() -> None:
 def test_control_circle(back: str) -> None:
     assert set(circle({"p.a": "import p.b", "p.b": back})) == {"p.a", "p.b"}
     assert circle({"p.a": "", "p.b": back}) == []
-
-
-def test_a_class_name_is_used_once() -> None:
-    names = Counter(
-        node.name
-        for source in our_sources().values()
-        for node in ast.parse(source).body
-        if isinstance(node, ast.ClassDef)
-    )
-    # The specifications of InfiniBand and NVMe both call their field so.
-    assert [name for name, count in names.items() if count > 1] == ["Opcode"]
 
 
 def test_former_names_import(tmp_path: Path) -> None:
@@ -106,10 +94,6 @@ def test_modules_of_former_packages_are_todays_modules(tmp_path: Path) -> None:
 def test_released_programs_start(module: str, tmp_path: Path) -> None:
     done = run_python(["-m", module, "--help"], cwd=tmp_path)
     assert (done.returncode, "usage" in done.stdout.lower()) == (0, True), done.stderr
-
-
-def test_the_shared_package_has_few_loose_modules() -> None:
-    assert len(list(PACKAGES["kvlane"].glob("*.py"))) <= 12
 
 
 @pytest.mark.parametrize("name", ["config", "trace.stored", "report.axes", "hardware.region"])

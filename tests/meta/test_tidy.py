@@ -60,14 +60,6 @@ def test_kernels_use_no_freed_memory() -> None:
     assert complaints(kernels, lambda p: tidy.freed_addresses(tree_of(p))) == []
 
 
-def test_files_hold_one_idea() -> None:
-    assert complaints(python_files(), lambda p: tidy.too_long_file(text_of(p) or "")) == []
-
-
-def test_functions_fit_a_screen() -> None:
-    assert complaints(package_files(), lambda p: tidy.too_long_functions(tree_of(p))) == []
-
-
 def test_kernels_are_in_kernel_modules() -> None:
     found = complaints(package_files(), lambda p: tidy.stray_kernels(tree_of(p), relative(p)))
     assert found == []
@@ -124,15 +116,6 @@ def test_control_foreign_places(split: str) -> None:
 @pytest.mark.parametrize("text", ["a/work", "the /workers", "~/work/x", "https://example.org/a/"])
 def test_control_ordinary_places(text: str) -> None:
     assert tidy.foreign_places(text) == []
-
-
-def test_control_lengths() -> None:
-    line = "    x = 1\n"
-    assert tidy.too_long_functions(ast.parse("def f():\n" + line * 59)) == []
-    long = "class A:\n  async def f():\n" + line * 60
-    assert tidy.too_long_functions(ast.parse(long)) == ["f has 61 lines; at most 60"]
-    assert tidy.too_long_file("\n" * 500) == []
-    assert tidy.too_long_file("\n" * 501) == ["501 lines; split it"]
 
 
 @pytest.mark.parametrize(

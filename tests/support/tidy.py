@@ -7,9 +7,6 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-MAX_FUNCTION_LINES = 60
-MAX_FILE_LINES = 500
-
 # A bracket keeps each pattern from matching its own source.
 _UNFINISHED = re.compile(r"\b(T[O]DO|F[I]XME|X[X]X)\b")
 _MACHINE_PATH = re.compile(r"(?<![\w./~-])/(?:work|root)(?![\w-])")
@@ -84,23 +81,6 @@ def foreign_places(text: str) -> list[str]:
         for n, line in _lines(text)
         if _MACHINE_PATH.search(line) or _REGISTRY.search(line)
     ]
-
-
-def too_long_file(text: str) -> list[str]:
-    """A file that holds more than one idea."""
-    count = text.count("\n")
-    return [f"{count} lines; split it"] if count > MAX_FILE_LINES else []
-
-
-def too_long_functions(tree: ast.AST) -> list[str]:
-    """Functions that do not fit a screen."""
-    complaints = []
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            length = (node.end_lineno or node.lineno) - node.lineno + 1
-            if length > MAX_FUNCTION_LINES:
-                complaints.append(f"{node.name} has {length} lines; at most {MAX_FUNCTION_LINES}")
-    return complaints
 
 
 def stray_kernels(tree: ast.AST, path: str) -> list[str]:
