@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+
+from tests.support.ports import held_address
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.
 _EXAMPLES = 15 if os.environ.get("NUMBA_DISABLE_JIT") == "1" else 60
@@ -37,6 +40,13 @@ providers._get_local_constants = providers.Constants
 for _name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
     os.environ.pop(_name, None)
     os.environ.pop(_name.upper(), None)
+
+
+@pytest.fixture
+def address() -> Iterator[str]:
+    """A TCP address that is held for this test's servers."""
+    with held_address() as held:
+        yield held
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,7 @@ from emulator.pyverbs.config import FabricConfig
 from emulator.roce.state import MAX_RD_ATOMIC
 from kvlane.errors import KvlaneError
 from kvlane.jit.folder import child_environment
+from kvlane.system.ports import reserved_port
 from kvlane.system.processors import keep_apart
 from kvlane.verbs.enums import Mtu, WrOpcode
 from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
@@ -88,11 +88,9 @@ def _word_copies_gbps(seconds: float) -> float:
 
 
 def _program_gbps(server: DeviceServer, program: str, messages: int) -> float:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    words = [program, "--CPU-freq", "--noPeak", f"--iters={messages}", f"--port={port}"]
     environment = server.environment(child_environment())
-    with ExitStack() as undo:
+    with reserved_port() as port, ExitStack() as undo:
+        words = [program, "--CPU-freq", "--noPeak", f"--iters={messages}", f"--port={port}"]
         first = subprocess.Popen(words, env=environment, stdout=DEVNULL, stderr=DEVNULL)
         undo.enter_context(first)
         undo.callback(first.kill)

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -17,6 +18,7 @@ from host_driver.emulated import AgentHandle, agent_environment, compile_ahead
 from kvlane.errors import AgentUnreachableError, DeadlineError
 from kvlane.settings.key_file import add_key
 from kvlane.system.interpreter import module_arguments
+from kvlane.system.ports import reserved_port
 from kvlane.warm_ups import CLUSTER, DRIVER, agent_sets, device_sets
 
 _PATIENCE_S = 90.0
@@ -67,6 +69,7 @@ class LocalCluster:
             [CLUSTER, DRIVER, *agent_sets(["lru"], colder=False), *device_sets("emulator", {})],
         )
         self._options = options
+        self._ports = ExitStack()
         self._folder = tempfile.TemporaryDirectory(prefix="kvlane-cluster-", dir=parent_folder)
         self.key_file = Path(self._folder.name, "keys")
         add_key(self.key_file)
@@ -93,7 +96,8 @@ class LocalCluster:
 
     def _launch(self, options: Sequence[str], host: str, prefix: Sequence[str]) -> LocalAgent:
         seeds = [agent.address for agent in self.running() if agent.address][:_SEEDS]
-        cluster = {"listen": f"{host}:0", "seeds": seeds, "key_file": str(self.key_file)}
+        port = self._ports.enter_context(reserved_port())  # so that an agent can restart there
+        cluster = {"listen": f"{host}:{port}", "seeds": seeds, "key_file": str(self.key_file)}
         command = [f"--listen={host}:0", f"--data-listen={host}:0", "--workers=1"]
         command += [f"--set=cluster.{name}={json.dumps(value)}" for name, value in cluster.items()]
         log = self.key_file.with_name(f"agent-{len(self.agents)}.log")
@@ -136,4 +140,5 @@ class LocalCluster:
         """Kill all agents."""
         for agent in self.agents:
             agent.kill()
+        self._ports.close()
         self._folder.cleanup()

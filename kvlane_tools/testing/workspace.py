@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import errno
 import itertools
 import os
 import shutil
-import socket
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -15,6 +13,7 @@ from pathlib import Path
 
 from host_driver.emulated import tail_of
 from kvlane.errors import ConfigError
+from kvlane.system.ports import reserved_port
 from kvlane_tools.testing.launcher import AgentLauncher
 
 CAPTURE_PACKETS = 1000
@@ -86,18 +85,8 @@ class FixtureWorkspace:
         self._sweeper.stdin.write(f"{' '.join(map(str, self._groups))}\n".encode())
 
     def free_port(self) -> int:
-        """Return a free TCP port, which no other workspace gets while this one is open."""
-        claim = self.undo.enter_context(socket.socket(socket.AF_UNIX))
-        while True:
-            with socket.socket() as probe:
-                probe.bind(("127.0.0.1", 0))
-                port: int = probe.getsockname()[1]
-            try:
-                claim.bind(f"\0kvlane-port-{port}")
-                return port
-            except OSError as error:
-                if error.errno != errno.EADDRINUSE:
-                    raise
+        """Return a port that stays reserved while this workspace is open."""
+        return self.undo.enter_context(reserved_port())
 
     def keep_evidence(self) -> list[tuple[str, str]]:
         """Let the folder outlive the test, and return the titles and texts for its report."""

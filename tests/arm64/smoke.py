@@ -23,11 +23,11 @@ from emulator.pyverbs.config import FabricConfig
 from host_driver import Step
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.jit import shipped
+from kvlane.system.ports import reserved_port
 from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks
 from tests.support.clusters import keys_of
 from tests.support.codec_tables import as_floats, blocks_of, coded, read, tables_in, tables_of
-from tests.support.ports import free_port
 from tests.support.secured_agent import SecuredAgent
 from tests.support.waiting import wait_until
 
@@ -126,10 +126,11 @@ def test_a_policy_evicts(name: str) -> None:
 
 
 def test_a_c_program_runs_on_emulated_devices() -> None:
-    debian, port = Path(sys.base_prefix).parent, free_port()
+    debian = Path(sys.base_prefix).parent
     words = ["qemu-aarch64-static", "-L", debian, debian / "usr/bin/ibv_rc_pingpong"]
-    words += ["--gid-idx=0", "--iters=50", "--chk", f"--port={port}"]
-    with DeviceServer(FabricConfig(devices=1)) as devices:
+    words += ["--gid-idx=0", "--iters=50", "--chk"]
+    with reserved_port() as port, DeviceServer(FabricConfig(devices=1)) as devices:
+        words.append(f"--port={port}")
         environment = devices.environment(os.environ)
         with subprocess.Popen(words, env=environment) as server:
             try:

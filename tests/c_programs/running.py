@@ -17,10 +17,10 @@ from pathlib import Path
 from emulator.cm.rendezvous import has_cm_listener
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
+from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, PEERS_PYTHON
 from kvlane_tools.bench.peers.processes import dying_with_us
 from tests.c_programs.table import CONDA_PACKAGE, WHEELS, ProgramEnding, ProgramRow
-from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 INSTALL = "run scripts/install-c-programs"
@@ -140,10 +140,10 @@ def _judge(row: ProgramRow, ends: list[_ProgramEnd]) -> ProgramEnding:
 
 
 def _run(row: ProgramRow, of_server: DeviceServer, of_client: DeviceServer) -> ProgramRun:
-    port, start = free_port(), time.monotonic()
+    start = time.monotonic()
     deadline = start + LIMIT_S
     ends = []
-    with ExitStack() as undo:
+    with reserved_port() as port, ExitStack() as undo:
         if row.server is not None:
             ends.append(server := _ProgramEnd(undo, of_server, f"{row.command} {row.server}", port))
             while not _listens(row, port):

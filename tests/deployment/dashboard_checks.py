@@ -8,7 +8,6 @@ from urllib.parse import urlencode
 from urllib.request import urlopen
 
 import host_driver
-from kvlane_tools.bench.peers.processes import free_port
 from kvlane_tools.bench.workload import bench_keys
 from kvlane_tools.cluster.local import LocalCluster
 from tests.deployment.tools import DEPLOY, PATH
@@ -30,8 +29,8 @@ def options_of(folder):
     return [f"--set={name}={value}" for name, value in settings.items()]
 
 
-def test_every_query_has_an_answer(tmp_path):
-    address, lacking = f"127.0.0.1:{free_port()}", set(QUERIES)
+def test_every_query_has_an_answer(tmp_path, address):
+    lacking = set(QUERIES)
 
     def has_answer(query):
         for name, value in VARIABLES.items():

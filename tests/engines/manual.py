@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.support.ports import free_port
+from tests.support.ports import held_address
 from tests.support.repository import ROOT
 
 _PRINTED_TARGET = "127.0.0.1:50057"
@@ -55,10 +55,9 @@ def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[None]:
 @contextmanager
 def printed_agent(command: list[str]) -> Iterator[str]:
     """Run a printed ``kvlane emulate``; yield its target."""
-    target = f"127.0.0.1:{free_port()}"
 
     def answers() -> bool:
         return subprocess.run([command[0], "status", target], capture_output=True).returncode == 0
 
-    with running([*command, "--listen", target], answers):
+    with held_address() as target, running([*command, "--listen", target], answers):
         yield target

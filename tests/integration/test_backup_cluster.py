@@ -6,7 +6,6 @@ from tests.support.backups import run, target_in
 from tests.support.chats import heard, host, say
 from tests.support.clusters import cluster_of
 from tests.support.etcd_server import etcd
-from tests.support.ports import free_port
 from tests.support.secured_agent import HOST, SecuredAgent
 
 
@@ -18,8 +17,7 @@ def test_only_an_administrator_runs_tasks_and_each_is_audited(tmp_path):
         agent.await_record(identity=f"{HOST}root", action="RunTask", target="create", outcome="ok")
 
 
-def test_a_restored_conversation_commits_although_etcd_has_a_newer_head(tmp_path):
-    address = f"127.0.0.1:{free_port()}"
+def test_a_restored_conversation_commits_although_etcd_has_a_newer_head(tmp_path, address):
     options = f"--set=cluster.etcd={address}", target_in(tmp_path / "target")
     with etcd(tmp_path / "etcd", f"http://{address}") as channel:
         rpc.KVStub(channel).Range(rpc.RangeRequest(key=b"a"), timeout=60, wait_for_ready=True)

@@ -27,7 +27,7 @@ from tests.support.clusters import (
 )
 from tests.support.event_endpoints import Endpoints
 from tests.support.metrics_page import scrape
-from tests.support.ports import free_port
+from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 
 KINDS = {
@@ -112,11 +112,11 @@ def test_operators_see_the_cluster(cluster: LocalCluster) -> None:
 
 
 def test_a_host_takes_the_first_agent_that_answers(cluster: LocalCluster) -> None:
-    closed = f"127.0.0.1:{free_port()}"
-    with host_driver.connect_sync(f"{closed}, {cluster.agents[1].control}") as dpu:
-        assert dpu.match(keys_of(6, 1)) == 0
-    with pytest.raises(host_driver.errors.AgentUnreachableError, match="no agent takes"):
-        host_driver.connect_sync(f"{closed},{closed}")
+    with held_address() as closed:
+        with host_driver.connect_sync(f"{closed}, {cluster.agents[1].control}") as dpu:
+            assert dpu.match(keys_of(6, 1)) == 0
+        with pytest.raises(host_driver.errors.AgentUnreachableError, match="no agent takes"):
+            host_driver.connect_sync(f"{closed},{closed}")
 
 
 def test_blocks_in_files_are_fetched_and_deleted_for_hosts_on_pcie(tmp_path: Path) -> None:

@@ -14,12 +14,12 @@ from click.testing import CliRunner
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
 from kvlane.settings.key_file import add_key
+from kvlane.system.ports import reserved_port
 from kvlane.tls import make_certificates
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.command_line.main import main
 from tests.support.clusters import cluster_of, command, conditions_of, shared, wait_for_cause
 from tests.support.metrics_page import scrape
-from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 BEHIND, IN_FRONT = "127.0.0.2", "127.0.0.3"
@@ -55,7 +55,7 @@ def firewall(passes: str) -> Iterator[list[str]]:
                 copy_stream(self.request, inner)
 
     kind = socketserver.UDPServer if passes == "udp" else socketserver.ThreadingTCPServer
-    with kind((IN_FRONT, port := free_port()), Relay) as relay:
+    with reserved_port() as port, kind((IN_FRONT, port), Relay) as relay:
         relay.daemon_threads = True
         threading.Thread(target=relay.serve_forever, args=(0.05,)).start()
         try:
@@ -65,8 +65,13 @@ def firewall(passes: str) -> Iterator[list[str]]:
 
 
 def test_each_blocked_port_and_a_missing_seed_are_named() -> None:
-    with firewall("tcp") as tcp_only, firewall("udp") as udp_only, cluster_of(0) as cluster:
-        own, nobody = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    with (
+        firewall("tcp") as tcp_only,
+        firewall("udp") as udp_only,
+        reserved_port(2) as port,
+        cluster_of(0) as cluster,
+    ):
+        own, nobody = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
         first = add(cluster, f"{own}, {nobody}", f"--set=cluster.listen={own}")
         lone, hub = add(cluster, nobody), add(cluster, "")
         no_udp, no_tcp = add(cluster, hub.address, *tcp_only), add(cluster, hub.address, *udp_only)
@@ -108,8 +113,7 @@ def test_other_keys_or_tls_are_named_at_both_ends(tmp_path: Path) -> None:
 
 
 def test_a_shared_address_and_unequal_settings_are_named() -> None:
-    port = free_port()
-    with cluster_of(0) as cluster:
+    with reserved_port() as port, cluster_of(0) as cluster:
         one, other = (
             add(
                 cluster,

@@ -19,7 +19,6 @@ from kvlane.tls import make_certificates
 from kvlane_tools.command_line.main import main
 from tests.support.clusters import PATIENT, cluster_of, command, conditions_of, wait_for_cause
 from tests.support.etcd_server import etcd
-from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 KEY, PATIENCE = b"/kvlane/settings", {"timeout": 60, "wait_for_ready": True}
@@ -31,8 +30,7 @@ def put(channel: grpc.Channel, replicas: int) -> None:
     rpc.KVStub(channel).Put(rpc.PutRequest(key=KEY, value=document), **PATIENCE)
 
 
-def test_a_rebuilt_etcd_is_followed_at_the_same_revision(tmp_path: Path) -> None:
-    address = f"127.0.0.1:{free_port()}"
+def test_a_rebuilt_etcd_is_followed_at_the_same_revision(tmp_path: Path, address: str) -> None:
     with etcd(tmp_path / "new") as channel:
         put(channel, replicas=4)
     with cluster_of(1, f"--set=cluster.etcd={address}") as cluster:
@@ -57,10 +55,10 @@ def require_passwords(channel: grpc.Channel) -> None:
 
 
 def test_etcd_with_tls_and_a_password_is_followed_and_the_password_stays_secret(
-    tmp_path: Path,
+    tmp_path: Path, address: str
 ) -> None:
     make_certificates(tmp_path, ["127.0.0.1"], ["client"])
-    address, server, secret = f"127.0.0.1:{free_port()}", tmp_path / "agent", tmp_path / "secret"
+    server, secret = tmp_path / "agent", tmp_path / "secret"
     secret.write_text(f"{PASSWORD} but wrong\n")
     tls = f"--cert-file={server}/cert.pem", f"--key-file={server}/key.pem", "--client-cert-auth"
     tls += (f"--trusted-ca-file={server}/ca.pem", "--bcrypt-cost=4")

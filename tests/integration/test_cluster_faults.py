@@ -29,9 +29,9 @@ from tests.support.clusters import (
     store,
 )
 from tests.support.driver_calls import frozen
+from tests.support.etcd_server import etcd_process
 from tests.support.metrics_page import scrape
-from tests.support.ports import free_port
-from tests.support.requirements import lacking
+from tests.support.ports import held_port
 from tests.support.waiting import wait_until
 
 HASTY = shared(answer_timeout_ms=300, call_timeout_ms=1000)
@@ -113,16 +113,8 @@ def test_an_agent_that_works_alone_says_so() -> None:
 
 @pytest.fixture
 def etcd(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
-    if shutil.which("etcd") is None:
-        lacking("etcd is not installed; it is in Debian's package etcd-server")
-    port = free_port()
-    clients, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
-    options = [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
-    options += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
-    options += [f"--initial-cluster=default={peers}", f"--data-dir={tmp_path / 'etcd'}"]
-    with subprocess.Popen(["etcd", *options], stderr=subprocess.DEVNULL) as server:
+    with held_port() as port, etcd_process(tmp_path, f"http://127.0.0.1:{port}") as server:
         yield server, port
-        server.kill()
 
 
 def put(port: int, document: object) -> int:
@@ -134,10 +126,12 @@ def put(port: int, document: object) -> int:
     return asyncio.run(write())
 
 
-def test_settings_follow_etcd_and_outlast_it(etcd: tuple[subprocess.Popen[bytes], int]) -> None:
+def test_settings_follow_etcd_and_outlast_it(
+    etcd: tuple[subprocess.Popen[bytes], int], address: str
+) -> None:
     server, port = etcd
     options = ("--set=tenants.a={share: 0.5}", "--metrics=127.0.0.1:0")
-    servers = f"--set=cluster.etcd=127.0.0.1:{free_port()},127.0.0.1:{port}"
+    servers = f"--set=cluster.etcd={address},127.0.0.1:{port}"
     with cluster_of(2, servers, *options) as cluster:
 
         def all_have(**wanted: int) -> None:

@@ -15,7 +15,6 @@ from tests.support.chats import chain, command, figure, flood, heard, host, say,
 from tests.support.clusters import cluster_of, files_in, restart
 from tests.support.etcd_server import etcd
 from tests.support.pipelines import AES, KeyPlace
-from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 
@@ -134,8 +133,7 @@ def test_a_copy_that_a_broken_move_has_left_gives_way_in_silence(tmp_path):
             assert (heard(chat), figure(two, "forked")) == (said, 0)
 
 
-def test_with_etcd_a_partition_cannot_fork_and_losing_etcd_stops_only_commits(tmp_path):
-    address = f"127.0.0.1:{free_port()}"
+def test_with_etcd_a_partition_cannot_fork_and_losing_etcd_stops_only_commits(tmp_path, address):
     options = f"--set=cluster.etcd={address}", "--set=cluster.network=local"
     everything = rpc.RangeRequest(key=b"\0", range_end=b"\0")
     with (
@@ -171,8 +169,7 @@ def test_with_etcd_a_partition_cannot_fork_and_losing_etcd_stops_only_commits(tm
             assert (chat.commit(), heard(chat)) == (3, said)
 
 
-def test_with_etcd_two_clusters_that_never_met_cannot_both_commit(tmp_path):
-    address = f"127.0.0.1:{free_port()}"
+def test_with_etcd_two_clusters_that_never_met_cannot_both_commit(tmp_path, address):
     option = f"--set=cluster.etcd={address}"
     with etcd(tmp_path, f"http://{address}") as channel, cluster_of(0, option) as cluster:
         rpc.KVStub(channel).Range(rpc.RangeRequest(key=b"a"), timeout=60, wait_for_ready=True)

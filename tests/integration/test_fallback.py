@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -27,12 +26,6 @@ from tests.support.waiting import PATIENCE_S, wait_until
 SMALL = "--capacity=4MiB", f"--block-bytes={BLOCK_BYTES}"
 OLD, NEW = keys_of(1, 3), keys_of(2, 3)
 QUICK = {"heartbeat_ms": 20, "missed_beats": 150, "good_beats": 1}
-
-
-@pytest.fixture
-def address() -> Iterator[str]:
-    with held_address() as held:
-        yield held
 
 
 def connect(target: str, link: str = "udp", policy: str = "pool") -> host_driver.SyncFallbackDpu:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
@@ -14,18 +13,11 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.outage_causes import OutageCauses
 from kvlane.errors import AgentUnreachableError, PermissionDeniedError
 from tests.support.agent_process import AgentProcess
-from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 
 CHAT = Namespace(name="chat", kv_dtype="bfloat16")
 SMALL = "--capacity=1MiB", "--block-bytes=16KiB"
 QUICK = FallbackConfig(heartbeat_ms=20, missed_beats=1500, good_beats=1)
-
-
-@pytest.fixture
-def address() -> Iterator[str]:
-    with held_address() as held:
-        yield held
 
 
 def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:

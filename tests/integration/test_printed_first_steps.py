@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ports import free_port
+from tests.support.ports import held_address
 from tests.support.repository import ROOT
 
 LIMIT_S = 600
@@ -30,7 +30,7 @@ class Reader:
 
     def follow(self, text: str) -> int:
         """Return the number of lines of output that were compared."""
-        text = text.replace("127.0.0.1:50057", f"127.0.0.1:{free_port()}")
+        text = text.replace("127.0.0.1:50057", self.stack.enter_context(held_address()))
         compared = 0
         for kind, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.M | re.S):
             lines = block.splitlines()

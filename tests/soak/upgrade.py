@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
+from kvlane.system.ports import reserved_port
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.replay.payload import fill, verify
 from tests.support.clusters import keys_of
@@ -56,8 +57,16 @@ def run(old: str, work: Path) -> int:
     subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
     as_old = ["env", f"--chdir={work}", f"PYTHONPATH={work}{os.pathsep}{work / 'proto'}"]
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
-    with closing(LocalCluster(*SIZES)) as cluster, ThreadPoolExecutor(MEMBERS) as hosts:
-        agents, stop = [cluster.add(each, prefix=as_old) for each in folders], threading.Event()
+    with (
+        reserved_port(MEMBERS) as port,
+        closing(LocalCluster(*SIZES)) as cluster,
+        ThreadPoolExecutor(MEMBERS) as hosts,
+    ):
+        agents = [
+            cluster.add(folder, f"--listen=127.0.0.1:{port + number}", prefix=as_old)
+            for number, folder in enumerate(folders)
+        ]
+        stop = threading.Event()
         targets = [agent.control for agent in agents]
         loads = [hosts.submit(load, targets[n:] + targets[:n], n, stop) for n in range(MEMBERS)]
         try:

@@ -16,7 +16,6 @@ from click.testing import CliRunner
 import host_driver
 from host_driver import DriverConfig, SyncDpu
 from host_driver.control import ControlClient
-from kvlane.errors import AgentUnreachableError
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.command_line.main import main
 from kvlane_tools.replay.payload import fill, verify
@@ -54,14 +53,9 @@ def files_in(folder: Path) -> tuple[str, ...]:
 
 
 def restart(cluster: LocalCluster, agent: LocalAgent, *options: str) -> LocalAgent:
-    """Kill an agent if it runs, and start another one, at its address unless that is taken."""
+    """Kill an agent if it runs, and start another one at its address."""
     agent.kill()
-    try:
-        return cluster.add(f"--set=cluster.listen={agent.address}", *options)
-    except AgentUnreachableError as error:
-        if "cannot listen" not in str(error):
-            raise
-    return cluster.add(*options)
+    return cluster.add(f"--set=cluster.listen={agent.address}", *options)
 
 
 def host_of(agent: LocalAgent, link: str = "udp", **more: Any) -> SyncDpu:

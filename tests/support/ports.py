@@ -1,4 +1,7 @@
-"""Ports for programs that must be told one."""
+"""TCP ports that stay bound while servers with SO_REUSEADDR come and go there.
+
+UDP and other servers need ``kvlane.system.ports.reserved_port``.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 
-def free_port() -> int:
-    """Return a port of 127.0.0.1 that was free a moment ago."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port: int = taken.getsockname()[1]
-    return port
+@contextmanager
+def held_port() -> Iterator[int]:
+    """Yield a port of 127.0.0.1 that no other test gets. Without a server it refuses clients."""
+    with socket.socket() as held:
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()[1]
 
 
 @contextmanager
 def held_address() -> Iterator[str]:
-    """Yield an address that no other test gets, while servers come and go there."""
-    with socket.socket() as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{held.getsockname()[1]}"
+    """Yield a held port as ``host:port``."""
+    with held_port() as port:
+        yield f"127.0.0.1:{port}"

@@ -3,12 +3,12 @@
 import json
 import shutil
 import subprocess
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from obstore.store import S3Store
 
-from tests.support.ports import free_port
+from tests.support.ports import held_port
 from tests.support.repository import ROOT
 from tests.support.requirements import lacking
 from tests.support.waiting import wait_until
@@ -29,7 +29,8 @@ def s3_server(folder: Path):
         for part in ("master", "volume", "filer", "s3")
         for kind in ("", ".grpc")
     ]
-    ports = {part: free_port() for part in parts}
+    held = ExitStack()
+    ports = {part: held.enter_context(held_port()) for part in parts}
     words = [f"-{part}={port}" for part, port in ports.items()]
     words += [f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
     words += ["-master.peers=none", "-s3", "-s3.port.iceberg=0", f"-s3.config={config}"]
@@ -52,6 +53,7 @@ def s3_server(folder: Path):
             return False
 
     with (
+        held,
         (folder / "log").open("w") as log,
         subprocess.Popen([weed, "server", *words], cwd=folder, stdout=log, stderr=log) as server,
     ):

@@ -11,9 +11,10 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
-from kvlane_tools.bench.peers.processes import PeerProcess, free_port
+from kvlane_tools.bench.peers.processes import PeerProcess
 
 MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
@@ -35,14 +36,15 @@ class MooncakeServers(BenchPeer):
         master = PEERS_FOLDER / "bin" / "mooncake_master"
         if not master.exists():
             raise PeerUnavailableError(f"no {master}; run make bench-peers")
-        port, metrics_port = free_port(), free_port()
-        command = [
-            *(str(master), f"--rpc_port={port}", f"--metrics_port={metrics_port}"),
-            *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={lease_ms}"),
-            f"--client_ttl={_CLIENT_TTL_S}",
-        ]
-        self.address = f"127.0.0.1:{port}"
         with self._starting():
+            port = self._undo.enter_context(reserved_port())
+            metrics_port = self._undo.enter_context(reserved_port())
+            command = [
+                *(str(master), f"--rpc_port={port}", f"--metrics_port={metrics_port}"),
+                *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={lease_ms}"),
+                f"--client_ttl={_CLIENT_TTL_S}",
+            ]
+            self.address = f"127.0.0.1:{port}"
             server = self._own(PeerProcess("mooncake", lambda _: command))
             server.connect(("127.0.0.1", port)).close()
             self.join(self._own(Child(_MODULE, ENVIRONMENT)), segment_bytes)

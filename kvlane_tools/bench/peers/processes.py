@@ -38,13 +38,6 @@ def dying_with_us(command: Sequence[str]) -> list[str]:
     return [*prefix, *command]
 
 
-def free_port() -> int:
-    """A TCP port of 127.0.0.1 that was free just now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 class Pausable:
     """A process that leads its own process group, and can be paused with that group."""
 

@@ -12,14 +12,16 @@ These were no faster: TCP (0.75), a larger send buffer at the server (1.0), and 
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys
-from kvlane_tools.bench.peers.processes import PeerProcess, find_program, free_port
+from kvlane_tools.bench.peers.processes import PeerProcess, find_program
 from kvlane_tools.bench.peers.streams import CR_LF, ReplyReader, UnixServer, send_all
 
 REDIS = "redis"
@@ -35,8 +37,8 @@ class RedisStore(UnixServer):
     def __init__(
         self, name: str = REDIS, program: str = "redis-server", *, over_tcp: bool = False
     ) -> None:
-        port = free_port() if over_tcp else 0
-        super().__init__(name, program, partial(_arguments, port=port), port)
+        with reserved_port() if over_tcp else nullcontext(0) as port:
+            super().__init__(name, program, partial(_arguments, port=port), port)
         self._replies = RespReplies(self._reader)
 
     def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
@@ -154,10 +156,10 @@ class RedisPort(BenchPeer):
 
     def __init__(self) -> None:
         program = find_program("redis-server", "install redis-server (make bench-peers)")
-        self.port = free_port()
         silent = ("--save", "", "--appendonly", "no", "--bind", "127.0.0.1")
-        command = [program, "--port", str(self.port), *silent]
         with self._starting():
+            self.port = self._undo.enter_context(reserved_port())
+            command = [program, "--port", str(self.port), *silent]
             self._server = self._own(PeerProcess(REDIS, lambda _: command))
             self.clear()
 

@@ -10,13 +10,14 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from tests.support.ports import free_port
+from kvlane.system.ports import reserved_port
 
 PROGRAM = Path(sys.executable).with_name("lmcache")
 CHUNK_TOKENS = 256
@@ -33,8 +34,10 @@ class LmcacheServer:
     """``lmcache server`` over an agent, with an empty memory of its own."""
 
     def __init__(self, command: list[str]) -> None:
-        """Add free ports, and what a machine without a GPU needs, to the manual's command."""
-        self._port, self._http_port = free_port(), free_port()
+        """Add its ports, and what a machine without a GPU needs, to the manual's command."""
+        self._ports = ExitStack()
+        self._port = self._ports.enter_context(reserved_port())
+        self._http_port = self._ports.enter_context(reserved_port())
         self._command = [
             *(*command, "--host=127.0.0.1", f"--port={self._port}"),
             *("--http-host=127.0.0.1", f"--http-port={self._http_port}"),
@@ -110,6 +113,7 @@ class LmcacheServer:
             self._log.seek(0)
             self._words = self._log.read()[-2000:]
             self._log.close()
+            self._ports.close()
 
 
 def _environment() -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -66,13 +65,10 @@ def test_closing_ends_what_waits_for_a_frozen_agent(  # 18 and 21
         adapter.close()
 
 
-def test_an_agent_that_is_back_is_used_again() -> None:  # 30
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        target = f"127.0.0.1:{reserved.getsockname()[1]}"
-    adapter = Adapter(target)
+def test_an_agent_that_is_back_is_used_again(address: str) -> None:  # 30
+    adapter = Adapter(address)
     expect_nothing(adapter)
-    with AgentProcess(*AGENT_OPTIONS, f"--listen={target}"):
+    with AgentProcess(*AGENT_OPTIONS, f"--listen={address}"):
         pause = threading.Event()
         while not adapter.plugin.report_status()["is_healthy"]:
             pause.wait(0.05)

@@ -14,7 +14,7 @@ from typing import Any
 from tests.engines.vllm.conversations import ANSWER_TOKENS, Transcript
 from tests.engines.vllm.engines import Engine, NewEngine, connector_options
 from tests.support.agent_process import AgentProcess
-from tests.support.ports import free_port
+from tests.support.ports import held_address
 
 DEADLINE_MS = 1_000
 _INTO_THE_ROUND_S = 0.02
@@ -52,8 +52,8 @@ class Rounds:
 def test_every_request_ends_with_its_text(
     new_engine: NewEngine, transcript: Transcript, record_property: Any
 ) -> None:
-    listen = f"--listen=127.0.0.1:{free_port()}"
-    with ExitStack() as stack:
+    with held_address() as address, ExitStack() as stack:
+        listen = f"--listen={address}"
         agent = stack.enter_context(AgentProcess(listen))
         options = connector_options(agent.control, deadline_ms=DEADLINE_MS)
         engine = stack.enter_context(new_engine(**options))

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
 
+from kvlane.system.ports import reserved_port
 from tests.engines.manual import aimed_at, printed, printed_agent, running
-from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 PROMPT_TOKENS = 1000
 
 
+@pytest.fixture
+def port() -> Iterator[int]:
+    with reserved_port() as reserved:
+        yield reserved
+
+
 @pytest.mark.parametrize("page", ["README.md", "docs/engines.md"])
 def test_the_printed_server_loads_what_it_has_stored(
-    page: str, model: Path, monkeypatch: pytest.MonkeyPatch
+    page: str, model: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     emulate, serve = printed(page, "KvlaneConnector")
-    port = free_port()
     serve = [str(model) if word == "MODEL" else word for word in serve]
     serve += ["--host=127.0.0.1", f"--port={port}", "--enable-prompt-tokens-details"]
     monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")  # for the reset of vLLM's own cache

@@ -173,10 +173,10 @@ def test_a_port_that_is_taken_is_said_before_anything_is_compiled(
             run_agent(config, announce=lambda _: None)
 
 
-def test_control_plane_and_metrics_cannot_share_a_port(device: LoopbackDevice) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        listen = f"127.0.0.1:{free.getsockname()[1]}"
-    config = replace(CONFIG, control=ControlConfig(listen), metrics=MetricsConfig(listen))
-    with pytest.raises(ConfigError, match=listen):
+def test_control_plane_and_metrics_cannot_share_a_port(
+    device: LoopbackDevice, address: str
+) -> None:
+    config = replace(CONFIG, control=ControlConfig(address), metrics=MetricsConfig(address))
+    with pytest.raises(ConfigError, match=address):
         run_agent(config, announce=lambda _: None)
     assert (device.fabric.qps, device.regions) == ({}, {})

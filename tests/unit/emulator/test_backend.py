@@ -13,6 +13,7 @@ import pytest
 from emulator.backend import _numbered, open_device, open_ports
 from emulator.nic.options import NicOptions
 from kvlane.errors import ConfigError, VerbsError
+from kvlane.system.ports import reserved_port
 from kvlane.verbs.protocols import QpOptions
 
 
@@ -68,9 +69,8 @@ def test_a_listen_address_with_a_port_numbers_them_on() -> None:
 
 
 def test_a_port_that_is_taken_leaves_none_open() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
-        taken.bind(("127.0.0.1", 0))
-        before = taken.getsockname()[1] - 1
+    with reserved_port(2) as before, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
+        taken.bind(("127.0.0.1", before + 1))
         with pytest.raises(ConfigError, match=r"another process has it.*data\.workers to 1 "):
             open_ports({"listen": f"127.0.0.1:{before}"}, 2)
         open_device({"listen": f"127.0.0.1:{before}"}).close()

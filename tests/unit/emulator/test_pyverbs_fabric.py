@@ -21,6 +21,7 @@ from emulator.pyverbs.fabric import EventQueue, Port, RdmaDevice
 from emulator.roce.engine import AsyncEvent
 from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.system.ports import reserved_port
 from kvlane.verbs.enums import EventType, Mtu
 
 
@@ -194,10 +195,7 @@ def test_contexts_that_outlive_the_devices_can_be_closed() -> None:
 
 
 def test_a_fixed_port_counts_up_with_the_devices() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        number = probe.getsockname()[1]
-    with devices(1, listen=f"127.0.0.1:{number}") as found:
+    with reserved_port() as number, devices(1, listen=f"127.0.0.1:{number}") as found:
         gid = found[0].open().gids[0]
         assert gid[8:10] == number.to_bytes(2, "big")
 
