@@ -34,12 +34,13 @@ from tests.support.metrics_page import scrape
 from tests.support.ports import held_port
 from tests.support.waiting import wait_until
 
-HASTY = shared(answer_timeout_ms=300, call_timeout_ms=1000)
+BOUNDED = shared(call_timeout_ms=3000), "--set=cluster.network=wan"
+"""A call gives a frozen member up long before the gossip declares it dead."""
 
 
 def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
     keys = keys_of(1, 4)
-    with cluster_of(2, HASTY) as cluster, host_of(cluster.agents[0]) as dpu:
+    with cluster_of(2, *BOUNDED) as cluster, host_of(cluster.agents[0]) as dpu:
         holder = cluster.agents[1]
         with host_of(holder) as other:
             store(other, keys)

@@ -324,7 +324,7 @@ def test_a_want_brings_the_blocks_of_a_holders_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize("fault", ["freeze", "kill"])
 def test_another_holder_stands_in_for_one_that_fails(fault: str) -> None:
     keys = keys_of(7, 5)
-    with cluster_of(2, shared(answer_timeout_ms=300), "--set=cluster.zone=near") as cluster:
+    with cluster_of(2, shared(answer_timeout_ms=3000), "--set=cluster.zone=near") as cluster:
         agent, near = cluster.agents
         far = cluster.add("--set=cluster.zone=far")
         open_route(cluster, agent, near)

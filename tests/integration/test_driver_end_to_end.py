@@ -36,6 +36,7 @@ from tests.support.driver_calls import (
     freeze,
     payload,
     shorten_control_calls,
+    shorten_operations,
     start_agent,
 )
 from tests.support.waiting import until
@@ -165,8 +166,8 @@ async def test_a_killed_agent_fails_what_is_in_flight_and_a_new_one_serves(
 async def test_an_agent_that_hangs_costs_a_deadline_and_not_for_ever(
     mortal_agent: EmulatedAgent,
 ) -> None:
-    config = DriverConfig(operation_timeout_ms=200)
-    dpu = await host_driver.connect(mortal_agent.control, config=config)
+    dpu = await host_driver.connect(mortal_agent.control)
+    shorten_operations(dpu, 200)
     shorten_control_calls(dpu, 200)
     freeze(mortal_agent.pid)
     with pytest.raises(DeadlineError, match="MATCH did not end in time"):

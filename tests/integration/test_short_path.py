@@ -19,7 +19,15 @@ from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import ConfigError, DeadlineError, SessionError
 from kvlane.jit import JIT_ENABLED
-from tests.support.driver_calls import BLOCK, chain, freeze, frozen, payload, start_agent
+from tests.support.driver_calls import (
+    BLOCK,
+    chain,
+    freeze,
+    frozen,
+    payload,
+    shorten_operations,
+    start_agent,
+)
 from tests.support.waiting import wait_until
 
 
@@ -135,9 +143,10 @@ def test_threads_get_their_own_bytes(connect: Callable[..., SyncDpu]) -> None:
 def test_a_late_call_tells_no_earlier_result(
     connect: Callable[..., SyncDpu], agent: EmulatedAgent
 ) -> None:
-    dpu = connect(operation_timeout_ms=1000)
+    dpu = connect()
     keys = chain(dpu, 2)
     assert dpu.store(keys, payload(2)).ok.all()
+    shorten_operations(dpu, 200)
     with frozen(agent.pid), pytest.raises(DeadlineError) as caught:
         dpu.retrieve(keys, payload(2))
     assert caught.value.results.statuses.tolist() == [KeyStatus.ABORTED] * 2

@@ -437,7 +437,7 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
 
     def _options(self, member: Member) -> Iterator[str]:
         yield f"--nvme={':'.join(map(str, member.directories))}"
-        yield shared(answer_timeout_ms=300, call_timeout_ms=5000, copies=self._copies)
+        yield shared(answer_timeout_ms=2000, call_timeout_ms=5000, copies=self._copies)
         yield from ("--nvme-capacity=32MiB", "--nvme-segment=2MiB")
         for setting in ("target", "restore_from"):
             yield f"--set=backup.{setting}={member.folder / 'target'}"

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -46,6 +47,13 @@ def freeze(pid: int) -> None:
         return "T"
 
     wait_until(lambda: set(map(state_of, Path(f"/proc/{pid}/task").iterdir())) <= set("TtZ"))
+
+
+def shorten_operations(dpu: Dpu | SyncDpu, timeout_ms: int) -> None:
+    """Set the deadline of later operations, so that the earlier ones need not meet it."""
+    session = dpu._switch.session
+    session._config = replace(session._config, operation_timeout_ms=timeout_ms)
+    session.short_path._timeout_ns = timeout_ms * 1_000_000
 
 
 def shorten_control_calls(dpu: Dpu, timeout_ms: int) -> None:
