@@ -57,8 +57,8 @@ warm-check: setup ## Check that a warmed agent and the wheel compile nothing
 	$(BIN)/python -m tests.warm.record --check
 	$(BIN)/pytest -ofaulthandler_timeout=1200 tests/warm/warm_agent.py tests/warm/platform_wheel.py
 
-entries: setup ## Regenerate the catalogue of kernel entries
-	$(BIN)/python -m tests.warm.record
+entries: setup ## Record the catalogue of kernel entries; TESTS=files for the entries of tests
+	$(BIN)/python -m tests.warm.record $(TESTS)
 
 wheel: setup ## Build a wheel with compiled kernels into dist/; ARGS='--arch aarch64'
 	$(BIN)/python scripts/wheel $(ARGS)

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from tests.support import compiled_ahead
 from tests.support.ports import held_address
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.
 _EXAMPLES = 15 if os.environ.get("NUMBA_DISABLE_JIT") == "1" else 60
-# The first example may compile a kernel, so no time limit and no complaint about slowness.
+# A busy machine must not fail an example, so no time limit and no complaint about slowness.
 _SLOW = [HealthCheck.too_slow]
 
 settings.register_profile(
@@ -50,10 +51,6 @@ def address() -> Iterator[str]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Compile the kernels once, before the workers of a parallel run start."""
-    is_worker = hasattr(config, "workerinput")
-    if not is_worker and getattr(config.option, "numprocesses", None):
-        from kvlane.jit import catalogue
-        from kvlane.jit.ahead import compile_sets
-
-        compile_sets(catalogue.sets())
+    """Compile everything before the first test and its time limit."""
+    if compiled_ahead.is_wanted(config):
+        config.pluginmanager.register(compiled_ahead)

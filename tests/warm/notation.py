@@ -19,13 +19,15 @@ from kvlane.jit.dispatch import Entry
 from kvlane.jit.origin import digest_of
 from tests.support.repository import PACKAGES
 
+_RECORDED = (*PACKAGES, "tests")
+
 
 def record_entries(path: str) -> None:
     """Append a line to a file for each entry that this process uses."""
     load = Entry.load
 
     def load_and_note(entry: Entry) -> Any:
-        if entry.kernel.py_func.__module__.partition(".")[0] in PACKAGES:
+        if entry.kernel.py_func.__module__.partition(".")[0] in _RECORDED:
             tuples: dict[str, Any] = {}
             line = json.dumps({"row": row_of(entry, tuples), "tuples": tuples})
             with open(path, "a") as file:
@@ -74,7 +76,7 @@ def _is_dtype_of(value: object, kind: Any) -> bool:
 def _global_name(is_wanted: Callable[[object], bool], title: str) -> str:
     """``module:NAME`` of a value, in the module that assigns it."""
     for name, module in sorted(sys.modules.items()):
-        if name.partition(".")[0] in PACKAGES:
+        if name.partition(".")[0] in _RECORDED:
             for variable, value in list(vars(module).items()):
                 if is_wanted(value) and _assigns(module, variable):
                     return f"{name}:{variable}"

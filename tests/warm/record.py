@@ -1,6 +1,8 @@
 """``make entries``: run programs, and write the entries that they use into the catalogue.
 
+A row that a run does not reach stays while it is valid, so timing removes none.
 With ``--check`` nothing is written, and an entry that its set lacks ends the run with code 1.
+Other arguments name tests, whose entries go into the tests' own list.
 """
 
 from __future__ import annotations
@@ -20,8 +22,10 @@ from dpu_agent.cache.policy.registry import POLICIES
 from kvlane import warm_ups
 from kvlane.jit import catalogue
 from kvlane.system.processors import usable_processors
+from tests.support.compiled_ahead import LAZY_VARIABLE
 from tests.support.programs import environment
-from tests.support.repository import ROOT, SOURCE_ROOTS
+from tests.support.repository import PACKAGES, ROOT, SOURCE_ROOTS
+from tests.warm import suite_entries
 
 _SERVE = "tests.warm.programs serve"
 _RESTART = "tests.warm.programs restart"
@@ -38,7 +42,7 @@ class Recipe:
     """A set: the entries that some programs use, from some packages, less those of other sets."""
 
     programs: tuple[str, ...]
-    packages: tuple[str, ...] = ("",)
+    packages: tuple[str, ...] = tuple(PACKAGES)
     without: tuple[str, ...] = ()
 
 
@@ -105,6 +109,7 @@ def notes_of(program: str) -> list[dict[str, Any]]:
     """Run ``python -m PROGRAM`` in an empty folder, and return a note for each entry."""
     with tempfile.TemporaryDirectory() as folder:
         notes = Path(folder, "notes")
+        notes.touch()
         rows = (
             {"timestamp": n, "input_length": 1024, "output_length": 1, "hash_ids": [n % 3, 9 + n]}
             for n in range(50)
@@ -114,7 +119,8 @@ def notes_of(program: str) -> list[dict[str, Any]]:
         done = subprocess.run(
             [sys.executable, "-m", *shlex.split(program)],
             cwd=folder,
-            env=environment() | {"PYTHONPATH": path, "KVLANE_RECORD_TO": str(notes)},
+            env=environment()
+            | {"PYTHONPATH": path, "KVLANE_RECORD_TO": str(notes), LAZY_VARIABLE: "1"},
             capture_output=True,
             text=True,
         )
@@ -123,37 +129,101 @@ def notes_of(program: str) -> list[dict[str, Any]]:
         return [json.loads(line) for line in notes.read_text().splitlines()]
 
 
-def rows_of(name: str) -> set[str]:
-    """The rows of a set, as JSON."""
+def tuples_of(notes: list[dict[str, Any]]) -> dict[str, Any]:
+    """The named tuples of some notes."""
+    return {name: fields for note in notes for name, fields in note["tuples"].items()}
+
+
+def kept_rows(rows: list[list[Any]], recorded_tuples: dict[str, Any]) -> set[str]:
+    """The former rows, as JSON, that still compile and whose named tuples have not changed."""
+    classes = tuple(name.partition("#")[0] + "#" for name in recorded_tuples)
+    changed = {name for name in suite_entries.tuples() if name.startswith(classes)}
+    changed -= recorded_tuples.keys()
+    current = [row for row in rows if not any(name in json.dumps(row) for name in changed)]
+    return {json.dumps(row) for row in current if not suite_entries.compile_row(row)}
+
+
+def rows_of(name: str, known: dict[str, set[str]]) -> set[str]:
+    """The known and the recorded rows of a set, as JSON."""
     recipe = RECIPES[name]
     used = [note["row"] for program in recipe.programs for note in notes_of(program)]
     rows = {json.dumps(row) for row in used if row[0].startswith(recipe.packages)}
-    return rows.difference(*map(rows_of, recipe.without))
+    rows |= known.get(name, set())
+    return rows.difference(*(rows_of(other, known) for other in recipe.without))
 
 
-def catalogue_text(tuples: dict[str, Any]) -> str:
-    """JSON with one entry a line, so that a diff can be read."""
-    named = ",\n".join(f' "{name}": {json.dumps(tuples[name])}' for name in sorted(tuples))
+def catalogue_text(rows: dict[str, set[str]], tuples: dict[str, Any]) -> str:
+    """JSON with one entry a line, so that a diff can be read. Unused tuples are left out."""
     sets = ",\n".join(
-        f' "{name}": [\n  ' + ",\n  ".join(sorted(rows_of(name))) + "\n ]" for name in RECIPES
+        f' "{name}": [\n  ' + ",\n  ".join(sorted(rows[name])) + "\n ]" for name in rows
     )
+    used = sorted(_tuples_in(sets, tuples))
+    named = ",\n".join(f' "{name}": {json.dumps(tuples[name])}' for name in used)
     return f'{{"sets": {{\n{sets}\n}},\n"tuples": {{\n{named}\n}}}}\n'
+
+
+def _tuples_in(text: str, tuples: dict[str, Any]) -> set[str]:
+    names = {name for name in tuples if "#" in name and name in text}
+    return names.union(*(_tuples_in(json.dumps(tuples[name]), tuples) for name in names))
+
+
+def run_programs() -> list[dict[str, Any]]:
+    """Run the programs of all recipes, and return their notes."""
+    programs = dict.fromkeys(each for recipe in RECIPES.values() for each in recipe.programs)
+    with ThreadPoolExecutor(usable_processors()) as pool:
+        return [note for found in pool.map(notes_of, programs) for note in found]
+
+
+def write_catalogue() -> None:
+    """Add the programs' entries to the catalogue, and remove the outdated ones."""
+    tuples = tuples_of(run_programs())
+    kept = {name: kept_rows(rows, tuples) for name, rows in catalogue.sets().items()}
+    sets = {name: rows_of(name, kept) for name in RECIPES}
+    catalogue.FILE.write_text(catalogue_text(sets, catalogue.tuples() | tuples))
+    catalogue._content.cache_clear()
+    suite_entries.tuples.cache_clear()
+
+
+def write_suite_entries(notes: list[dict[str, Any]]) -> None:
+    """Add entries to the tests' list, and remove the outdated and the catalogued ones."""
+    tuples = tuples_of(notes)
+    rows = kept_rows(suite_entries.rows(), tuples)
+    rows |= {_without_digests(note["row"]) for note in notes}
+    rows -= {_without_digests(row) for each in catalogue.sets().values() for row in each}
+    text = catalogue_text({suite_entries.SET: rows}, suite_entries.tuples() | tuples)
+    suite_entries.FILE.write_text(text)
+
+
+def _without_digests(row: list[Any]) -> str:
+    """A row as JSON, which names the catalogue's tuples by their classes alone."""
+    text = json.dumps(row)
+    for name in catalogue.tuples():
+        text = text.replace(name, name.partition("#")[0])
+    return text
+
+
+def check() -> int:
+    """Print the entries that their sets lack, and return the exit code."""
+    run_programs()
+    known = {name: set(map(json.dumps, catalogue.sets().get(name, []))) for name in RECIPES}
+    lacking = [(name, row) for name in RECIPES for row in rows_of(name, known) - known[name]]
+    for name, row in lacking:
+        print(f"the set {name} lacks {row}; run make entries")
+    return 1 if lacking else 0
 
 
 def main(arguments: list[str]) -> int:
     """Record, then write or compare."""
-    programs = dict.fromkeys(each for recipe in RECIPES.values() for each in recipe.programs)
-    with ThreadPoolExecutor(usable_processors()) as pool:
-        notes = [note for found in pool.map(notes_of, programs) for note in found]
-    if arguments != ["--check"]:
-        tuples = {name: fields for note in notes for name, fields in note["tuples"].items()}
-        catalogue.FILE.write_text(catalogue_text(tuples))
-        return 0
-    known = {name: set(map(json.dumps, rows)) for name, rows in catalogue.sets().items()}
-    lacking = [(name, row) for name in RECIPES for row in rows_of(name) - known.get(name, set())]
-    for name, row in lacking:
-        print(f"the set {name} lacks {row}; run make entries")
-    return 1 if lacking else 0
+    if arguments == ["--check"]:
+        return check()
+    if arguments:
+        tests = [str(ROOT / each) for each in arguments]
+        program = shlex.join(["pytest", "-q", "-ofaulthandler_timeout=0", *tests])
+        write_suite_entries(notes_of(program))
+    else:
+        write_catalogue()
+        write_suite_entries([])
+    return 0
 
 
 if __name__ == "__main__":

@@ -236,6 +236,7 @@ def _compiler_settings(ends: Ends) -> dict[str, str]:
         "NUMBA_CPU_NAME": "x86-64",
         "NUMBA_CPU_FEATURES": "",
         "KVLANE_CACHE_DIR": str(cache),
+        "KVLANE_LAZY_KERNELS": "1",  # these tests need few of the catalogue's entries
     }
 
 

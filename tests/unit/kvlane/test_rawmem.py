@@ -12,22 +12,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvlane.jit import kernel
 from kvlane.jit.dispatch import Entry, Kernel
 from kvlane.native.rawmem import (
-    bytes_at,
     copy,
     copy_past_cache,
     crc32,
     crc32_sliced,
     record_accessor,
 )
+from tests.support.memory_kernels import ROW, chain_rows, fill_bytes, sum_bytes
 from tests.support.repository import run_python
 
 DATA = np.frombuffer(np.random.default_rng(7).bytes(5000), np.uint8)
-ROW = np.dtype([("id", "i8"), ("small", "u1"), ("wide", "<u4"), ("tail", "i8")])
-
-row_at = record_accessor(ROW)
 
 Crc = Callable[[int, int, int], int]
 
@@ -40,35 +36,6 @@ def plain_crc32(seed: int, data: bytes) -> int:
         for _ in range(8):
             crc = (crc >> 1) ^ (0xEDB88320 if crc & 1 else 0)
     return crc ^ 0xFFFFFFFF
-
-
-@kernel
-def sum_bytes(address: int, length: int) -> int:
-    total = 0
-    for byte in bytes_at(address, length):
-        total += int(byte)
-    return total
-
-
-@kernel
-def fill_bytes(address: int, length: int, value: int) -> None:
-    data = bytes_at(address, length)
-    for i in range(length):
-        data[i] = value
-
-
-@kernel
-def chain_rows(table: int, count: int) -> int:
-    """Write every field through the accessor, and read one back."""
-    total = 0
-    for i in range(count):
-        row = row_at(table, i)
-        row.id = i - 1
-        row.small = i + 250
-        row.wide = 4000000000 + i
-        row_at(table, i).tail = row.id * 10
-        total += row.tail
-    return total
 
 
 @pytest.mark.parametrize("crc", [crc32, crc32_sliced], ids=["crc32", "crc32_sliced"])

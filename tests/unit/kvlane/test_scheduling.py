@@ -8,19 +8,8 @@ import threading
 import numpy as np
 import pytest
 
-from kvlane.jit import kernel
-from kvlane.native._scheduling_kernels import UNYIELDING_NS, wait_a_turn
-from kvlane.native.atomics import load_acquire
-
-
-@kernel
-def turns_until(word: int, idle_ns: int, limit: int) -> int:
-    """Turns of a loop that waits for a word to change; ``limit`` at most."""
-    turns = 0
-    while load_acquire(word) == 0 and turns < limit:
-        wait_a_turn(idle_ns)
-        turns += 1
-    return turns
+from kvlane.native._scheduling_kernels import UNYIELDING_NS
+from tests.support.memory_kernels import turns_until
 
 
 @pytest.mark.parametrize("idle_ns", [0, UNYIELDING_NS - 1, UNYIELDING_NS, 1 << 40])

@@ -95,6 +95,7 @@ def test_continuous_integration_requires_all() -> None:
 
 
 OTHER_REASONS = {
+    "tests/meta/test_entries.py": "plain Python has no entries",
     "tests/support/requirements.py": "is where tests are skipped",
     "tests/support/tshark.py": "asks whether all is required",
     "tests/unit/kvlane/test_descriptors.py": "conda-forge's Python lacks the names to compare",
