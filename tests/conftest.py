@@ -1,8 +1,9 @@
-"""Settings of every test: reproducible examples, and no proxy between 127.0.0.1 and itself."""
+"""Settings of every test: reproducible examples, compiled kernels, and a plain environment."""
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -41,6 +42,12 @@ providers._get_local_constants = providers.Constants
 for _name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
     os.environ.pop(_name, None)
     os.environ.pop(_name.upper(), None)
+
+# `nohup` and `&` ignore these signals. Children would inherit that, and outlive a test's signal.
+# They do not inherit a handler.
+for _number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+    if signal.getsignal(_number) is signal.SIG_IGN:
+        signal.signal(_number, lambda *_: None)
 
 
 @pytest.fixture
