@@ -8,8 +8,11 @@ SHELL := /bin/bash
 
 BIN := .venv/bin
 
+# Tests start hundreds of processes, which would each compile their modules.
+unexport PYTHONDONTWRITEBYTECODE
+
 # make demo: a trace file (JSON lines), how many of its requests, more options of `kvlane replay`.
-# ARGS also goes to bench and conformance.
+# ARGS also goes to the tests, bench and conformance.
 TRACE ?=
 REQUESTS ?= $(if $(TRACE),2000)
 ARGS ?=
@@ -22,7 +25,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/tes
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-slow test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -42,8 +45,11 @@ demo: .venv/.core ## Replay a workload through driver, NIC and agent; TRACE=file
 demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file REQUESTS=n
 	$(BIN)/python -m kvlane_tools.cluster $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS))
 
-test: lint ## Check lint, types and layers, then run the whole suite
-	$(BIN)/pytest -n auto --dist=worksteal
+test: lint ## Check lint, types and layers, then run the quick cases; ARGS=...
+	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow' $(ARGS)
+
+test-slow: setup ## Run the cases with the marker slow; ARGS=...
+	$(BIN)/pytest -n auto --dist=worksteal -m slow $(ARGS)
 
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)

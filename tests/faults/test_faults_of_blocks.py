@@ -50,6 +50,7 @@ def fail_to_store(rig: ServerRig, writer: CapsuleHost, how: str) -> None:
     rig.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["its writer dies", "its bytes change"])
 def test_a_store_that_failed_is_not_visible(how: str) -> None:
     """LMCache#4991: a block stayed in the index though its store had failed, and was served."""

@@ -5,6 +5,7 @@ Each example is decided by a seed; ``python -m tests.soak.fuzz --seed N`` repeat
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ EXAMPLES = 1200 if JIT_ENABLED else 40
 FRAMES = 60
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES)
 @given(seed=st.integers(0, 2**32), frames=st.just(FRAMES) | st.integers(1, FRAMES))
 def test_nothing_that_arrives_breaks_the_engine(seed: int, frames: int) -> None:

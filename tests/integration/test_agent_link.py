@@ -129,6 +129,7 @@ def test_setup_errors_and_mistakes_of_the_caller_are_raised(agent: AgentProcess)
     assert link.call(lambda _: 1, otherwise=0) == 0
 
 
+@pytest.mark.slow
 def test_a_forked_child_gets_a_connection_of_its_own(agent: AgentProcess, tmp_path: Path) -> None:
     program = f"""
 import os, host_driver

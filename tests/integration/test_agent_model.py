@@ -10,6 +10,7 @@ from tests.support.agent_model import UPHEAVALS, Story
 from tests.support.chat_model import CHAT_CALLS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half", range(2))
 def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     tmp_path: Path, half: int

@@ -155,6 +155,7 @@ def test_a_signal_ends_it_and_tells_the_watchers(number: signal.Signals, host: C
         assert agent.process.wait(LIMIT_S) == 0
 
 
+@pytest.mark.slow
 def test_the_end_of_standard_input_ends_it_and_standard_output_has_one_line() -> None:
     with AgentProcess(*SMALL_STORE) as agent:
         code, out, errors = agent.end()
@@ -162,6 +163,7 @@ def test_the_end_of_standard_input_ends_it_and_standard_output_has_one_line() ->
     assert "CRITICAL" not in errors
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_one_line_and_exit_code_2() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -172,6 +174,7 @@ def test_a_port_in_use_is_one_line_and_exit_code_2() -> None:
     assert "choose another" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [

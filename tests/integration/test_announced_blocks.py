@@ -55,6 +55,7 @@ def events(announced, count):
     return taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_rows_move_in_place_and_a_lost_one_is_not_promised_again(link):
     with AgentProcess(f"--link={link}") as agent, mmap.mmap(-1, 6 * 8192) as memory:
@@ -78,6 +79,7 @@ def test_rows_move_in_place_and_a_lost_one_is_not_promised_again(link):
         del rows  # the mapping closes only if no view is left
 
 
+@pytest.mark.slow
 def test_a_frozen_agent_blocks_no_call_and_ends_every_job():
     with AgentProcess() as agent, tier(agent.control, new_rows(), 1000) as jobs:
         wait_until(lambda: moved(jobs, [0, 1, 2], is_load=False) == NAMES)
@@ -87,6 +89,7 @@ def test_a_frozen_agent_blocks_no_call_and_ends_every_job():
             assert moved(jobs, [3, 4, 5], is_load=True) == []
 
 
+@pytest.mark.slow
 def test_announced_blocks_follow_another_member_through_its_restart(tmp_path):
     with cluster_of(1) as cluster, ExitStack() as stack:
         holder = cluster.add(*files_in(tmp_path))

@@ -85,6 +85,7 @@ def test_a_new_agent_of_another_layout_recovers_at_its_start(saved, tmp_path, la
             assert found(agent, ALL) == ALL[5:], "a used agent has restored again"
 
 
+@pytest.mark.slow
 def test_one_tenant_is_restored_and_later_deletions_are_undone(copy, saved, tmp_path):
     options = *disks(tmp_path / "files"), target_in(copy), "--set=tenants.team-a={weight: 2}"
     with running(*options) as agent, host(agent, ENGINE) as dpu:
@@ -118,6 +119,7 @@ def test_an_agent_that_is_too_small_is_refused_with_nothing_changed(copy):
         assert stats(agent).store.blocks == figure(agent, "kept") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(1, 0), (3, 1)])
 def test_the_backup_of_files_that_a_burst_has_overfilled_fits_the_same_settings(
     tmp_path, count, parity
@@ -139,6 +141,7 @@ def test_the_backup_of_files_that_a_burst_has_overfilled_fits_the_same_settings(
         assert found(agent, numbers) == numbers
 
 
+@pytest.mark.slow
 def test_an_agent_without_files_backs_restored_persistent_blocks_up_as_such(copy):
     options = target_in(copy), target_in(copy, "restore_from"), "--set=backup.ordinary_blocks=false"
     for _ in range(2):
@@ -147,6 +150,7 @@ def test_an_agent_without_files_backs_restored_persistent_blocks_up_as_such(copy
             assert run(agent, "backup create")["persistent_blocks"] == len(ALL)
 
 
+@pytest.mark.slow
 def test_a_backup_sends_only_what_the_target_lacks(tmp_path):
     target, numbers = tmp_path / "target", list(range(1000))
     options = *disks(tmp_path / "files", capacity="128MiB"), target_in(target)
@@ -175,6 +179,7 @@ def test_a_backup_sends_only_what_the_target_lacks(tmp_path):
         assert found(agent, range(1012)) == left
 
 
+@pytest.mark.slow
 def test_a_conversation_that_goes_on_during_a_backup_is_whole_in_it(tmp_path):
     options = (
         *disks(tmp_path / "files"),
@@ -203,6 +208,7 @@ def test_a_conversation_that_goes_on_during_a_backup_is_whole_in_it(tmp_path):
         assert tokens == said[: len(tokens)]
 
 
+@pytest.mark.slow
 def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
     keys, target = KeyPlace(tmp_path), tmp_path / "target"
     options = target_in(target), *keys.agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"
@@ -231,6 +237,7 @@ def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
         assert found(agent, ALL[:9]) == []
 
 
+@pytest.mark.slow
 def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
     (manifest,), pack = copy.glob("backups/*"), max(copy.glob("packs/*"), key=os.path.getsize)
     whole, packed = manifest.read_bytes(), pack.read_bytes()
@@ -269,6 +276,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
         assert run(agent, f"backup prune --remove {manifest.name}")["kept"] == 1
 
 
+@pytest.mark.slow
 def test_a_new_agent_serves_the_sound_part_of_a_damaged_backup_and_prunes_no_past(copy, tmp_path):
     (former,), pack = copy.glob("backups/*"), max(copy.glob("packs/*"), key=os.path.getsize)
     pack.write_bytes(pack.read_bytes()[: 1 << 20])
@@ -283,6 +291,7 @@ def test_a_new_agent_serves_the_sound_part_of_a_damaged_backup_and_prunes_no_pas
         assert run(agent, f"backup prune --remove {former.name}")["kept"] == 1
 
 
+@pytest.mark.slow
 def test_a_full_or_missing_target_harms_nothing(copy, tmp_path):
     before = sizes_in(copy)
     with running(target_in(copy)) as agent:
@@ -303,6 +312,7 @@ def test_a_full_or_missing_target_harms_nothing(copy, tmp_path):
         assert found(agent, ALL) == ALL
 
 
+@pytest.mark.slow
 def test_a_schedule_backs_up_verifies_and_prunes(tmp_path):
     target = tmp_path / "target"
     options = target_in(target), "--set=backup.every_s=1", "--set=backup.keep=1"
@@ -326,6 +336,7 @@ def test_a_schedule_backs_up_verifies_and_prunes(tmp_path):
     assert run(None, f"backup list --config {config}")["backups"][-1]["is_verified"]
 
 
+@pytest.mark.slow
 def test_every_listed_backup_restores_after_a_kill_in_each_task(tmp_path):
     (story := Kills(tmp_path, seed=0)).play(len(TASKS))
     assert all(story.counts[f"kills in {task}"] for task in TASKS)

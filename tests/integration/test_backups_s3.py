@@ -16,6 +16,7 @@ from tests.support.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, s3_server
 KEYS = f"aws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}\n"
 
 
+@pytest.mark.slow
 def test_a_bucket_keeps_backups_and_its_faults_are_explained(tmp_path):
     (tmp_path / "server").mkdir()
     (key_file := tmp_path / "keys").write_text(KEYS)
@@ -42,6 +43,7 @@ def test_a_bucket_keeps_backups_and_its_faults_are_explained(tmp_path):
             assert (found(agent, numbers), heard(dpu.conversation("a"))) == (numbers[:200], said)
 
 
+@pytest.mark.slow
 def test_a_silent_server_does_not_delay_a_stop(tmp_path):
     (key_file := tmp_path / "keys").write_text(KEYS)
     with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(1) as thread:

@@ -9,6 +9,8 @@ import host_driver
 from host_driver import DriverConfig, Namespace
 from tests.support.driver_calls import chain, payload
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

@@ -29,6 +29,7 @@ SLOT_BYTES = max(LENGTHS)
 CAPACITY_BLOCKS = 2 * len(LENGTHS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 @pytest.mark.parametrize("verify", [False, True])
 def test_blocks_around_a_chunk_and_keys_between_them_that_do_not_move(

@@ -11,6 +11,8 @@ from tests.c_programs.running import INSTALL, both_directions, version_of
 from tests.c_programs.table import GIB, ROWS, ProgramEnding, ProgramRow
 from tests.support.requirements import lacking
 
+pytestmark = pytest.mark.slow
+
 _QUICK = {row.name: row for row in ROWS if row.is_quick}
 
 

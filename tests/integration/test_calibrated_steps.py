@@ -120,6 +120,7 @@ def test_rows_of_a_conversation_are_rounded_twice_at_most(agent):
     assert len(set(errors_seen[1:])) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["removed", "other", "damaged"])
 def test_blocks_without_their_tables_miss_with_a_condition_until_these_return(tmp_path, fault):
     options = tables_in(tmp_path / "tables", tables_of()), *disks(tmp_path / "files")
@@ -152,6 +153,7 @@ def test_new_tables_code_new_blocks_and_the_former_ones_still_decode_theirs(tmp_
     assert 0 < error_of(former, new) < 0.3
 
 
+@pytest.mark.slow
 def test_backups_carry_the_tables_for_good_and_send_damaged_ones_again(tmp_path):
     target, kept = target_in(tmp_path / "target"), tmp_path / "target/tables" / tables_of().id.hex()
     with running(tables_in(tmp_path / "a", tables_of()), target) as agent:
@@ -187,6 +189,7 @@ def test_a_backup_takes_removed_tables_from_memory_and_names_damaged_ones(tmp_pa
     assert [each.name for each in (tmp_path / "target/tables").iterdir()] == [tables_of().id.hex()]
 
 
+@pytest.mark.slow
 def test_a_member_decodes_the_blocks_of_another(tmp_path):
     sizes = f"--block-bytes={2 * BLOCK_BYTES}", tables_in(tmp_path, tables_of())
     with cluster_of(2, *sizes) as cluster:
@@ -198,6 +201,7 @@ def test_a_member_decodes_the_blocks_of_another(tmp_path):
             assert np.array_equal(read(dpu, KEYS), decoded)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "times"), [("fast", 3), ("strong", 5)])
 def test_the_same_capacity_holds_several_times_the_tokens(tmp_path, step, times):
     """Blocks of eight times the tokens, so that pages of 4 KiB matter as little as for a model."""

@@ -8,6 +8,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from prometheus_client.parser import text_string_to_metric_families
@@ -71,6 +72,7 @@ def expiry_of(agent: AgentProcess) -> float:
     return found.samples[0].value
 
 
+@pytest.mark.slow
 def test_conditions_and_the_metric_follow_the_files(tmp_path: Path) -> None:
     host = write_directory(tmp_path / "host", GOOD)
     ending = authority(MIDDLE, name="ending", days=(-300, 3))

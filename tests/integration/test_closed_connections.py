@@ -36,6 +36,7 @@ agent.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_staging_is_given_back_without_the_collector(link: str) -> None:
     assert output_of(PROGRAM, link, str(STAGING_BYTES)) == "0\n"

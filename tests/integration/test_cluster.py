@@ -119,6 +119,7 @@ def test_a_host_takes_the_first_agent_that_answers(cluster: LocalCluster) -> Non
             host_driver.connect_sync(f"{closed},{closed}")
 
 
+@pytest.mark.slow
 def test_blocks_in_files_are_fetched_and_deleted_for_hosts_on_pcie(tmp_path: Path) -> None:
     files = (f"--nvme={tmp_path}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
     keys = keys_of(7, 3 * SLOTS)
@@ -138,6 +139,7 @@ def test_blocks_in_files_are_fetched_and_deleted_for_hosts_on_pcie(tmp_path: Pat
             assert dpu.stats().store.blocks == 0
 
 
+@pytest.mark.slow
 def test_fetched_blocks_do_not_evict_each_other_before_they_are_served() -> None:
     keys = keys_of(10, 2 * SLOTS)
     with cluster_of(2) as cluster, host_of(cluster.add("--policy=w_tinylfu")) as dpu:
@@ -153,6 +155,7 @@ def test_fetched_blocks_do_not_evict_each_other_before_they_are_served() -> None
         wait_until(lambda: dpu.stats().store.pinned == 0)
 
 
+@pytest.mark.slow
 def test_a_newcomer_gets_a_share_and_a_draining_agent_hands_over_all(tmp_path: Path) -> None:
     keys = keys_of(9, 2048)
     with cluster_of(1, f"--capacity={len(keys) * BLOCK_BYTES}") as cluster:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from host_driver.cluster import ClusterClient
@@ -21,6 +22,8 @@ from kvlane_tools.command_line.main import main
 from tests.support.clusters import cluster_of, command, conditions_of, shared, wait_for_cause
 from tests.support.metrics_page import scrape
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 BEHIND, IN_FRONT = "127.0.0.2", "127.0.0.3"
 

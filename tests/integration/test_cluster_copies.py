@@ -32,6 +32,7 @@ def holders(agent, key):
     return set(ClusterClient(agent.control).locate(bytes(key)).holders)
 
 
+@pytest.mark.slow
 def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
     secret = *KeyPlace(tmp_path).agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"
     keys, plain, blocks = keys_of(1, 2 * SLOTS), keys_of(2, 4), tensors(2 * SLOTS, BLOCK_BYTES // 2)
@@ -77,6 +78,7 @@ def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
         assert all(figure(each, "held_bytes") for each in cluster.running())
 
 
+@pytest.mark.slow
 def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_path):
     keys = keys_of(3, 8)
     with cluster_of(0, *TWO_COPIES) as cluster:
@@ -142,6 +144,7 @@ def test_a_drop_is_refused_while_fewer_journals_than_copies_can_note_it(tmp_path
             assert dpu.conversation("a").version == 0
 
 
+@pytest.mark.slow
 def test_members_that_restart_together_know_that_all_serve_and_promote_no_copy(tmp_path):
     folders, said = [files_in(tmp_path / name) for name in "abc"], []
     with cluster_of(0, *TWO_COPIES) as cluster:
@@ -159,6 +162,7 @@ def test_members_that_restart_together_know_that_all_serve_and_promote_no_copy(t
                 agent.kill()
 
 
+@pytest.mark.slow
 def test_a_member_that_leaves_hands_its_copies_over_and_returns_empty(tmp_path):
     folders, keys = [files_in(tmp_path / name) for name in "abc"], keys_of(4, 40)
     with cluster_of(0, *TWO_COPIES) as cluster:

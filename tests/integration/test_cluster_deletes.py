@@ -45,6 +45,7 @@ def conditions(agent: LocalAgent) -> dict[str, str]:
     return dict(stats(agent).conditions)
 
 
+@pytest.mark.slow
 def test_a_member_learns_the_deletions_of_its_absence_before_it_serves(tmp_path: Path) -> None:
     holders, askers, kept = (
         files_in(tmp_path / "holder"),
@@ -70,6 +71,7 @@ def test_a_member_learns_the_deletions_of_its_absence_before_it_serves(tmp_path:
             assert retrieved(dpu, np.concatenate([KEYS, kept])) == [False] * 4 + [True] * 4
 
 
+@pytest.mark.slow
 def test_a_delete_is_aborted_while_it_is_unknown_whether_a_member_runs(tmp_path: Path) -> None:
     holders, askers = files_in(tmp_path / "holder"), files_in(tmp_path / "asker")
     with cluster_of(0) as cluster:
@@ -91,6 +93,7 @@ def test_a_delete_is_aborted_while_it_is_unknown_whether_a_member_runs(tmp_path:
         assert delete_at(newcomer) == NOT_FOUND
 
 
+@pytest.mark.slow
 def test_a_replaced_disk_holds_no_delete_up(tmp_path: Path) -> None:
     with cluster_of(0, "--set=cluster.network=local") as cluster:
         stays, mended = (cluster.add(*files_in(tmp_path / name)) for name in "ab")
@@ -102,6 +105,7 @@ def test_a_replaced_disk_holds_no_delete_up(tmp_path: Path) -> None:
         wait_until(lambda: mended.address in conditions(stays).get("member_away", ""))
 
 
+@pytest.mark.slow
 def test_a_member_that_was_away_too_long_withholds_until_an_operator_decides(
     tmp_path: Path,
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_member_that_was_away_too_long_withholds_until_an_operator_decides(
             assert [figure(agent, "kept") for agent in late] == [1, 0]
 
 
+@pytest.mark.slow
 def test_an_outages_deletion_counts_as_refused_until_the_dead_holder_is_forgotten(
     tmp_path: Path,
 ) -> None:
@@ -178,6 +183,7 @@ def test_a_damaged_list_of_members_is_named(tmp_path: Path) -> None:
         cluster.add(*files_in(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stale", [None, 0, 1])
 def test_a_forgotten_member_stays_forgotten_after_a_crash(tmp_path: Path, stale) -> None:
     """The crash comes at once, or between the writes of two copies of the list of members."""

@@ -54,6 +54,7 @@ def require_passwords(channel: grpc.Channel) -> None:
     auth.AuthEnable(rpc.AuthEnableRequest(), **PATIENCE)
 
 
+@pytest.mark.slow
 def test_etcd_with_tls_and_a_password_is_followed_and_the_password_stays_secret(
     tmp_path: Path, address: str
 ) -> None:

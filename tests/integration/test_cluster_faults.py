@@ -38,6 +38,7 @@ BOUNDED = shared(call_timeout_ms=3000), "--set=cluster.network=wan"
 """A call gives a frozen member up long before the gossip declares it dead."""
 
 
+@pytest.mark.slow
 def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
     keys = keys_of(1, 4)
     with cluster_of(2, *BOUNDED) as cluster, host_of(cluster.agents[0]) as dpu:
@@ -60,6 +61,7 @@ def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
             wait_until(lambda: retrieved(other, keys) == [True, True, True, False])
 
 
+@pytest.mark.slow
 def test_a_transfer_that_breaks_off_leaves_no_pin_and_no_slot() -> None:
     """The RETRIEVE has two pieces, and waits for the member only once."""
     keys = keys_of(3, SLOTS)
@@ -74,6 +76,7 @@ def test_a_transfer_that_breaks_off_leaves_no_pin_and_no_slot() -> None:
         assert cluster.agents[1].figures()["unanswered_total"] == 1
 
 
+@pytest.mark.slow
 def test_a_session_and_its_agent_end_while_commands_wait_for_a_member() -> None:
     keys, brief = keys_of(5, 4), ("--set=control.drain_ms=100", "--set=cluster.handover_ms=200")
     with cluster_of(2, "--set=cluster.network=wan", *brief) as cluster:
@@ -96,6 +99,7 @@ def test_a_session_and_its_agent_end_while_commands_wait_for_a_member() -> None:
                 assert agent.process.wait() == 0
 
 
+@pytest.mark.slow
 def test_an_agent_with_other_keys_stays_outside(tmp_path: Path) -> None:
     add_key(other_keys := tmp_path / "keys")
     with cluster_of(1) as cluster:
@@ -127,6 +131,7 @@ def put(port: int, document: object) -> int:
     return asyncio.run(write())
 
 
+@pytest.mark.slow
 def test_settings_follow_etcd_and_outlast_it(
     etcd: tuple[subprocess.Popen[bytes], int], address: str
 ) -> None:

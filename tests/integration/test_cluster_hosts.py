@@ -22,6 +22,7 @@ from tests.support.waiting import wait_until
 SMALL = DriverConfig(staging_bytes=1 << 20)
 
 
+@pytest.mark.slow
 def test_hosts_spread_to_a_newcomer_and_leave_a_member_without_a_failed_call():
     with cluster_of(1, "--capacity=64MiB") as cluster, ExitStack() as undo:
         first, stop = cluster.agents[0], threading.Event()
@@ -57,6 +58,7 @@ def test_hosts_spread_to_a_newcomer_and_leave_a_member_without_a_failed_call():
             dpu.free(buffer)
 
 
+@pytest.mark.slow
 def test_a_host_goes_to_its_zone_when_its_own_agent_dies_and_returns_to_it():
     fallback = FallbackConfig(heartbeat_ms=200, missed_beats=25, good_beats=1)
     with held_address() as control, cluster_of(1, "--set=cluster.network=local") as cluster:
@@ -80,6 +82,7 @@ def test_a_host_goes_to_its_zone_when_its_own_agent_dies_and_returns_to_it():
             assert dpu.health().outages == 1
 
 
+@pytest.mark.slow
 def test_a_commit_whose_session_is_given_up_says_that_it_may_have_lasted(monkeypatch):
     with (
         cluster_of(1) as cluster,

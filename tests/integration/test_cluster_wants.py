@@ -90,6 +90,7 @@ def await_rest(*hosts: SyncDpu) -> None:
         wait_until(lambda dpu=dpu: (own := dpu.stats().store).pinned == own.writing == 0)
 
 
+@pytest.mark.slow
 def test_blocks_of_one_holder_come_by_one_want(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(1, 60), cluster.agents
     open_route(cluster, agent, holder)
@@ -105,6 +106,7 @@ def test_blocks_of_one_holder_come_by_one_want(cluster: LocalCluster) -> None:
     assert fetched["fetched_blocks_total"] == sent["sent_blocks_total"] == 40
 
 
+@pytest.mark.slow
 def test_parts_and_short_buffers_work_as_on_one_agent(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(2, 3), cluster.agents
     open_route(cluster, agent, holder)
@@ -121,6 +123,7 @@ def test_parts_and_short_buffers_work_as_on_one_agent(cluster: LocalCluster) -> 
     assert (grown["wants_total"], grown["searches_total"]) == (2, 2 * lookups_of(agent))
 
 
+@pytest.mark.slow
 def test_blocks_of_several_holders_come_by_one_want_each(cluster: LocalCluster) -> None:
     keys, (agent, *holders) = keys_of(3, 6), cluster.agents
     for start, holder in enumerate(holders):
@@ -134,6 +137,7 @@ def test_blocks_of_several_holders_come_by_one_want_each(cluster: LocalCluster) 
     assert (grown["wants_total"], grown["searches_total"]) == (3, 2 * lookups_of(agent))
 
 
+@pytest.mark.slow
 def test_a_lookup_asks_no_holder_and_only_homes(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(14, 40), cluster.agents
     with host_of(holder) as source, host_of(agent) as dpu:
@@ -149,6 +153,7 @@ def test_a_lookup_asks_no_holder_and_only_homes(cluster: LocalCluster) -> None:
             assert not dpu.exist(key).any()
 
 
+@pytest.mark.slow
 def test_a_retrieve_beyond_the_memory_comes_in_rounds_of_wants(cluster: LocalCluster) -> None:
     keys, (agent, *holders) = keys_of(15, SLOTS + 100), cluster.agents
     for holder in holders:
@@ -163,6 +168,7 @@ def test_a_retrieve_beyond_the_memory_comes_in_rounds_of_wants(cluster: LocalClu
     assert (verify(into, keys), grown["searches_total"]) == (0, lookups_of(agent))
 
 
+@pytest.mark.slow
 def test_a_gap_in_a_holders_chain_costs_only_its_block(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(9, 16), cluster.agents
     open_route(cluster, agent, holder)
@@ -173,6 +179,7 @@ def test_a_gap_in_a_holders_chain_costs_only_its_block(cluster: LocalCluster) ->
         await_rest(source, dpu)
 
 
+@pytest.mark.slow
 def test_more_callers_than_wants_or_slots_get_all_blocks(cluster: LocalCluster) -> None:
     keys, (agent, holder, _) = keys_of(4, SLOTS), cluster.agents
     open_route(cluster, agent, holder)
@@ -191,6 +198,7 @@ def test_more_callers_than_wants_or_slots_get_all_blocks(cluster: LocalCluster) 
     assert grown["wants_total"] > WANTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_large_blocks_are_sent_on_while_others_still_come(link: str) -> None:
     sizes = (f"--block-bytes={LARGE_BYTES}", "--capacity=40MiB")
@@ -210,6 +218,7 @@ def test_large_blocks_are_sent_on_while_others_still_come(link: str) -> None:
     assert (grown["searches_total"], grown["fetched_blocks_total"]) == (0, 24)
 
 
+@pytest.mark.slow
 def test_blocks_that_wants_and_searches_both_ask_for_are_counted_once() -> None:
     keys, callers = keys_of(10, 24), WANTS + 4
     with cluster_of(2, f"--block-bytes={LARGE_BYTES}", "--capacity=40MiB") as cluster:
@@ -227,6 +236,7 @@ def test_blocks_that_wants_and_searches_both_ask_for_are_counted_once() -> None:
     assert grown["fetched_blocks_total"] == 24
 
 
+@pytest.mark.slow
 def test_a_session_that_wants_use_is_not_the_one_that_makes_room() -> None:
     with cluster_of(4, "--set=cluster.max_peer_sessions=2") as cluster:
         agent, used, unused, new = cluster.agents
@@ -240,6 +250,7 @@ def test_a_session_that_wants_use_is_not_the_one_that_makes_room() -> None:
     assert (grown["wants_total"], grown["searches_total"]) == (1, 0)
 
 
+@pytest.mark.slow
 def test_wants_keep_a_session_open_at_both_ends_and_idleness_ends_it() -> None:
     with cluster_of(0) as cluster:
         agent, holder = (cluster.add(prefix=(sys.executable, "-c", SOON_IDLE)) for _ in range(2))
@@ -260,6 +271,7 @@ def test_wants_keep_a_session_open_at_both_ends_and_idleness_ends_it() -> None:
             wait_until(lambda: searches(1, 3 * IDLE_S) == 1)
 
 
+@pytest.mark.slow
 def test_a_session_that_ends_gives_its_wants_back() -> None:
     keys = keys_of(12, 2 * WANTS)
     with cluster_of(2, "--set=cluster.network=wan", *KINDS["pcie"]) as cluster:
@@ -281,6 +293,7 @@ def test_a_session_that_ends_gives_its_wants_back() -> None:
             await_rest(source, dpu)
 
 
+@pytest.mark.slow
 def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path: Path) -> None:
     quotas = "--set=fairness.tenants={a: {stored_bytes: 1GiB, gb_per_s: 1, in_flight: 1}}"
     (folder := tmp_path / "files").mkdir()
@@ -321,6 +334,7 @@ def test_a_want_brings_the_blocks_of_a_holders_files(tmp_path: Path) -> None:
     assert (grown["wants_total"], grown["searches_total"]) == (1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["freeze", "kill"])
 def test_another_holder_stands_in_for_one_that_fails(fault: str) -> None:
     keys = keys_of(7, 5)
@@ -346,6 +360,7 @@ def test_another_holder_stands_in_for_one_that_fails(fault: str) -> None:
     assert grown["wants_total"] == 1
 
 
+@pytest.mark.slow
 def test_a_member_that_stops_reading_keeps_no_pin_at_the_holder() -> None:
     keys, between = keys_of(8, 4), "--set=cluster.device_options={link: pcie}"
     options = (shared(call_timeout_ms=4000), "--set=cluster.network=wan", between)

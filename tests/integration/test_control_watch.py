@@ -110,6 +110,7 @@ async def test_stopping_the_server_ends_the_watch_and_the_session(
     assert not log.has_more()
 
 
+@pytest.mark.slow
 async def test_killed_agent_is_lost_news_and_then_unreachable(
     agent_process: tuple[multiprocessing.process.BaseProcess, str],
 ) -> None:

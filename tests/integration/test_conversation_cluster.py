@@ -22,6 +22,7 @@ def counts(*agents):
     return [figure(agent, "kept") for agent in agents]
 
 
+@pytest.mark.slow
 def test_any_member_reaches_a_conversation_and_a_writer_brings_it_along(tmp_path):
     options = *KeyPlace(tmp_path).agent_options, f"--set=tenants.chat={{pipeline: {AES}}}"
     with cluster_of(2, *options) as cluster:
@@ -49,6 +50,7 @@ def test_any_member_reaches_a_conversation_and_a_writer_brings_it_along(tmp_path
             wait_until(lambda: not first.exist(chain(first, said)).any())
 
 
+@pytest.mark.slow
 def test_writers_at_all_members_lose_no_commit():
     with cluster_of(3) as cluster:
 
@@ -95,6 +97,7 @@ def test_a_drain_hands_conversations_to_a_member_with_files(tmp_path):
         assert figure(heir, "held_bytes") == held_bytes
 
 
+@pytest.mark.slow
 def test_without_etcd_a_fork_by_a_partition_is_reported_and_both_sides_stay(tmp_path):
     with cluster_of(0, "--set=cluster.network=local") as cluster:
         one, two = cluster.add(*files_in(tmp_path)), cluster.add()
@@ -118,6 +121,7 @@ def test_without_etcd_a_fork_by_a_partition_is_reported_and_both_sides_stay(tmp_
             wait_until(lambda: "conversation_forked" not in stats(two).conditions)
 
 
+@pytest.mark.slow
 def test_a_copy_that_a_broken_move_has_left_gives_way_in_silence(tmp_path):
     with cluster_of(0, "--set=cluster.network=local") as cluster:
         one, two = cluster.add(*files_in(tmp_path / "one")), cluster.add()
@@ -133,6 +137,7 @@ def test_a_copy_that_a_broken_move_has_left_gives_way_in_silence(tmp_path):
             assert (heard(chat), figure(two, "forked")) == (said, 0)
 
 
+@pytest.mark.slow
 def test_with_etcd_a_partition_cannot_fork_and_losing_etcd_stops_only_commits(tmp_path, address):
     options = f"--set=cluster.etcd={address}", "--set=cluster.network=local"
     everything = rpc.RangeRequest(key=b"\0", range_end=b"\0")
@@ -185,6 +190,7 @@ def test_with_etcd_two_clusters_that_never_met_cannot_both_commit(tmp_path, addr
         assert (two.process.wait(), counts(one)) == (0, [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mirror_members", [16, 0])
 def test_a_read_is_whole_before_the_directory_lists_its_blocks(tmp_path, mirror_members):
     options = *KeyPlace(tmp_path).agent_options, f"--set=tenants.chat={{pipeline: {AES}}}"

@@ -38,6 +38,7 @@ def tiers_of(agent, name):
     return command(agent, "show", name, "--json")[0]["blocks_by_tier"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiers", ["memory", "reuse", "hbm", "files", "all"])
 def test_a_held_conversation_loses_no_block_under_a_flood(tmp_path, tiers):
     options = {
@@ -86,6 +87,7 @@ def test_a_hold_beyond_a_limit_is_refused_with_both_figures():
         assert figure(agent, "refused_holds_total") == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipeline", ["", f"zstd,{AES},crc32c"])
 def test_versions_forks_and_holds_survive_a_kill(tmp_path, pipeline):
     options = *SMALL, *files(tmp_path), *KeyPlace(tmp_path).agent_options
@@ -173,6 +175,7 @@ def test_tokens_rest_encrypted_and_go_with_their_keys(tmp_path):
         assert say(chat, 0, 21) + say(chat, 1, 30) == heard(chat)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["foreign", "newer", "cut"])
 def test_an_unusable_catalogue_stops_the_start_and_stays(tmp_path, damage):
     with AgentProcess(*SMALL, *files(tmp_path)) as agent:

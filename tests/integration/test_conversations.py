@@ -235,6 +235,7 @@ def test_a_window_drops_the_middle_but_not_the_blocks_of_another_conversation(dp
         chat.rewind(100)
 
 
+@pytest.mark.slow
 def test_idle_time_and_age_expire_a_conversation_unless_it_is_held(agent, dpu, tenant):
     options = {"idle": {"idle_s": 1}, "aged": {"max_age_s": 1}, "held": {"idle_s": 1}, "kept": {}}
     chats = {name: dpu.conversation(name, **its) for name, its in options.items()}
@@ -282,6 +283,7 @@ def test_the_command_lists_shows_holds_prefetches_forks_and_drops(agent, dpu, te
     assert heard(dpu.conversation("copy")) == said
 
 
+@pytest.mark.slow
 def test_a_list_goes_over_pages(agent, dpu, tenant):
     say(chat := dpu.conversation("a"), 0, 1)
     for number in range(limits.CONVERSATIONS_PER_PAGE + 3):
@@ -361,6 +363,7 @@ async def test_awaited_conversations_have_all_calls(agent, tenant):
         assert (await other.read()).rows.tobytes() == rows_for(tokens[:10]).tobytes()
 
 
+@pytest.mark.slow
 def test_nothing_is_left_after_the_last_drop_and_a_full_catalogue_gives_up_its_flooder():
     with AgentProcess("--capacity=64MiB", "--set=conversations.catalogue_bytes=1MiB") as agent:
         empty = figure(agent, "catalogue_bytes")

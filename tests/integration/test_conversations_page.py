@@ -2,6 +2,8 @@
 
 import shlex
 
+import pytest
+
 from tests.support.agent_process import AgentProcess
 from tests.support.chats import command, host, say
 from tests.support.repository import ROOT, run_python
@@ -9,6 +11,7 @@ from tests.support.repository import ROOT, run_python
 PAGE = (ROOT / "docs/conversations.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_program_and_the_commands_run(tmp_path):
     with AgentProcess() as agent:
         program = PAGE.split("```python\n")[1].split("```")[0].replace("emulated:", agent.control)

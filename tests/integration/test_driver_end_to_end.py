@@ -139,6 +139,7 @@ async def test_calls_in_flight_end_when_the_connection_is_closed(
         assert isinstance(result, (SessionError, TransferError))
 
 
+@pytest.mark.slow
 async def test_a_killed_agent_fails_what_is_in_flight_and_a_new_one_serves(
     mortal_agent: EmulatedAgent, namespace: Namespace
 ) -> None:
@@ -177,6 +178,7 @@ async def test_an_agent_that_hangs_costs_a_deadline_and_not_for_ever(
     await dpu.close()
 
 
+@pytest.mark.slow
 async def test_a_cancelled_call_keeps_its_buffer_until_the_transfer_has_ended(
     mortal_agent: EmulatedAgent,
 ) -> None:
@@ -214,6 +216,7 @@ async def test_draining_is_told_and_stops_newcomers(mortal_agent: EmulatedAgent)
     operator.close()
 
 
+@pytest.mark.slow
 async def test_an_agent_that_is_stopped_ends_a_busy_session_after_its_drain(
     mortal_agent: EmulatedAgent,
 ) -> None:

@@ -73,6 +73,7 @@ def test_each_call_has_its_inverse(dpu: SyncDpu) -> None:
     assert dpu.checksum([]).outputs == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [250, 2**96 - 300])
 def test_nonces_advance_across_capsules_and_host_buffers(dpu: SyncDpu, first: int) -> None:
     sources = [bytes(600_000 if i in (3, 700) else i % 9) for i in range(1100)]
@@ -161,6 +162,7 @@ def test_an_agent_without_the_features(agents: Agents, monkeypatch: pytest.Monke
         assert dict(dpu.stats().commands) == before
 
 
+@pytest.mark.slow
 def test_only_a_lossy_pipeline_changes_the_root_key(agents: Agents) -> None:
     roots = []
     for pipeline in ("", "zstd", "int8", "int8,lz4", "int4"):
@@ -183,6 +185,7 @@ def test_blocks_beyond_a_slot_need_a_pipeline(agents: Agents) -> None:
         assert not into.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", CASES)
 async def test_cancel_and_close_end_all_writes(agents: Agents, profile: str) -> None:
     await cancel_and_close(*agents[profile], random.Random(1))
@@ -215,6 +218,7 @@ async def test_the_host_finishes_only_the_begun_buffer(
     assert into.any(axis=1).tolist() == [True, False]
 
 
+@pytest.mark.slow
 async def test_a_modelled_device_under_cancels_and_kills(tmp_path: Path) -> None:
     profile, rng = tmp_path / "slow.yaml", random.Random(2)
     profile.write_text("name: slow\ngb_per_s: {aes-256-gcm: {forward: 0.2}}\n")

@@ -120,6 +120,7 @@ def test_the_agent_names_its_device(foreign_agent: ForeignAgent) -> None:
     assert "(RoCE v2)" in foreign_agent.device
 
 
+@pytest.mark.slow
 async def test_an_agent_that_dies_ends_every_call(foreign_agent: ForeignAgent) -> None:
     async with await host_driver.connect(foreign_agent.control, config=DRIVER) as dpu:
         keys, blocks = chain(dpu, 64), payload(64, SLOT)
@@ -138,6 +139,7 @@ async def test_an_agent_that_dies_ends_every_call(foreign_agent: ForeignAgent) -
         assert (into == 0xAB).all()
 
 
+@pytest.mark.slow
 def test_a_driver_that_dies_leaves_no_session_and_no_block_in_use(control: str) -> None:
     operator = ControlClient(control)
     with driver_elsewhere(control) as driver:

@@ -32,6 +32,7 @@ def namespace(request: pytest.FixtureRequest) -> Namespace:
     return Namespace(name=request.node.name)
 
 
+@pytest.mark.slow
 def test_one_call_after_another_never_runs_out_of_regions(
     agent: EmulatedAgent, namespace: Namespace
 ) -> None:
@@ -44,6 +45,7 @@ def test_one_call_after_another_never_runs_out_of_regions(
             assert np.array_equal(into, blocks)
 
 
+@pytest.mark.slow
 async def test_one_call_may_have_more_blocks_than_a_session_has_regions(
     agent: EmulatedAgent, namespace: Namespace
 ) -> None:

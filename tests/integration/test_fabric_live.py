@@ -43,6 +43,7 @@ def incast(devices, timeout_code):
     return sum(device.counters()["retransmitted_packets"] for device in devices)
 
 
+@pytest.mark.slow
 @pytest.mark.rdma_devices(devices=CLIENTS + 1, capture_packets=0)
 @pytest.mark.kvlane_switch(gbps=0.05, watchdog_us=0)
 def test_an_incast_with_pfc_has_no_drop_and_no_repeat(rdma_devices, kvlane_switch):
@@ -50,6 +51,7 @@ def test_an_incast_with_pfc_has_no_drop_and_no_repeat(rdma_devices, kvlane_switc
     assert sum(device.counters().get("rx_prio0_pause", 0) for device in rdma_devices)
 
 
+@pytest.mark.slow
 @pytest.mark.rdma_devices(devices=CLIENTS + 1, capture_packets=0)
 @pytest.mark.kvlane_switch(gbps=0.05, pfc=[])
 def test_an_incast_without_pfc_has_drops_and_repeats(rdma_devices, kvlane_switch):
@@ -86,6 +88,7 @@ def test_an_agent_whose_switch_has_ended_shows_a_condition():
         wait_until(lambda: "switch_gone" in stats(agent).conditions)
 
 
+@pytest.mark.slow
 def test_a_private_agent_and_its_host_attach_to_the_command():
     words = "fabric", "switch", "--listen=127.0.0.1:0", "--json"
     command = [sys.executable, "-m", "kvlane_tools.command_line.main", *words]

@@ -40,6 +40,7 @@ def freeze(agent: AgentProcess) -> None:
     driver_calls.freeze(agent.process.pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_heartbeats_find_a_frozen_agent_and_it_gets_the_changes_later(link: str) -> None:
     with AgentProcess(*SMALL, f"--link={link}") as agent, connect(agent.control, link) as dpu:
@@ -149,6 +150,7 @@ def test_a_handover_over_tls_ends_under_load_and_counts_refusals(
             assert dpu.health().refused_changes == len(OLD)
 
 
+@pytest.mark.slow
 async def test_giving_up_ends_the_calls_that_wait_for_the_control_plane() -> None:
     config = DriverConfig(operation_timeout_ms=200_000, control_timeout_ms=150_000)
     with AgentProcess(*SMALL) as agent:
@@ -164,6 +166,7 @@ async def test_giving_up_ends_the_calls_that_wait_for_the_control_plane() -> Non
             assert call.result().statuses == KeyStatus.NOT_FOUND
 
 
+@pytest.mark.slow
 def test_a_host_passes_over_an_agent_that_takes_sessions_but_answers_no_command() -> None:
     fallback = FallbackConfig(**QUICK | {"missed_beats": 25})
     with AgentProcess(*SMALL, "--faults=drop=1") as mute, AgentProcess(*SMALL) as sound:
@@ -204,6 +207,7 @@ sys.exit(status)
 """
 
 
+@pytest.mark.slow
 def test_a_child_connects_that_is_forked_while_a_handshake_waits(tmp_path: Path) -> None:
     with AgentProcess(*SMALL) as agent:
         done = run_python(["-c", _FORKS_IN_AN_OUTAGE, agent.control], cwd=tmp_path)

@@ -6,6 +6,8 @@ from tests.support.backups import blocks_of, delete, disks, found, run, running,
 from tests.support.chats import stats
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 ALL = list(range(20))
 
 

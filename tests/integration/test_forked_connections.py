@@ -105,6 +105,7 @@ def test_a_child_connects_for_itself(
     assert stores_and_retrieves(dpu, 3)
 
 
+@pytest.mark.slow
 def test_children_are_forked_while_other_threads_are_inside_calls(dpu: SyncDpu) -> None:
     """The child ends at once, and no call of the parent notices."""
     ended, wrong = threading.Event(), []
@@ -171,6 +172,7 @@ def test_a_pool_hears_that_its_workers_were_forked(dpu: SyncDpu) -> None:
     _inherited.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_workers_of_any_pool_connect_with_the_settings_of_the_parent(
     method: str, dpu: SyncDpu, agent: EmulatedAgent, config: DriverConfig
@@ -192,6 +194,7 @@ with host_driver.connect_sync("emulated:?capacity=16MiB&link=" + sys.argv[1]) as
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_a_child_that_exits_stops_neither_session_nor_private_agent(link: str) -> None:
     assert output_of(PROGRAM, link) == "0 0\n"
@@ -210,5 +213,6 @@ os.wait()
 """
 
 
+@pytest.mark.slow
 def test_a_closed_connection_does_not_disturb_a_fork() -> None:
     assert output_of(AFTER_A_CLOSE) == ""

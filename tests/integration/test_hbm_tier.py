@@ -76,6 +76,7 @@ async def count_right(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> int:
     return came
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 async def test_more_blocks_than_both_memories_hold_come_back(tmp_path: Path, link: str) -> None:
     with agent_over(tmp_path / "nvme", link) as agent:
@@ -116,6 +117,7 @@ async def test_without_files_two_memories_hold_what_fits(tmp_path: Path) -> None
             assert (await dpu.exist(keys)).sum() == 0
 
 
+@pytest.mark.slow
 async def test_what_is_deleted_is_gone_from_every_tier(tmp_path: Path) -> None:
     folder = tmp_path / "nvme"
     with agent_over(folder) as agent:
@@ -146,6 +148,7 @@ async def test_what_was_acknowledged_as_persistent_survives_a_kill(tmp_path: Pat
             assert await count_right(dpu, keys, blocks) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_out_ms", [0, 20_000])
 async def test_an_agent_that_stops_writes_both_memories_out(
     tmp_path: Path, write_out_ms: int

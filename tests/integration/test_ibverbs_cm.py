@@ -23,6 +23,8 @@ from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 PORT = 7174
 """The fixed port of udaddy. It is no port of Linux, and each test has its own address book."""
 RPING = f"rping -a 127.0.0.1 -p {PORT} -V"

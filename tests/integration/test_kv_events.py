@@ -57,6 +57,7 @@ async def test_a_router_that_comes_late_is_right_at_once_and_stays_so(
         await seen(early, lambda has: len(has) == 0)
 
 
+@pytest.mark.slow
 async def test_a_block_that_goes_to_the_files_is_not_removed_and_a_restart_is_noticed(
     endpoints: Endpoints, tmp_path: Path
 ) -> None:
@@ -99,6 +100,7 @@ async def test_a_replay_is_asked_for_as_engines_are_asked(endpoints: Endpoints) 
     assert (set(stored.hashes), stored.namespace) == (set(KEYS[:2]), "llama")
 
 
+@pytest.mark.slow
 def test_an_endpoint_in_use_is_one_line_and_exit_code_2(endpoints: Endpoints) -> None:
     with zmq.Context() as context, context.socket(zmq.PUB) as taken:
         port = taken.bind_to_random_port("tcp://127.0.0.1")

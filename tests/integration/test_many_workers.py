@@ -52,6 +52,7 @@ def mix(dpu: SyncDpu, seed: int) -> None:
         dpu.delete(keys[:2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_hosts_on_all_workers_share_one_store(link: str) -> None:
     options = EmulatedOptions(

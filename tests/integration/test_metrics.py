@@ -109,6 +109,7 @@ async def test_what_lies_in_files_is_told_apart(tmp_path: Path) -> None:
     assert list(after.fallen_since(before)) == []
 
 
+@pytest.mark.slow
 async def test_scrapes_while_sessions_come_and_go() -> None:
     with AgentProcess(METRICS, "--workers=2", *SIZES) as agent:
         pages: list[MetricsPage] = []
@@ -170,6 +171,7 @@ async def test_scrapes_go_on_until_the_agent_has_ended() -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_one_line_and_exit_code_2() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"

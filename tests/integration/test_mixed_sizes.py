@@ -48,6 +48,7 @@ def test_a_longer_block_is_refused_with_its_size_and_the_limit():
         assert room == "4.0 MiB of 16.0 MiB used (25%); 2 blocks, limit 2.0 MiB; 0 evicted"
 
 
+@pytest.mark.slow
 def test_a_block_that_a_pipeline_makes_too_long_is_refused_with_the_limit():
     config = DriverConfig(pipeline="sha256")
     with host_driver.connect_sync("emulated:?capacity=16MiB", config=config) as dpu:
@@ -56,6 +57,7 @@ def test_a_block_that_a_pipeline_makes_too_long_is_refused_with_the_limit():
             assert f"a block has {length} bytes{words}, the limit is 2097152" in str(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -98,6 +100,7 @@ def test_hosts_of_mixed_sizes_lose_no_block_in_small_tiers_or_a_restart(tmp_path
         assert len(list(hosts.map(read, loads))) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("long", [MIB, 1600 * KIB, 3 * MIB])
 def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_badly(tmp_path, long):
     options = "--capacity=24MiB", f"--nvme={tmp_path}", "--nvme-capacity=24MiB"
@@ -112,6 +115,7 @@ def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_ba
             assert counters["nvme_evicted"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [MIB, 4 * MIB, 8 * MIB])
 def test_files_keep_persistent_long_blocks_under_a_flood_of_others(tmp_path, length):
     options = "--capacity=64MiB", f"--nvme={tmp_path}", "--nvme-capacity=256MiB"
@@ -124,6 +128,7 @@ def test_files_keep_persistent_long_blocks_under_a_flood_of_others(tmp_path, len
         assert dpu.stats().device_counters["nvme_evicted"] > 0
 
 
+@pytest.mark.slow
 def test_files_keep_persistent_blocks_of_mixed_sizes_under_a_flood_of_others(tmp_path):
     options = "--capacity=64MiB", f"--nvme={tmp_path}", "--nvme-capacity=256MiB"
     sizes = [1, 4097, 70_000, MIB, 3 * MIB + 1, 8 * MIB]
@@ -135,6 +140,7 @@ def test_files_keep_persistent_blocks_of_mixed_sizes_under_a_flood_of_others(tmp
         assert dpu.stats().device_counters["nvme_evicted"] > 0
 
 
+@pytest.mark.slow
 def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):
     target = f"emulated:?nvme={tmp_path}&nvme_capacity=256MiB&capacity="
     load = keys_of(1, 1), [bytes(3 * MIB)]
@@ -147,6 +153,7 @@ def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):
             assert_whole(dpu, *load)
 
 
+@pytest.mark.slow
 def test_a_start_with_smaller_files_keeps_the_short_blocks_that_still_fit(tmp_path):
     target = f"emulated:?capacity=32MiB&nvme={tmp_path}&nvme.segment_bytes=4MiB&nvme_capacity="
     keys, blocks = keys_of(1, 30), [bytes(3 * MIB)] * 12 + [bytes(KIB)] * 18
@@ -157,6 +164,7 @@ def test_a_start_with_smaller_files_keeps_the_short_blocks_that_still_fit(tmp_pa
         assert dpu.exist(keys).tolist().count(True) == 10 + 18
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pipeline", "room_kib"), [("", 192), ("int4", 52), ("zstd", 4)])
 def test_a_frame_takes_only_its_own_room_of_a_quota(pipeline, room_kib):
     namespace = Namespace(name="team/vllm m rank 0", kv_dtype="bfloat16", head_dim=128)
@@ -180,6 +188,7 @@ def test_a_frame_takes_only_its_own_room_of_a_quota(pipeline, room_kib):
         assert_whole(dpu, keys[:count], [block] * count)
 
 
+@pytest.mark.slow
 def test_members_of_different_limits_serve_each_others_blocks():
     with closing(QuickCluster(shared())) as cluster:
         large, small = cluster.add("--capacity=128MiB"), cluster.add("--capacity=16MiB")
@@ -197,6 +206,7 @@ def test_members_of_different_limits_serve_each_others_blocks():
             assert not dpu.stats().conditions.keys() & {"cluster_settings_differ"}
 
 
+@pytest.mark.slow
 def test_a_drain_hands_over_blocks_of_mixed_sizes_but_no_deleted_one():
     with closing(QuickCluster(shared())) as cluster:
         giver, heir = cluster.add("--capacity=128MiB"), cluster.add("--capacity=64MiB")

@@ -23,6 +23,7 @@ print(kvlane.their_module.NAME, emulator.their_module.NAME, host_driver.their_mo
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["", "import emulator, kvlane"], ids=["ours first", "theirs"])
 @pytest.mark.parametrize("is_package", [False, True])
 def test_both_work_in_one_program(first: str, is_package: bool, tmp_path: Path) -> None:
@@ -37,6 +38,7 @@ def test_both_work_in_one_program(first: str, is_package: bool, tmp_path: Path) 
     assert said == "0\ntheir kvlane their emulator their host_driver\n"
 
 
+@pytest.mark.slow
 def test_a_module_that_hides_one_of_ours_is_named(tmp_path: Path) -> None:
     (tmp_path / "emulator").mkdir()
     (tmp_path / "emulator" / "link.py").write_text("")
@@ -52,6 +54,7 @@ def test_a_module_that_hides_one_of_ours_is_named(tmp_path: Path) -> None:
     assert "link.py hides kvlane's module emulator.link; rename it" in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["emulator", "kvlane"])
 def test_a_script_with_the_name_of_a_package_runs_once(name: str, tmp_path: Path) -> None:
     script = tmp_path / f"{name}.py"
@@ -60,6 +63,7 @@ def test_a_script_with_the_name_of_a_package_runs_once(name: str, tmp_path: Path
     assert said == "run\n"
 
 
+@pytest.mark.slow
 def test_a_namesake_with_a_common_module_is_no_copy_of_ours(tmp_path: Path) -> None:
     (tmp_path / "emulator").mkdir()
     for name in ("__init__.py", "backend.py"):

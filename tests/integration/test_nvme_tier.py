@@ -73,6 +73,7 @@ async def count_right(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> int:
     return came
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 async def test_more_blocks_than_memory_holds_come_back(tmp_path: Path, link: str) -> None:
     with agent_over(tmp_path / "nvme", link) as agent:
@@ -95,6 +96,7 @@ async def test_one_retrieve_spans_memory_and_files(tmp_path: Path) -> None:
             assert np.array_equal(into, blocks[rows])
 
 
+@pytest.mark.slow
 async def test_many_hosts_ask_for_the_same_cold_blocks_at_once(tmp_path: Path) -> None:
     with agent_over(tmp_path / "nvme") as agent:
         hosts = [await connected(agent) for _ in range(3)]
@@ -112,6 +114,7 @@ async def test_many_hosts_ask_for_the_same_cold_blocks_at_once(tmp_path: Path) -
             await host.close()
 
 
+@pytest.mark.slow
 async def test_what_is_deleted_is_gone_from_the_files_too(tmp_path: Path) -> None:
     folder = tmp_path / "nvme"
     with agent_over(folder) as agent:
@@ -127,6 +130,7 @@ async def test_what_is_deleted_is_gone_from_the_files_too(tmp_path: Path) -> Non
             assert await count_right(dpu, keys[:BATCH], blocks[:BATCH]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 async def test_a_delete_that_finds_nothing_removes_nothing(
     tmp_path: Path, persistent: bool
@@ -144,6 +148,7 @@ async def test_a_delete_that_finds_nothing_removes_nothing(
                 assert (await one.exist([key]))[0] == (deleted == KeyStatus.NOT_FOUND)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_files_are_found_again_after_a_restart(tmp_path: Path, is_killed: bool) -> None:
     folder = tmp_path / "nvme"
@@ -163,6 +168,7 @@ async def test_files_are_found_again_after_a_restart(tmp_path: Path, is_killed: 
             assert await count_right(dpu, keys, blocks) >= least
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 async def test_blocks_lie_compressed_where_that_makes_them_shorter(
     tmp_path: Path, link: str
@@ -188,6 +194,7 @@ async def test_blocks_lie_compressed_where_that_makes_them_shorter(
             assert (await dpu.stats()).device_counters["nvme_decompressed"] > 0
 
 
+@pytest.mark.slow
 async def test_a_full_tier_keeps_what_came_last(tmp_path: Path) -> None:
     folder = tmp_path / "nvme"
     with agent_over(folder, "udp", "--nvme-capacity=16MiB") as agent:
@@ -225,6 +232,7 @@ async def tier_counter(dpu: Dpu, name: str) -> int:
     return int(dict((await dpu.stats()).device_counters)[f"nvme_{name}"])
 
 
+@pytest.mark.slow
 async def test_a_match_brings_cold_blocks_back_before_they_are_asked_for(tmp_path: Path) -> None:
     with agent_over(tmp_path / "nvme") as agent:
         async with await connected(agent) as dpu:
@@ -244,6 +252,7 @@ async def test_a_match_brings_cold_blocks_back_before_they_are_asked_for(tmp_pat
             assert await tier_counter(dpu, "prefetch_wasted") == 0
 
 
+@pytest.mark.slow
 async def test_without_prefetch_a_match_moves_nothing(tmp_path: Path) -> None:
     with agent_over(tmp_path / "nvme", "udp", "--set=nvme.prefetch=none") as agent:
         async with await connected(agent) as dpu:
@@ -254,6 +263,7 @@ async def test_without_prefetch_a_match_moves_nothing(tmp_path: Path) -> None:
             assert await tier_counter(dpu, "prefetched") == 0
 
 
+@pytest.mark.slow
 async def test_blocks_are_right_under_every_setting_of_the_tier(tmp_path: Path) -> None:
     """The policy that learns in both tiers, guesses from conversations, and tight limits."""
     settings = {
@@ -284,6 +294,7 @@ async def test_blocks_are_right_under_every_setting_of_the_tier(tmp_path: Path) 
         assert names == {"memory-reuse.learnt", "nvme-reuse.learnt"}
 
 
+@pytest.mark.slow
 async def test_an_agent_without_files_says_that_nothing_survives() -> None:
     async with await host_driver.connect("emulated:?capacity=1MiB") as dpu:
         keys = chain(dpu, 2)

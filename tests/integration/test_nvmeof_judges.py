@@ -3,12 +3,15 @@
 import socket
 import sys
 
+import pytest
 from scapy.layers.inet import IP, TCP
 from scapy.utils import wrpcap
 
 from kvlane_tools.nvme_host import NvmeCommand, NvmeHost
 from kvlane_tools.nvme_host.host import execute
 from tests.support.tshark import needs_tshark, packet_fields
+
+pytestmark = pytest.mark.slow
 
 INITIATOR = """
 import struct, sys

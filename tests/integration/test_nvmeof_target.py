@@ -205,6 +205,7 @@ def test_a_namespace_has_its_tenants_quota_pipeline_and_metrics(tmp_path):
         assert '"team/kv"' in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", [PERSISTENT, "--set=hbm.capacity_bytes=1MiB"])
 def test_an_old_value_never_returns_from_the_files(tmp_path, option):
     options = (*files_in(tmp_path), "--capacity=1MiB", "--block-bytes=64KiB")
@@ -227,6 +228,7 @@ def test_an_old_value_never_returns_from_the_files(tmp_path, option):
         assert all(host.retrieve(key)[0] == key * 60_000 for key in left)
 
 
+@pytest.mark.slow
 def test_an_old_value_never_returns_from_another_members_copy(tmp_path):
     def value_at(member):
         with NvmeHost(member.nvmeof[0]) as host:
@@ -245,6 +247,7 @@ def test_an_old_value_never_returns_from_another_members_copy(tmp_path):
         assert value_at(members[0]) == b"5"
 
 
+@pytest.mark.slow
 def test_only_the_right_key_connects_and_a_refusal_is_audited(tmp_path):
     (keys := tmp_path / "keys").write_text(f"{HOST_NQN} {chap_key(1)}\n")
     log, signing = tmp_path / "audit.log", tmp_path / "signing.key"
@@ -309,6 +312,7 @@ def test_an_agent_with_tls_opens_the_port_with_keys_or_on_request(setting):
     assert list(config.nvmeof.served()) == ["nvme"]
 
 
+@pytest.mark.slow
 def test_a_taken_port_or_a_missing_file_of_keys_stops_the_start(shared_agent):
     options = [*(f"--nvmeof={address}" for address in shared_agent.nvmeof)]
     texts = "cannot listen", "cannot listen", "cannot be read"

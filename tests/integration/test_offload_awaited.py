@@ -57,6 +57,7 @@ def require_sealed(sources: np.ndarray, targets: np.ndarray, key: bytes = KEY) -
         assert AESGCM(key).decrypt(target[:12].data, target[12:].data, b"") == source.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [np.asarray, list], ids=["array", "list"])
 async def test_the_call_gives_its_result(dpu: Dpu, form: type) -> None:
     sources, targets = await registered(dpu)
@@ -102,6 +103,7 @@ async def test_a_cancelled_call_ends_after_its_last_write(agent: Linked, dpu: Dp
     require_sealed(sources, targets)
 
 
+@pytest.mark.slow
 async def test_other_calls_go_on_beside_it(dpu: Dpu) -> None:
     buffers = [await registered(dpu) for _ in range(3)]
 

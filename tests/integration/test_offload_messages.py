@@ -36,6 +36,7 @@ def test_a_wrong_entry_is_named_with_the_steps(entry: str) -> None:
         steps_of(entry)
 
 
+@pytest.mark.slow
 def test_results_name_another_algorithm_and_an_odd_length() -> None:
     namespace, config = Namespace(kv_dtype="float16"), DriverConfig(pipeline="int8")
     with connect_sync("emulated:", namespace=namespace, config=config) as dpu:

@@ -46,6 +46,7 @@ def rows_of(dpu: SyncDpu, nbytes: int, *, is_shared: bool) -> np.ndarray:
     return rows
 
 
+@pytest.mark.slow
 @MEMORY
 def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_shared: bool) -> None:
     with connected(agent) as dpu:
@@ -120,6 +121,7 @@ def test_each_buffer_fails_by_itself(agent: AgentProcess) -> None:
         assert np.array_equal(out[3, :40], plain[3, :40])
 
 
+@pytest.mark.slow
 def test_the_batches_of_many_long_jobs_all_end(agent: AgentProcess) -> None:
     def sum_repeatedly(dpu: SyncDpu, count: int) -> None:
         sources, targets = dpu.alloc(count << 22).reshape(count, -1), dpu.alloc(count * 4)
@@ -140,6 +142,7 @@ def test_one_job_takes_shared_and_private_buffers(agent: AgentProcess) -> None:
         assert not result.on_host.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["emulator", "bluefield-2"], ids=["agent", "host"])
 def test_a_target_never_holds_unverified_plain_text(profile: str) -> None:
     """GCM writes all plain text before it checks the tag, so a watching thread would see it."""

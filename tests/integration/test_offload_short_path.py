@@ -48,6 +48,7 @@ def dpu(agent: tuple[Any, str]) -> Iterator[SyncDpu]:
         yield connection
 
 
+@pytest.mark.slow
 @FORMS
 @pytest.mark.parametrize("nbytes", [1, 1 << 20])
 @pytest.mark.parametrize("order", [1, -1])
@@ -114,6 +115,7 @@ def test_other_calls_take_the_general_path(dpu: SyncDpu) -> None:
         dpu.offload([], sources, sources)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["pcie", "udp"])
 def test_a_frozen_agent_ends_the_call_with_its_results(
     link: str, monkeypatch: pytest.MonkeyPatch

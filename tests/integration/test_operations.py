@@ -95,6 +95,7 @@ def test_a_reload_changes_all_settings_or_none(agent: FileAgent) -> None:
     assert all(retrieved(agent.dpu, keys_of(1, 8)))
 
 
+@pytest.mark.slow
 def test_sigterm_lets_a_waiting_command_finish(agent: FileAgent) -> None:
     agent.reload(fairness={"tenants": {"a": {"gb_per_s": 1e-5}}, "max_wait_ms": 60_000})
     store(agent.dpu, keys_of(1, 1))
@@ -108,6 +109,7 @@ def test_sigterm_lets_a_waiting_command_finish(agent: FileAgent) -> None:
     assert agent.process.wait() == 0
 
 
+@pytest.mark.slow
 def test_a_stopping_member_hands_its_blocks_over() -> None:
     with cluster_of(2, "--set=cluster.handover_ms=60000") as cluster:
         leaving, staying = cluster.agents
@@ -119,6 +121,7 @@ def test_a_stopping_member_hands_its_blocks_over() -> None:
             assert all(retrieved(dpu, keys))
 
 
+@pytest.mark.slow
 def test_a_drained_agent_is_alive_but_not_ready(agent: FileAgent) -> None:
     with grpc.insecure_channel(agent.health) as probes, grpc.insecure_channel(agent.control) as api:
 
@@ -136,6 +139,7 @@ def test_a_drained_agent_is_alive_but_not_ready(agent: FileAgent) -> None:
         assert states() == [True, False, False]
 
 
+@pytest.mark.slow
 def test_top_and_a_bundle_show_the_agent(agent: FileAgent, tmp_path: Path) -> None:
     store(agent.dpu, keys_of(1, 3))
     assert agent.run("top", agent.control, "--interval=0.1", "--count=2").count("3 blocks,") == 2

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="plain Python would take
 BLOCK_BYTES = 16 << 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 3, 32])
 @pytest.mark.parametrize("link", LINKS)
 def test_any_mixture_of_buffers_keeps_its_bytes_and_checksums(link, depth):

@@ -24,6 +24,7 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "cause"),
     [("--set=offload.pipelines={chat: int8}", "int8"), ("--link=pcie", "pcie")],

@@ -14,6 +14,8 @@ from tests.support.clusters import keys_of
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 BLOCK = b"a secret" * 4000
 ENGINE = "team-b/vllm Qwen/Qwen3-8B rank 0"
 

@@ -43,6 +43,7 @@ def test_blocks_and_conversations_outlast_all_disks_in_turn(tmp_path):
             assert run(agent, "storage scrub")["repaired_pages"] == 0
 
 
+@pytest.mark.slow
 def test_a_directory_that_is_removed_under_a_running_agent_is_replaced(tmp_path):
     options = disks(folder := tmp_path / "files", 4, 2, "16MiB")
     with running(*options) as agent, host(agent) as dpu:

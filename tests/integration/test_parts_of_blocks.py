@@ -51,6 +51,7 @@ def test_parts_come_into_any_memory(link: str, staging_bytes: int) -> None:
                 dpu.retrieve(keys, registered, offset=offset)
 
 
+@pytest.mark.slow
 def test_parts_of_blocks_in_files_come(tmp_path: Path) -> None:
     slots = 32
     at_once = reserve_blocks(slots)

@@ -78,6 +78,7 @@ class Reader:
             log += line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "end"), [("README.md", "\n## "), ("docs/getting-started.md", "\n## More to try")]
 )

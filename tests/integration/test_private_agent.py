@@ -11,6 +11,8 @@ import pytest
 from tests.support.process_ends import has_ended
 from tests.support.programs import environment, output_of
 
+pytestmark = pytest.mark.slow
+
 OWNER = """
 import os, sys, threading, time
 from pathlib import Path

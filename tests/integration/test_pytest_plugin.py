@@ -66,6 +66,7 @@ def test_after(): assert "KVLANE_VERBS_SOCKET" not in os.environ
 """
 
 
+@pytest.mark.slow
 def test_the_sample_passes_and_only_a_failure_leaves_evidence(tmp_path: Path) -> None:
     shutil.copytree(SAMPLE, tmp_path, dirs_exist_ok=True)
     report = run_project(tmp_path, FAILING).stdout
@@ -90,6 +91,7 @@ def test(rdma_devices, kvlane_agent, kvlane_cluster, _kvlane_launcher):
 """
 
 
+@pytest.mark.slow
 def test_a_killed_pytest_leaves_nothing(tmp_path: Path) -> None:
     done = run_project(tmp_path, KILLED)
     assert done.returncode == -signal.SIGKILL, done.stdout
@@ -97,6 +99,7 @@ def test_a_killed_pytest_leaves_nothing(tmp_path: Path) -> None:
     wait_until(lambda: not os.listdir(tmp_path / "a b"), 60)
 
 
+@pytest.mark.slow
 def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspace) -> None:
     if not shutil.which("ibv_rc_pingpong"):
         lacking("install ibverbs-utils")
@@ -117,6 +120,7 @@ def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspa
     assert client.returncode is None
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_manual_run(workspace: FixtureWorkspace, tmp_path: Path) -> None:
     if not shutil.which("ibv_rc_pingpong"):
         lacking("install ibverbs-utils")
@@ -151,6 +155,7 @@ def parent_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
+@pytest.mark.slow
 def test_members_share_a_template_until_the_variables_change(
     workspace: FixtureWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,12 +184,14 @@ def test_no_port_is_given_twice(workspace: FixtureWorkspace) -> None:
     assert len({workspace.free_port() for _ in range(300)}) == 300
 
 
+@pytest.mark.slow
 def test_the_driver_follows_its_agent_onto_the_pcie_link(workspace: FixtureWorkspace) -> None:
     agent = AgentUnderTest(workspace, link="pcie")
     assert agent.capture is None
     assert agent.connect().store([bytes(32)], [b"block"]).ok.all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options", "named"),
     [

@@ -16,6 +16,7 @@ PAGE = (ROOT / "docs/python-api.md").read_text()
 EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=["blocking", "registered", "asyncio", "fallback"])
 def test_example_runs(example: str, tmp_path: Path) -> None:
     assert "assert" in example

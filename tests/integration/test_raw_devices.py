@@ -172,6 +172,7 @@ def test_connected_queue_pairs_use_the_gid_of_their_path(hosts: Hosts, index: in
         assert server.mr.read(40_000, 0) == b"x" * 40_000
 
 
+@pytest.mark.slow
 def test_a_queue_pair_takes_nothing_that_is_for_another_gid(hosts: Hosts) -> None:
     """Both ends must mean the same two addresses, as on real NICs."""
     with two_ends(hosts) as (client, server):
@@ -264,6 +265,7 @@ def test_a_child_lets_its_parent_open_the_interface_again(hosts: Hosts) -> None:
         os.waitpid(pid, 0)
 
 
+@pytest.mark.slow
 def test_a_program_runs_on_an_interface(hosts: Hosts) -> None:
     done = run_drop_in(hosts[0], "--interface", Host.INTERFACE)
     assert done.returncode == 0, done.stderr
@@ -271,6 +273,7 @@ def test_a_program_runs_on_an_interface(hosts: Hosts) -> None:
     assert "fd77:0000:0000:0000:0000:0000:0000:0001" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "told"),
     [

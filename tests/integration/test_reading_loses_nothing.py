@@ -22,6 +22,8 @@ from tests.support.clusters import (
 )
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SLOTS = 16
 MEMORY = f"--capacity={SLOTS * BLOCK_BYTES}", f"--block-bytes={BLOCK_BYTES}"
 HBM = f"--set=hbm.capacity_bytes={SLOTS // 2 * BLOCK_BYTES}"

@@ -41,6 +41,7 @@ def figure(agent, name="recoded_blocks"):
     return stats(agent).device_counters.get(f"offload_{name}", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_hbm", [False, True])
 @pytest.mark.parametrize("has_files", [False, True])
 def test_idle_blocks_shrink_in_all_tiers_and_stay_persistent(tmp_path, has_files, has_hbm):
@@ -62,6 +63,7 @@ def test_idle_blocks_shrink_in_all_tiers_and_stay_persistent(tmp_path, has_files
                 assert np.array_equal(read(dpu, KEYS), decoded)
 
 
+@pytest.mark.slow
 def test_blocks_that_lie_in_files_since_a_restart_are_recoded_there(tmp_path):
     options = *disks(tmp_path / "files", 3, 1), *KeyPlace(tmp_path).agent_options
     with (
@@ -75,6 +77,7 @@ def test_blocks_that_lie_in_files_since_a_restart_are_recoded_there(tmp_path):
             assert error_of(read(dpu, KEYS), BLOCKS) < 0.25
 
 
+@pytest.mark.slow
 def test_a_kill_during_recoding_leaves_each_persistent_block_in_one_form(tmp_path):
     options = *disks(tmp_path / "files"), *cold(tmp_path, cold_cores=0.3)
     with running(*options) as agent, connect(agent, "fast") as dpu:
@@ -86,6 +89,7 @@ def test_a_kill_during_recoding_leaves_each_persistent_block_in_one_form(tmp_pat
             assert error_of(read(dpu, KEYS), BLOCKS) < 0.25
 
 
+@pytest.mark.slow
 def test_exact_blocks_and_those_of_other_tenants_stay(tmp_path):
     with running(*cold(tmp_path)) as agent:
         for rows, pipeline, name in (0, "", "chat"), (1, "zstd", "chat"), (2, "fast", "other"):
@@ -99,6 +103,7 @@ def test_exact_blocks_and_those_of_other_tenants_stay(tmp_path):
             assert figure(agent) == 2
 
 
+@pytest.mark.slow
 def test_a_block_that_was_recoded_is_not_rounded_a_third_time(tmp_path):
     files = disks(tmp_path / "files")
     with running(*files, *cold(tmp_path)) as agent, connect(agent, "fast") as dpu:
@@ -127,6 +132,7 @@ def test_only_the_blocks_outside_a_window_are_recoded_at_once(tmp_path):
     assert same.tolist() == [True] + [False] * (len(KEYS) - 5) + [True] * 4
 
 
+@pytest.mark.slow
 def test_readers_backups_and_deletes_meet_recoding_without_a_loss(tmp_path):
     options = *cold(tmp_path, cold_after_s=86400), *disks(tmp_path / "files"), HBM
     rows = BLOCKS.reshape(len(KEYS) * TOKENS, -1)
@@ -144,6 +150,7 @@ def test_readers_backups_and_deletes_meet_recoding_without_a_loss(tmp_path):
         wait_until(lambda: figure(agent) >= 4 * (len(KEYS) - 5))
 
 
+@pytest.mark.slow
 def test_recoding_keeps_its_budget(tmp_path):
     with running(*cold(tmp_path, cold_cores=0.01)) as agent, connect(agent, "fast") as dpu:
         dpu.store(KEYS, BLOCKS, positions=POSITIONS)

@@ -22,6 +22,8 @@ from kvlane_tools.replay.workload import Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 BLOCK_BYTES = 32 << 10
 MEMORY_BLOCKS = 256
 KEPT_FREE = reserve_blocks(MEMORY_BLOCKS)

@@ -7,9 +7,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvlane_tools.replay.chat import chat_requests
 from tests.support.html_page import PageReader
 from tests.support.repository import ROOT, run_python
+
+pytestmark = pytest.mark.slow
 
 BLOCK_BYTES = 512
 REQUESTS = 80

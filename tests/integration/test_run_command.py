@@ -46,6 +46,7 @@ def test_failures(words: list[str], code: int, text: str) -> None:
     assert "\x1b" not in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 5), (signal.SIGKILL, -9)])
 def test_a_signal_reaches_the_program(number: int, code: int) -> None:
     script = "trap 'exit 5' TERM; echo ready; while sleep 0.05; do :; done"
@@ -66,6 +67,7 @@ while (sent := signal.sigtimedwait(numbers, 30)).si_signo == signal.SIGINT:
 """
 
 
+@pytest.mark.slow
 def test_in_a_terminal_each_sigint_arrives_once() -> None:
     keys, terminal = os.openpty()
     words = ["env", "--default-signal", "setsid", "--ctty", *RUN, sys.executable, "-uc"]
@@ -84,6 +86,7 @@ def test_in_a_terminal_each_sigint_arrives_once() -> None:
     os.close(terminal)
 
 
+@pytest.mark.slow
 def test_payload_is_bounced_where_seccomp_forbids_direct_copies(tmp_path: Path) -> None:
     forbid, capture = tmp_path / "forbid", tmp_path / "packets.pcapng"
     subprocess.run(["cc", SOURCE.with_name("without_process_vm.c"), "-o", forbid], check=True)

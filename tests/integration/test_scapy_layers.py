@@ -110,6 +110,7 @@ def test_crafted_capsules_parse() -> None:
         capsule.parse_command(np.frombuffer(bytes(CommandCapsule(keys=[b""], length=5)), np.uint8))
 
 
+@pytest.mark.slow
 def test_the_capture_of_an_agent_shows_its_capsules(tmp_path: Path) -> None:
     keys = [bytes([number]) * 32 for number in range(110)]
     with closing(FixtureWorkspace(tmp_path)) as workspace:

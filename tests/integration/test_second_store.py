@@ -47,6 +47,7 @@ def push_down(dpu: SyncDpu, seed: int, slots: int) -> None:
         assert dpu.store(keys_of(1000 * seed + batch, 4), OLD[:4]).ok.all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "files"), [((), True), ((HBM,), True), ((HBM, "--capacity=4MiB"), False)]
 )
@@ -62,6 +63,7 @@ def test_the_first_writer_wins_in_every_tier(tmp_path: Path, options: tuple, fil
         assert dpu.store(KEYS, OLD, persistent=files).statuses.tolist() == [KeyStatus.OK] * COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory", "files"])
 def test_a_block_that_is_stored_after_its_key_was_destroyed_survives_a_kill(
     tmp_path: Path, place: str
@@ -104,6 +106,7 @@ def test_a_copy_whose_read_has_failed_is_neither_a_rival_nor_persistent(
     assert response.results["status"].tolist() == [status]
 
 
+@pytest.mark.slow
 def test_a_members_frames_of_a_destroyed_key_hide_no_new_block(tmp_path: Path) -> None:
     keys = KeyPlace(tmp_path)
     options = (*keys.agent_options, f"--set=offload.pipelines={{a: {AES}}}")

@@ -149,6 +149,7 @@ def test_plain_text_is_refused(agent: SecuredAgent) -> None:
     agent.await_record(identity=HOST + "ann", action="OpenSession", outcome="permission_denied")
 
 
+@pytest.mark.slow
 def test_a_hundred_replacements_fail_no_call(agent: SecuredAgent) -> None:
     done = threading.Event()
 
@@ -235,6 +236,7 @@ def test_tenants_see_nothing_of_each_other(agent: SecuredAgent) -> None:
     assert agent.await_record(identity=HOST + "bob", kind="data_refusal")["target"] == "bob"
 
 
+@pytest.mark.slow
 def test_a_changed_policy_reaches_open_sessions(agent: SecuredAgent) -> None:
     config = host_driver.DriverConfig(tls_directory=agent.folder / "ann", staging_bytes=1 << 20)
     link = AgentLink(
@@ -256,6 +258,7 @@ def test_a_changed_policy_reaches_open_sessions(agent: SecuredAgent) -> None:
             agent.change_policy(POLICY)
 
 
+@pytest.mark.slow
 def test_slow_and_oversized_requests_end(agent: SecuredAgent) -> None:
     never, method = threading.Event(), SERVICE + "GetCapabilities"
     with (
@@ -327,6 +330,7 @@ def block_of(agent: SecuredAgent, host: str, number: int) -> bytes:
     return bytes(into)
 
 
+@pytest.mark.slow
 def test_tenants_stay_apart_across_members(agent: SecuredAgent) -> None:
     seeds = f"--set=cluster.seeds={member_address(agent)}"
     third = SecuredAgent(agent.folder, *as_member(agent.folder), seeds, name="third")
@@ -341,6 +345,7 @@ def test_tenants_stay_apart_across_members(agent: SecuredAgent) -> None:
         third.end()
 
 
+@pytest.mark.slow
 def test_tenants_stay_apart_over_a_restart(tmp_path: Path) -> None:
     (tmp_path / "nvme").mkdir()
     nvme = {"directories": tmp_path / "nvme", "capacity_bytes": 16 << 20, "segment_bytes": 2 << 20}
@@ -372,6 +377,7 @@ def test_a_host_is_no_member(agent: SecuredAgent) -> None:
     agent.await_record(action="MemberHandshake", outcome="UNSUPPORTED_PROTOCOL")
 
 
+@pytest.mark.slow
 def test_a_list_of_ciphers_turns_the_older_tls_off(
     agent: SecuredAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

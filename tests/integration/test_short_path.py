@@ -68,6 +68,7 @@ def ends_directly(dpu: SyncDpu, call: Callable[[], object]) -> bool:
     return direct.called and not (JIT_ENABLED and (finished.called or accepted.called))
 
 
+@pytest.mark.slow
 def test_a_small_call_makes_no_operation(connect: Callable[..., SyncDpu]) -> None:
     dpu = connect()
     keys, rows = chain(dpu, 2), dpu.alloc(2 * BLOCK).reshape(2, BLOCK)
@@ -126,6 +127,7 @@ def test_mistakes_get_the_same_errors(connect: Callable[..., SyncDpu]) -> None:
     assert dpu.match(keys) == 0
 
 
+@pytest.mark.slow
 def test_threads_get_their_own_bytes(connect: Callable[..., SyncDpu]) -> None:
     dpu = connect(queue_depth=2)
 
@@ -140,6 +142,7 @@ def test_threads_get_their_own_bytes(connect: Callable[..., SyncDpu]) -> None:
         list(pool.map(work, range(4)))
 
 
+@pytest.mark.slow
 def test_a_late_call_tells_no_earlier_result(
     connect: Callable[..., SyncDpu], agent: EmulatedAgent
 ) -> None:
@@ -180,6 +183,7 @@ def test_an_interrupted_call_keeps_its_staging(
     assert (back == blocks).all()
 
 
+@pytest.mark.slow
 def test_a_signal_handler_may_close(
     connect: Callable[..., SyncDpu], agent: EmulatedAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +195,7 @@ def test_a_signal_handler_may_close(
                 dpu.retrieve(chain(dpu, 1), payload(1))
 
 
+@pytest.mark.slow
 async def test_many_tasks_of_which_some_are_cancelled(agent: EmulatedAgent, link: str) -> None:
     config = DriverConfig(device_options={"link": link}, staging_bytes=1 << 20)
     async with await host_driver.connect(agent.control, config=config) as dpu:

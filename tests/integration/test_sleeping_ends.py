@@ -33,6 +33,7 @@ async def _use(dpu: Dpu, task: int) -> None:
         assert not (await dpu.delete(keys)).any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["pcie", "udp"])
 async def test_nobody_is_left_asleep(link: str) -> None:
     target = f"emulated:?capacity=8MiB&link={link}&spin_us=0"

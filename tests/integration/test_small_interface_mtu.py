@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.support.repository import ROOT, run_python
 from tests.support.requirements import lacking
+
+pytestmark = pytest.mark.slow
 
 IN_A_NAMESPACE = """
 import ctypes, fcntl, os, socket, struct, sys

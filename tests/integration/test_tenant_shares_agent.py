@@ -77,6 +77,7 @@ async def test_without_a_share_the_same_blocks_are_gone() -> None:
     assert page.label_values("kvlane_tenant_blocks", "namespace") == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written_down", [False, True])
 async def test_shares_hold_in_memory_and_in_files(tmp_path: Path, is_written_down: bool) -> None:
     """Files have room for about 240 blocks. The calm tenant keeps its part of what is not
@@ -106,6 +107,7 @@ async def test_shares_hold_in_memory_and_in_files(tmp_path: Path, is_written_dow
     assert page.value("kvlane_lookup_misses_total", tier="memory", **hits) == 0
 
 
+@pytest.mark.slow
 def test_a_setting_that_is_wrong_is_one_line_and_exit_code_2() -> None:
     process = spawn("--listen=127.0.0.1:0", "--set=tenants.calm.share=0.5")
     out, errors = process.communicate(timeout=LIMIT_S)

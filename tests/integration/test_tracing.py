@@ -79,6 +79,7 @@ def test_a_retrieve_from_files_is_one_trace(collector: Any, tmp_path: Path) -> N
     assert {a.key: a.value.string_value for a in command.attributes}["kvlane.tier"] == "nvme"
 
 
+@pytest.mark.slow
 async def test_a_share_of_calls_is_traced_also_if_the_agent_traces_none(collector: Any) -> None:
     url, spans = collector
     config = DriverConfig(tracing_endpoint=url, tracing_ratio=0.25)
@@ -89,6 +90,7 @@ async def test_a_share_of_calls_is_traced_also_if_the_agent_traces_none(collecto
     assert [each.attributes[0].value.int_value for each in spans] == [4, 8, 12]
 
 
+@pytest.mark.slow
 def test_a_call_that_leaves_the_short_path_counts_once(collector: Any) -> None:
     url, spans = collector
     config = DriverConfig(tracing_endpoint=url, tracing_ratio=0.25)
@@ -120,6 +122,7 @@ assert numpy.random.random() == numpy.random.RandomState(0).random()
 """
 
 
+@pytest.mark.slow
 def test_seeded_programs_get_other_ids_and_keep_their_numbers(
     collector: Any, tmp_path: Path
 ) -> None:

@@ -147,6 +147,7 @@ def test_a_seed_makes_a_test_draw_the_same_again(tmp_path: Path) -> None:
     assert drawn[0] == drawn[1] != drawn[2]
 
 
+@pytest.mark.slow
 def test_a_hang_is_reported_with_the_stack_and_costs_the_tests_behind_it(tmp_path: Path) -> None:
     run = run_fake(tmp_path, HANGING, timeout_s=3.0)
     found = by_test(run)

@@ -6,6 +6,7 @@ import ast
 import re
 import sys
 
+import pytest
 from packaging.requirements import Requirement
 
 from tests.support import tidy
@@ -64,6 +65,7 @@ def imported_distributions() -> set[str]:
     return {DISTRIBUTIONS.get(top, top) for top in foreign}
 
 
+@pytest.mark.slow
 def test_the_core_is_what_the_code_imports() -> None:
     core = {requirement.name for requirement in requirements("dependencies")}
     optional = {r.name for extra in EXTRAS for r in requirements(extra)}

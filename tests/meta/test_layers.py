@@ -23,6 +23,7 @@ def test_every_contract_is_kept() -> None:
     assert " 0 broken" in report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "line", "shown"),
     [

@@ -24,6 +24,7 @@ def listed(title: str) -> dict[str, list[str]]:
     return {first: re.findall(r"`(\w+)`", names) for first, names in rows}
 
 
+@pytest.mark.slow
 def test_the_generated_pages_are_fresh(tmp_path: Path) -> None:
     result = run_python([str(ROOT / "scripts/write-reference"), str(tmp_path)], cwd=tmp_path)
     assert result.returncode == 0, result.stderr

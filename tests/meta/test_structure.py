@@ -52,6 +52,7 @@ def test_control_circle(back: str) -> None:
     assert circle({"p.a": "", "p.b": back}) == []
 
 
+@pytest.mark.slow
 def test_former_names_import(tmp_path: Path) -> None:
     former_of = {module: former for former, module in MOVED.items()}
     lines = [
@@ -90,6 +91,7 @@ def test_modules_of_former_packages_are_todays_modules(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["emulator", "emulator.world", "emulator.cluster"])
 def test_released_programs_start(module: str, tmp_path: Path) -> None:
     done = run_python(["-m", module, "--help"], cwd=tmp_path)

@@ -13,6 +13,8 @@ import pytest
 
 from tests.support.repository import PACKAGES, copy_listed, run_python
 
+pytestmark = pytest.mark.slow
+
 SOURCES = ["pyproject.toml", "README.md", "LICENSE", "proto"]
 SOURCES += ["dpu_agent", "host_driver", "emulator", "kvlane_tools"]
 SOURCES += ["tests", "deploy", "benchmarks"]

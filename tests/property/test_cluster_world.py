@@ -19,6 +19,7 @@ RARE_SEEDS = 621, 817, 4993
 with a deletion is destroyed."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(SEEDS), *RARE_SEEDS])
 def test_promises_hold(seed: int) -> None:
     verdict = run_seed(seed)
@@ -38,6 +39,7 @@ def believe_everything(request: Any) -> list[tuple[int, int]]:
     return [(position, KeyStatus.OK) for position in request.positions]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "bug", "complaint"),
     [
@@ -75,6 +77,7 @@ def test_an_update_reaches_all_within_its_budget(loss: float, most_s: float) -> 
     assert figures["highest_kb_per_s"] <= 42
 
 
+@pytest.mark.slow
 def test_lifeguard_spares_healthy_members() -> None:
     plain, ours = (experiments.false_deaths(0, 40, 180, lifeguard=on) for on in (False, True))
     assert 20 * ours < plain

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -65,6 +66,7 @@ def published(store: BlockStore) -> int:
     return int(np.count_nonzero(states(store.arrays.table) == SlotState.PUBLISHED))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(steps=steps)
 def test_its_records_hold_together(steps: list[tuple[list[int], int, str]]) -> None:

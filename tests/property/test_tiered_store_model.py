@@ -464,7 +464,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
         self.restart(hot, cold)
 
 
-TestTieredStore = TieredStoreMachine.TestCase
+TestTieredStore = pytest.mark.slow(TieredStoreMachine.TestCase)
 TestTieredStore.settings = settings(stateful_step_count=40)
 
 
@@ -474,10 +474,11 @@ class ThreeTiersMachine(TieredStoreMachine):
     warm_blocks = st.integers(2, 5)
 
 
-TestThreeTiers = ThreeTiersMachine.TestCase
+TestThreeTiers = pytest.mark.slow(ThreeTiersMachine.TestCase)
 TestThreeTiers.settings = settings(stateful_step_count=40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("warm_blocks", [0, 3])
 def test_writes_that_full_files_refuse_succeed_after_compaction(warm_blocks: int) -> None:
     machine = TieredStoreMachine()

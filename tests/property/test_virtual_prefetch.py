@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -98,6 +99,7 @@ def run_compiled(
     return outcome
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     users=users,

@@ -81,6 +81,7 @@ class ClumsyVolume(DirectoryVolume):
         cls.steps_left -= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["", "ab"])
 def test_directories_that_did_not_come_to_join_are_not_missed(tmp_path: Path, before: str) -> None:
     """Wherever it stopped: the log opens as it was, and with the new ones."""

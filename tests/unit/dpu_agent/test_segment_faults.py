@@ -100,6 +100,7 @@ def with_own_faults(config: SegmentLogConfig) -> tuple[SegmentLog, dict[str, Fau
     return log, faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", [["fail_writes"], ["fail_syncs"], ["fail_writes", "fail_syncs"]])
 def test_a_directory_goes_on_for_ever_beside_one_that_has_failed(
     tmp_path: Path, broken: list[str]
@@ -194,6 +195,7 @@ def test_a_damaged_header_in_an_open_segment_costs_its_own_batch(tmp_path: Path)
         log.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [False, True])
 @pytest.mark.parametrize("page", [0, 1, 2, 5])
 def test_a_page_that_cannot_be_read_costs_no_more_than_its_batch(

@@ -139,6 +139,7 @@ def test_a_full_log_takes_deletes_and_compaction_makes_room(tmp_path: Path) -> N
     log.close()
 
 
+@pytest.mark.slow
 def test_write_amplification_of_compaction_is_bounded(tmp_path: Path) -> None:
     """Over many turns of a log that is kept two thirds full, whatever is deleted."""
     log = SegmentLog.open(config_for(tmp_path, segments=12, compact_below=0.5))
@@ -272,6 +273,7 @@ def test_payload_begins_at_a_page(tmp_path: Path) -> None:
     assert data.find(payload_of(1, 1, 5000).tobytes()) == FIRST_BATCH + PAGE_BYTES
 
 
+@pytest.mark.slow
 def test_a_full_log_that_is_opened_and_closed_all_the_time_takes_deletes(tmp_path: Path) -> None:
     """Each opening goes on where the last one stopped: none costs a segment."""
     config = config_for(tmp_path)
@@ -287,6 +289,7 @@ def test_a_full_log_that_is_opened_and_closed_all_the_time_takes_deletes(tmp_pat
     log.close()
 
 
+@pytest.mark.slow
 def test_tombstones_leave_room_to_empty_a_segment(tmp_path: Path) -> None:
     """Single deletes of small blocks in a full log: some are refused, and then there is room."""
     log = SegmentLog.open(config_for(tmp_path))

@@ -58,6 +58,7 @@ def test_parity_is_raid_6_and_any_columns_can_be_lost(data, parity):
         assert (left == columns).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill", "power"])
 def test_any_two_directories_may_be_lost(tmp_path, end):
     rng, folder = Random(end), tmp_path / "log"
@@ -75,6 +76,7 @@ def test_any_two_directories_may_be_lost(tmp_path, end):
         assert {n: version for n, version in found.items() if n < 100} == kept, lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", range(6))
 def test_opening_mends_a_torn_tail_so_that_it_survives_later_losses(tmp_path, column):
     log, faults = with_faults(striped(folder := tmp_path / "log"))
@@ -92,6 +94,7 @@ def test_opening_mends_a_torn_tail_so_that_it_survives_later_losses(tmp_path, co
     assert found_without(folder, lost, tmp_path / "copy") == {1: 1, 2: 1}
 
 
+@pytest.mark.slow
 def test_a_scrub_repairs_1000_faults_and_no_read_is_wrong_meanwhile(tmp_path):
     rng, config, memory = Random(1), striped(tmp_path, segments=64), Memory(BLOCK_BYTES)
     with closing(SegmentLog.open(config)) as log:
@@ -110,6 +113,7 @@ def test_a_scrub_repairs_1000_faults_and_no_read_is_wrong_meanwhile(tmp_path):
         assert log.scrub(unwatched)["repaired_pages"] == 0
 
 
+@pytest.mark.slow
 def test_recovery_and_compaction_repair_before_they_judge(tmp_path):
     config, kept = filled(tmp_path, 120)
     plant_faults(tmp_path, Random(2), 80)
@@ -132,6 +136,7 @@ def test_damage_beyond_parity_is_counted_and_never_served(tmp_path, parity):
         assert fetch(log, place, BLOCK_BYTES)[0] is ItemStatus.BAD_CHECKSUM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["fail_writes", "fail_syncs"])
 def test_a_directory_that_has_failed_returns_as_stale(tmp_path, fault):
     rng, config = Random(4), striped(tmp_path)
@@ -168,6 +173,7 @@ def test_an_unreadable_page_is_written_again_and_its_directory_stays(tmp_path):
         assert log.stripes.directories.repaired_pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(3, 1), (6, 2)])
 def test_appends_are_refused_without_parity_until_a_rebuild(tmp_path, count, parity):
     config, kept = filled(tmp_path, 30, count=count, parity=parity)
@@ -188,6 +194,7 @@ def test_appends_are_refused_without_parity_until_a_rebuild(tmp_path, count, par
         assert contents(log, BLOCK_BYTES) == kept
 
 
+@pytest.mark.slow
 def test_a_rebuild_beside_writes_and_compaction_fills_its_directory(tmp_path):
     config, kept = filled(folder := tmp_path / "log", 100)
     rng, is_over = Random(8), threading.Event()
@@ -210,6 +217,7 @@ def test_a_rebuild_beside_writes_and_compaction_fills_its_directory(tmp_path):
     assert found_without(folder, (3, 4), tmp_path / "copy") == kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["look", "scrub", "record", "close"])
 def test_two_directories_that_are_emptied_at_once_are_both_rebuilt(tmp_path, first):
     config, kept = filled(folder := tmp_path / "log", 30)
@@ -238,6 +246,7 @@ def test_a_full_disk_loses_no_directory(tmp_path):
         assert (contents(log, BLOCK_BYTES), lost_of(log)) == (kept, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["remove", "cut", "manifest"])
 def test_a_directory_with_a_missing_or_cut_file_is_lost(tmp_path, harm):
     config, kept = filled(tmp_path)
@@ -247,6 +256,7 @@ def test_a_directory_with_a_missing_or_cut_file_is_lost(tmp_path, harm):
         assert (list(lost_of(log)), contents(log, BLOCK_BYTES)) == ([4], kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["remove", "cut"])
 def test_a_scrub_finds_the_directory_that_the_next_start_would_refuse(tmp_path, harm):
     config, kept = filled(folder := tmp_path / "log")
@@ -259,6 +269,7 @@ def test_a_scrub_finds_the_directory_that_the_next_start_would_refuse(tmp_path, 
     assert found_without(folder, (0, 1), tmp_path / "copy") == kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("made", "opened"),
     [((4, 0), (4, 2)), ((4, 2), (4, 0)), ((4, 2), (4, 1)), ((5, 1), (4, 1)), ((4, 2), (5, 2))],

@@ -37,6 +37,7 @@ def test_traffic_of_all_is_told() -> None:
     assert (message.traffic.keys_looked_up, message.traffic.retrieved_bytes) == (4, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("letter", ["x", "模"])
 def test_the_most_namespaces_with_the_longest_texts_fit(letter: str) -> None:
     longest = letter * MAX_NAMESPACE_FIELD_CHARS

@@ -27,6 +27,7 @@ def changed() -> dict[str, list[str]]:
     return json.loads(output)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_changed_rule_changes_agent_and_simulator(
     changed: dict[str, list[str]], rule: str

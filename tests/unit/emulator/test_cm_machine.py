@@ -435,6 +435,7 @@ def test_noise_is_counted() -> None:
 # Memory
 
 
+@pytest.mark.slow
 def test_bug_21_a_thousand_connects_leave_nothing_behind() -> None:
     pair = CmPair()
     for index in range(1000):

@@ -193,6 +193,7 @@ def test_steady_notifications_raise_a_small_alpha() -> None:
     assert cc.alpha > dcqcn.ALPHA_ONE // 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [n for n in asdict(DcqcnSettings()) if n in dcqcn.DCQCN.names])
 def test_each_parameter_changes_the_rates(name: str) -> None:
     def rates(parameters: str) -> list[int]:
@@ -388,6 +389,7 @@ def test_a_marked_datagram_is_answered_by_nobody() -> None:
     assert pair.b.transmit(20 * US) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [QpType.RC, QpType.UC])
 def test_a_notification_slows_the_requester_and_silence_lets_it_recover(kind: QpType) -> None:
     pair = congested_pair(kind)

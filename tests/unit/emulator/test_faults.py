@@ -94,6 +94,7 @@ def test_without_faults_nothing_changes(way: str, open_line: OpenLine) -> None:
     assert line.a.next_release(0) is None
 
 
+@pytest.mark.slow
 @both_ways
 def test_drop(way: str, open_line: OpenLine) -> None:
     line = open_line(FaultPlan(drop=0.1))
@@ -104,6 +105,7 @@ def test_drop(way: str, open_line: OpenLine) -> None:
     assert len(set(arrived)) == len(arrived)
 
 
+@pytest.mark.slow
 @both_ways
 def test_duplicate(way: str, open_line: OpenLine) -> None:
     line = open_line(FaultPlan(duplicate=0.1))
@@ -170,6 +172,7 @@ def test_only_frames_that_heed_marks_are_marked(
     assert set(sent.frames.tos.tolist()) == {40 << 2 | codepoint}
 
 
+@pytest.mark.slow
 @both_ways
 def test_a_plan_without_marks_draws_nothing_for_them(way: str, open_line: OpenLine) -> None:
     """So a seed from before there were marks still gives the same faults."""
@@ -180,6 +183,7 @@ def test_a_plan_without_marks_draws_nothing_for_them(way: str, open_line: OpenLi
 ALL_FAULTS = FaultPlan(drop=0.05, duplicate=0.05, reorder=0.05, corrupt=0.05)
 
 
+@pytest.mark.slow
 @both_ways
 def test_the_seed_decides(way: str, open_line: OpenLine) -> None:
     first, same, other = (open_line(ALL_FAULTS, seed) for seed in (7, 7, 8))
@@ -189,6 +193,7 @@ def test_the_seed_decides(way: str, open_line: OpenLine) -> None:
     assert getattr(other, way)(PAYLOADS) != arrived
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 7, 50])
 def test_how_frames_are_batched_does_not_matter(batch: int, open_line: OpenLine) -> None:
     assert open_line(ALL_FAULTS).outward(PAYLOADS, batch) == open_line(ALL_FAULTS).outward(
@@ -196,6 +201,7 @@ def test_how_frames_are_batched_does_not_matter(batch: int, open_line: OpenLine)
     )
 
 
+@pytest.mark.slow
 @both_ways
 def test_every_frame_is_accounted_for(way: str, open_line: OpenLine) -> None:
     line = open_line(ALL_FAULTS)

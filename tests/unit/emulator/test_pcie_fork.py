@@ -109,6 +109,7 @@ def test_an_array_that_a_child_drops_is_unmapped_there() -> None:
     device.close()
 
 
+@pytest.mark.slow
 def test_threads_may_fork_at_once() -> None:
     """None gives back what another holds."""
     devices = [PcieDevice() for _ in range(3)]

@@ -123,6 +123,7 @@ def write_fragments(
 _SETTINGS = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
+@pytest.mark.slow
 @_SETTINGS
 @given(fragments=_FRAGMENTS, tail=_TAILS)
 def test_fragments_that_cannot_be(
@@ -139,6 +140,7 @@ def test_fragments_that_cannot_be(
         victim.close()
 
 
+@pytest.mark.slow
 @_SETTINGS
 @given(content=st.binary(min_size=1, max_size=2048), tail=_TAILS)
 def test_bytes_of_any_kind(content: bytes, tail: int | None) -> None:
@@ -154,6 +156,7 @@ def test_bytes_of_any_kind(content: bytes, tail: int | None) -> None:
         victim.close()
 
 
+@pytest.mark.slow
 @_SETTINGS
 @given(
     head=st.one_of(st.integers(-64, 200), WORDS),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -64,6 +65,7 @@ def test_a_key_of_this_device_opens_its_range(addr: int, length: int, key: int, 
     assert bool(access.opens(context[0], key, addr, length, needed)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(
     map_id=st.one_of(WORDS, st.integers(0, 3)),

@@ -84,6 +84,7 @@ def exchange(victim: End, other: EndProcess, qp: int) -> None:
     assert victim.content("ours") == b"y" * 4096
 
 
+@pytest.mark.slow
 def test_others_go_on_beside_a_peer_that_is_stopped(
     victim: End, writer: EndProcess, other: EndProcess
 ) -> None:

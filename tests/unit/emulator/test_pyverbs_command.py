@@ -166,6 +166,7 @@ def tell(process: Any, text: str) -> None:
     process.stdin.flush()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--faults", "drop=0.05,reorder=0.05", "--seed", "7"]])
 def test_two_programs_in_two_processes_reach_each_other_by_gid(options: list[str]) -> None:
     server, client = (

@@ -389,6 +389,7 @@ def test_forking_while_the_device_works_hangs_nobody(device: RdmaDevice) -> None
         worker.join()
 
 
+@pytest.mark.slow
 def test_a_child_records_to_a_file_of_its_own(tmp_path: Path) -> None:
     with devices(1, trace=str(tmp_path / "trace.jsonl")) as found:
         found[0].open()

@@ -45,6 +45,7 @@ def run_atomic(pair: Pair, opcode: WrOpcode, start: int, operand: int, swap: int
     return remote
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [0, 1, 0x0123456789ABCDEF, 1 << 63, TOP])
 def test_compare_and_swap_stores_when_equal(value: int) -> None:
     pair = Pair()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from emulator.roce.engine import EngineLimits
 from emulator.wire.opcode import Opcode
 from emulator.wire.reth import Reth
@@ -12,6 +14,7 @@ from tests.support.roce_script import (
 MTU = 256
 
 
+@pytest.mark.slow
 def test_bug_21_connections_that_come_and_go_leave_nothing_behind() -> None:
     """A connection manager stopped answering after some thousand (librxe-dev 14).
 

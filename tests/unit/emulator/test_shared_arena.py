@@ -6,10 +6,13 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from kvlane.jit import JIT_ENABLED
 from tests.support.repository import ROOT
 
 
+@pytest.mark.slow
 def test_copies_are_right_while_threads_share_an_arena() -> None:
     rounds = 2000 if JIT_ENABLED else 20
     environment = {

@@ -393,6 +393,7 @@ def test_an_observed_engine_does_the_same() -> None:
     assert outcomes[0] == outcomes[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_nothing_that_arrives_makes_the_tracer_raise(seed: int) -> None:
     """Loss, disorder and damage, and among it random bytes with a right ICRC for a right QP."""

@@ -124,6 +124,7 @@ def test_nothing_is_told_after_the_session_has_ended(
     assert len(device.regions) == 1
 
 
+@pytest.mark.slow
 def test_a_place_is_free_again_only_when_the_agent_has_let_go(memory: Registrations) -> None:
     buffers = [memory.alloc(64) for _ in range(CALLER_REGIONS)]
     leaving = memory.forget(buffers[0])

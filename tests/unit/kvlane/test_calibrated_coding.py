@@ -32,6 +32,7 @@ def trip(step, block, position=160, quality=5, layout=None, dtype="bfloat16", ta
     return out.reshape(block.shape), 16 * len(coded) / block.size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 @pytest.mark.parametrize("adjacent", [False, True])
 @pytest.mark.parametrize("step", CALIBRATED)

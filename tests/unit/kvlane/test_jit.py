@@ -82,6 +82,7 @@ def test_cache_folder_changes_with_a_kernel_source_and_with_nothing_else(
     assert {path.parent for path in seen} == {tmp_path / "cache"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("imports", "changes"),
     [
@@ -171,6 +172,7 @@ def test_second_process_loads_what_the_first_compiled(tmp_path: Path) -> None:
     assert run(["half.py"], tmp_path, env) == "True 1.5 1 True True False"
 
 
+@pytest.mark.slow
 def test_a_run_that_was_stopped_half_way_leaves_kernels_but_is_not_warm(tmp_path: Path) -> None:
     """Its kernels are loaded by the next one, which still has the others to compile."""
     stopped = KERNEL[: KERNEL.index("compiled =")] + "print(before, value, hits)\n"
@@ -181,6 +183,7 @@ def test_a_run_that_was_stopped_half_way_leaves_kernels_but_is_not_warm(tmp_path
     assert run(["stopped.py"], tmp_path, env) == "False 1.5 1"
 
 
+@pytest.mark.slow
 def test_other_sources_are_not_warm_because_the_old_ones_were(
     tmp_path: Path, checkout: Path
 ) -> None:
@@ -215,6 +218,7 @@ print(*(sum(kernel.stats.cache_hits.values()) for kernel in kernels))
 """
 
 
+@pytest.mark.slow
 def test_kernels_of_one_name_that_are_stored_at_once_stay_apart(tmp_path: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     program = tmp_path / "race.py"
@@ -225,6 +229,7 @@ def test_kernels_of_one_name_that_are_stored_at_once_stay_apart(tmp_path: Path) 
     assert run([str(program), "1", "2", "3"], tmp_path, env) == "1001 1002 1003\n1 1 1"
 
 
+@pytest.mark.slow
 def test_processes_that_want_one_kernel_at_once_compile_it_once(tmp_path: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     (tmp_path / "race.py").write_text(RACE)

@@ -62,6 +62,7 @@ def start(site: Path, program: str = START) -> tuple[str, list[str]]:
     return done.stdout, [line for line in done.stderr.splitlines() if " done, " not in line]
 
 
+@pytest.mark.slow
 def test_the_first_start_compiles_and_a_wheel_ships_the_result(site: Path) -> None:
     printed, (line,) = start(site)
     (kept,) = (site / "cache").iterdir()
@@ -78,6 +79,7 @@ def test_the_first_start_compiles_and_a_wheel_ships_the_result(site: Path) -> No
     assert f"the wheel's kernels are for numba 0.1, not {origin()['numba']}" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["No space left on device", "Not a directory"])
 def test_a_folder_that_refuses_costs_only_the_cache(cause: str, site: Path) -> None:
     (site / ("sitecustomize.py" if "space" in cause else "cache")).write_text(FULL_DISK)
@@ -87,6 +89,7 @@ def test_a_folder_that_refuses_costs_only_the_cache(cause: str, site: Path) -> N
     assert not list(site.rglob("*.set")), "the next start would compile without a word"
 
 
+@pytest.mark.slow
 def test_a_stale_row_leaves_its_kernel_to_the_first_call(site: Path) -> None:
     write_catalogue(site, SETS | {"two": [["kvlane.native.rawmem:gone"]]})
     printed, (_, warning) = start(site)
@@ -158,6 +161,7 @@ def test_a_terminal_gets_one_line_that_changes(
     assert capsys.readouterr().err == "\r\x1b[Kkvlane: compiling kernels: 0 of 40 done, 0 s\r\x1b[K"
 
 
+@pytest.mark.slow
 def test_a_time_limit_starts_again_when_another_process_compiles(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

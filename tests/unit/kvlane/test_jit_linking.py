@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.programs import environment, output_of
 
+pytestmark = pytest.mark.slow
+
 KERNELS = """
 import numpy as np
 from kvlane.native.calls import call, exported

@@ -72,6 +72,7 @@ print(rawmem._libdeflate_crc32_address() is not None, rawmem.crc32 is rawmem.crc
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "env", "printed"),
     [

@@ -121,6 +121,7 @@ def test_defaults_differ_only_by_the_preset_of_a_private_agent() -> None:
     assert from_target({}) == from_file(PRIVATE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", DECLARED)
 def test_a_full_name_means_the_same_everywhere(path: str) -> None:
     settings = changing(path)
@@ -148,6 +149,7 @@ def test_the_settings_name_every_policy() -> None:
     assert set(POLICIES) == POLICY_NAMES
 
 
+@pytest.mark.slow
 def test_a_private_agent_reports_an_unknown_full_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("host_driver.emulated.compile_ahead", lambda options: None)
     with pytest.raises(ConfigError, match=r"nearest known one is nvme\.prefetch") as caught:

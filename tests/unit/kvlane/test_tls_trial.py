@@ -111,6 +111,7 @@ USABLE: dict[str, Kind] = {
 both_ends = pytest.mark.parametrize("of_agent", [True, False], ids=["agent", "host"])
 
 
+@pytest.mark.slow
 @both_ends
 @pytest.mark.parametrize("kind", UNUSABLE)
 def test_unusable_files_stop_a_start_and_replace_nothing(
@@ -127,6 +128,7 @@ def test_unusable_files_stop_a_start_and_replace_nothing(
     assert (pem_in(directory.current()), directory.problem) == (renewed, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", USABLE)
 def test_accepted_files_connect_an_agent_and_a_host(tmp_path: Path, kind: str) -> None:
     write_directory(tmp_path, USABLE[kind]())

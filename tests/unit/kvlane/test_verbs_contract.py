@@ -83,6 +83,7 @@ def test_memory_with_gaps_is_not_registered(device: Device) -> None:
         device.register(np.zeros((8, 8), np.uint8)[:, ::2], AccessFlags.REMOTE_READ)
 
 
+@pytest.mark.slow
 def test_registered_memory_lives_until_it_is_deregistered(device: Device) -> None:
     memory = np.zeros(4096, np.uint8)
     alive = weakref.ref(memory)

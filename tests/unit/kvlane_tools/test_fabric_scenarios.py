@@ -36,6 +36,7 @@ def kvlane_fabric(*words, exit_code=0):
     return result.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("senders", "closed_form_ms", "peak_bytes", "tuned_ms"),
     [(8, 10.95, 2.12e6, 12.28), (32, 43.81, 3.10e6, 46.77)],
@@ -90,6 +91,7 @@ def test_a_longer_queue_at_another_time_is_not_blamed_for_a_victim():
     assert "queue at right>h_busy" in told(played("victim", {"traffic": traffic}))["victim"]
 
 
+@pytest.mark.slow
 def test_a_block_of_kv_traffic_can_be_a_victim_and_without_pauses_none_is():
     changes = {"traffic": [{"kv_cache": {"agents": 8, "requests": 60, "load": 2}}]}
     small = changes | {"switch.buffer_bytes": "1MiB"}
@@ -253,6 +255,7 @@ def test_a_trace_becomes_retrieves_of_known_prefixes_and_a_report(tmp_path):
     assert (tmp_path / "report.html").read_text().count("<polyline") == 4
 
 
+@pytest.mark.slow
 @needs_tshark
 def test_tshark_decodes_pause_frames_and_scapy_builds_equal_ones(tmp_path):
     kvlane_fabric("simulate", "short-headroom", "--pcap", path := tmp_path / "a.pcapng")

@@ -69,6 +69,7 @@ def python_without(capability: int | None) -> list[str]:
     return [sys.executable, "-c", program]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lack", LACKS.values(), ids=LACKS)
 @pytest.mark.parametrize(
     ("required", "outcome"),

@@ -50,6 +50,7 @@ def _random(nbytes: int) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
     return np.random.default_rng(7).integers(0, 256, nbytes, dtype=np.uint8)
 
 
+@pytest.mark.slow
 def test_turns_of_one_blast_move_all_that_they_say() -> None:
     with ExitStack() as undo:
         blast = Blast(WHOLE, WHOLE // 4, undo)

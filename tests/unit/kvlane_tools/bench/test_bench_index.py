@@ -14,6 +14,7 @@ BLOCKS = 2_000
 MANY = 400_000
 
 
+@pytest.mark.slow
 def test_every_slot_of_the_store_holds_a_block() -> None:
     store = index.filled_store(2_000)
     assert store.stats().blocks == store.stats().stored == store.capacity_blocks == 2_000

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from kvlane_tools.bench import perftest
 from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
 
 
+@pytest.mark.slow
 def test_each_program_gets_a_ratio_and_no_target() -> None:
     require_headers()
     if not shutil.which("ib_write_bw"):
