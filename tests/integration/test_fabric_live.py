@@ -24,11 +24,16 @@ KEYS = [bytes([n]) * 32 for n in range(8)]
 BLOCKS = np.random.default_rng(0).integers(256, size=(8, 100_000), dtype=np.uint8)
 
 
-def incast(devices, timeout_code):
-    """Return the packets that eight ib_write_bw have sent again."""
+@pytest.fixture
+def perftest():
+    """Declare the requirements before ``rdma_devices`` builds its libraries."""
     require_headers()
     if not shutil.which("ib_write_bw"):
         lacking("apt install perftest")
+
+
+def incast(devices, timeout_code):
+    """Return the packets that eight ib_write_bw have sent again."""
     words = "ib_write_bw", "-F", "-n", 30, "-u", timeout_code, "-p"
     ports = [devices.free_port() for _ in range(CLIENTS)]
     servers = [devices.start(*words, port, "-d", "kvlane0") for port in ports]
@@ -44,6 +49,7 @@ def incast(devices, timeout_code):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("perftest")
 @pytest.mark.rdma_devices(devices=CLIENTS + 1, capture_packets=0)
 @pytest.mark.kvlane_switch(gbps=0.05, watchdog_us=0)
 def test_an_incast_with_pfc_has_no_drop_and_no_repeat(rdma_devices, kvlane_switch):
@@ -52,6 +58,7 @@ def test_an_incast_with_pfc_has_no_drop_and_no_repeat(rdma_devices, kvlane_switc
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("perftest")
 @pytest.mark.rdma_devices(devices=CLIENTS + 1, capture_packets=0)
 @pytest.mark.kvlane_switch(gbps=0.05, pfc=[])
 def test_an_incast_without_pfc_has_drops_and_repeats(rdma_devices, kvlane_switch):

@@ -24,6 +24,7 @@ from kvlane_tools.testing.workspace import FixtureWorkspace
 from tests.support.process_ends import has_ended
 from tests.support.repository import ROOT, run_python
 from tests.support.requirements import lacking
+from tests.support.verbs_checks import require_headers
 from tests.support.waiting import wait_until
 from tests.warm.sample_project import SAMPLE
 
@@ -68,6 +69,7 @@ def test_after(): assert "KVLANE_VERBS_SOCKET" not in os.environ
 
 @pytest.mark.slow
 def test_the_sample_passes_and_only_a_failure_leaves_evidence(tmp_path: Path) -> None:
+    require_headers()
     shutil.copytree(SAMPLE, tmp_path, dirs_exist_ok=True)
     report = run_project(tmp_path, FAILING).stdout
     assert "1 failed, 5 passed, 1 xfailed in" in report, report
@@ -93,6 +95,7 @@ def test(rdma_devices, kvlane_agent, kvlane_cluster, _kvlane_launcher):
 
 @pytest.mark.slow
 def test_a_killed_pytest_leaves_nothing(tmp_path: Path) -> None:
+    require_headers()
     done = run_project(tmp_path, KILLED)
     assert done.returncode == -signal.SIGKILL, done.stdout
     assert [has_ended(int(pid)) for pid in (tmp_path / "pids").read_text().split()] == [True] * 5
@@ -101,6 +104,7 @@ def test_a_killed_pytest_leaves_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspace) -> None:
+    require_headers()
     if not shutil.which("ibv_rc_pingpong"):
         lacking("install ibverbs-utils")
     devices = RdmaDevices(workspace, capture_packets=20)
@@ -122,6 +126,7 @@ def test_faults_and_captures_change_while_programs_run(workspace: FixtureWorkspa
 
 @pytest.mark.slow
 def test_the_examples_of_the_manual_run(workspace: FixtureWorkspace, tmp_path: Path) -> None:
+    require_headers()
     if not shutil.which("ibv_rc_pingpong"):
         lacking("install ibverbs-utils")
     examples = re.findall("```python(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.S)
@@ -143,6 +148,7 @@ def test_programs_report_how_they_fail(workspace: FixtureWorkspace) -> None:
 
 
 def test_usual_slips_with_programs_are_harmless_or_named(workspace: FixtureWorkspace) -> None:
+    require_headers()
     devices = RdmaDevices(workspace, devices=1)
     assert devices.run("printenv", "N", env={"N": 7}, start_new_session=True).output == "7\n"
     with pytest.raises(ConfigError, match="'ls -l' does not exist"):
