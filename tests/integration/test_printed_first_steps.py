@@ -47,7 +47,7 @@ class Reader:
         return compared
 
     def run(self, words: list[str]) -> None:
-        if words[:2] in (["git", "clone"], ["pip", "install"]):
+        if words[:2] == ["pip", "install"]:
             return
         if words == ["kill", "$!"]:
             self.agents[-1].terminate()
@@ -80,11 +80,13 @@ class Reader:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("page", "end"), [("README.md", "\n## "), ("docs/getting-started.md", "\n## More to try")]
+    ("page", "start", "end"),
+    [("README.md", "## Install", "\n## "), ("docs/getting-started.md", "# ", "\n## More to try")],
 )
-def test_a_page_prints_what_it_shows(page: str, end: str, tmp_path: Path) -> None:
+def test_a_page_prints_what_it_shows(page: str, start: str, end: str, tmp_path: Path) -> None:
+    text = (ROOT / page).read_text().partition(start)[2].partition(end)[0]
     with ExitStack() as stack:
-        assert Reader(tmp_path, stack).follow((ROOT / page).read_text().partition(end)[0]) > 0
+        assert Reader(tmp_path, stack).follow(text) > 0
 
 
 def test_control_other_output_is_noticed(tmp_path: Path) -> None:
