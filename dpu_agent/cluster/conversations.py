@@ -305,7 +305,7 @@ class ConversationMembers(Members):
         return True
 
     async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
-        """Copy the absent blocks from their holders; return those that exist, but have not come."""
+        """Copy the absent blocks from their holders; return the missing ones that may exist."""
         is_here, owner = self._keeper.blocks.is_readable, self._sources.owner_of_name(namespace)
         keys = keys[~is_here(keys)]
         for pause_s in FETCH_PAUSES_S:
@@ -315,7 +315,9 @@ class ConversationMembers(Members):
             search = await self._edge.search(Search.seek, keys, owner)
             exists = search.statuses == KeyStatus.OK
             exists[list(search.without_room)] = True
-            keys = keys[exists & ~is_here(keys)]
+            if search.is_conclusive:
+                keys = keys[exists]
+            keys = keys[~is_here(keys)]
         return key_names(keys)
 
     async def hand_over_all(self) -> int:

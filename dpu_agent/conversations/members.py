@@ -61,7 +61,7 @@ class Members:
         return [], []
 
     async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
-        """Copy the absent blocks from their holders; return those that exist, but have not come."""
+        """Copy the absent blocks from their holders; return the missing ones that may exist."""
         return []
 
     @asynccontextmanager

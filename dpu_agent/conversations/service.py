@@ -146,7 +146,8 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         stuck = await self._keeper.members.fetch(keys, caller.namespace)
         if keys[0].tobytes() in stuck:
             raise errors.ConversationUnavailableError(
-                "the conversation's rows are with another member, and find no room here; call again"
+                "the conversation's rows find no room here, or a member that may have them does "
+                "not answer; call again"
             )
         return messages.FetchConversationResponse(
             has_first=blocks.is_readable(keys[:1]).all().item()

@@ -4,6 +4,7 @@ import pytest
 
 from host_driver import ConversationClient, errors
 from host_driver.cluster import ClusterClient
+from host_driver.conversations.calls import ConversationCalls
 from tests.support.chats import figure, heard, host, lose_answer, say, stats
 from tests.support.clusters import await_repair, cluster_of, files_in, shared
 from tests.support.pipelines import AES, KeyPlace
@@ -134,3 +135,20 @@ def test_a_conversation_that_arrives_with_a_destroyed_key_erases_no_shared_token
             said = say(live := dpu.conversation("live"), 0, 32) + say(live, 1, 5)
             assert ClusterClient(giver.control).drain().handed_conversations == 1
             assert heard(live) == said
+
+
+@pytest.mark.slow
+def test_the_rows_of_a_silent_member_are_not_reported_as_lost(monkeypatch):
+    hasty = shared(answer_timeout_ms=30, call_timeout_ms=1000)
+    with cluster_of(0, "--set=cluster.network=wan") as cluster:
+        holder = cluster.add()
+        with host(holder) as dpu:
+            say(dpu.conversation("a"), 0, 21)
+            listed = ConversationCalls(dpu._switch, dpu.root_key, "a").read()
+        reader = cluster.add(hasty)
+        cluster.settle()
+        monkeypatch.setattr(ConversationCalls, "read", lambda *_: listed)
+        with host(reader) as dpu:
+            holder.kill()  # between the list of blocks and their transfer
+            with pytest.raises(errors.ConversationUnavailableError, match="does not answer"):
+                dpu.conversation("a").read()

@@ -71,6 +71,10 @@ class Search:
         self._hints: dict[int, list[int]] = {}
         """The holders of each position that was looked up."""
         self._tried: set[tuple[int, int]] = set()
+        self._denied: set[tuple[int, int]] = set()
+        """Each member and position for which a fetch was answered with NOT_FOUND."""
+        self.is_conclusive = False
+        """After ``seek``: every present member has said that it lacks the first missing block."""
         self._statuses = bytearray([_NOT_FOUND]) * len(keys)
         self.statuses = np.frombuffer(self._statuses, np.uint8)
         self.holders: Groups = defaultdict(list)
@@ -103,8 +107,12 @@ class Search:
             asked = {boot: [first] for boot in untried if around.distance(boot) is not None}
             holders: Groups = defaultdict(list)
             questions = self._requests(asked, "holds")
-            yield from self._ask_who_holds(questions, holders, self.statuses.copy())
+            answers = self.statuses.copy()
+            yield from self._ask_who_holds(questions, holders, answers)
             if not holders:
+                unasked = around.roster.by_boot.keys() - asked.keys() - {me}
+                have_denied = all((boot, first) in self._denied for boot in unasked)
+                self.is_conclusive = have_denied and bool(answers[first] != _ABORTED)
                 return
             for position in missing:
                 self._hints.setdefault(position, []).extend(holders)
@@ -267,6 +275,8 @@ class Search:
                     self._statuses[position] = _OK
                 elif status == KeyStatus.NO_SPACE:
                     self.without_room.add(position)
+                elif status == _NOT_FOUND:
+                    self._denied.add((request.peer.boot, position))
 
     def _look_up(self, positions: list[int]) -> Rounds:
         """Get hints from this node where it is a home, else from the first home that answers."""

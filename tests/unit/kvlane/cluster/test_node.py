@@ -304,3 +304,19 @@ def test_a_long_stream_survives_loss_changes_and_newcomers() -> None:
     world.network.run(10 * SECOND)
     assert [*membership_faults(world), *directory_faults(world)] == []
     assert holder.node.publisher.lag_ns(holder.now) == 0
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("answers", [False, True])
+def test_a_seek_is_conclusive_only_if_every_member_answers(is_listed, answers) -> None:
+    world = World(0)
+    asker, other, _ = world.start_settled(3)
+    if is_listed:
+        hold(world, other)
+        other.blocks.clear()
+    other.is_up = answers
+    ended = []
+    asker.node.search(Search.seek, key_rows(KEYS), 0, ended.append, asker.now)
+    asker.flush()
+    world.network.run(3 * SECOND)
+    assert ended[0].is_conclusive == answers
