@@ -340,7 +340,7 @@ class ConversationCopies:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
         head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
         is_head = [has_seen(each, head) for each in (ours, theirs)]
-        has_own_commits = not parcels.follows(theirs, ours)
+        has_own_commits = not parcels.continues(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
         wins = await self._keeper.run(parcels.settle, self._ledger, ours, theirs, is_head, is_first)
         if has_own_commits and not wins:  # it is a fork now, which gets copies under its new name

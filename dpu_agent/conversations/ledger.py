@@ -26,6 +26,8 @@ from kvlane.control.v1.conversations_pb2 import (
 from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersionError, StorageError
 from kvlane.limits import MAX_CONVERSATION_BLOCKS, MAX_LEASES
 
+_KEPT_REPEATS = 8
+
 
 def new_record(namespace: str, scope: bytes, name: str, now_ms: int) -> ConversationRecord:
     """Return the record of a conversation without a version."""
@@ -166,7 +168,9 @@ class Ledger:
     ) -> None:
         """Make a draft the next version, and end it."""
         if not self.drafts.is_open(draft):
-            raise StaleVersionError("the conversation was dropped; read it, and append again")
+            raise StaleVersionError(
+                "the conversation was dropped, or the session has ended; read it, and append again"
+            )
         tree, facts, root, blocks = self.tree, record.facts, root_of(record), draft.blocks
         with self.changing(record):
             facts.terms.MergeFrom(request.terms)
@@ -182,6 +186,9 @@ class Ledger:
                 tip = tree.extend(root, root, self.placeable(ends))
             self._add_version(record, tip, stamp, now_ms)
             facts.versions[-1].commit_id = request.commit_id
+            if request.HasField("repeated_tokens"):
+                record.repeats.append(facts.versions[-1])
+                del record.repeats[:-_KEPT_REPEATS]
         self.drafts.end(draft)
         if not request.overwrites:
             self.drafts.outdate(facts.id)

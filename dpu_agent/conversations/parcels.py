@@ -171,7 +171,7 @@ def settle(
 
     if rank(ours, theirs, 0) > rank(theirs, ours, 1):
         return True
-    if follows(theirs, ours):
+    if continues(theirs, ours):
         ledger.remove([ours])
     else:
         _rename_as_fork(ledger, ours)
@@ -222,6 +222,20 @@ def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
     return all(number >= number_of(copy) for _, number in partings)
 
 
+def continues(one: ConversationRecord, other: ConversationRecord) -> bool:
+    """Return whether a side has all commits of another.
+
+    Two sides may also part without a takeover, by a broken move or a restore. So an old side
+    counts as contained only if a copy has taken over at its very version.
+    """
+    is_taken_over = number_of(other) in one.takeovers.values()
+    return follows(one, other) or (is_taken_over and supersedes(one, other))
+
+
 def follows(one: ConversationRecord, other: ConversationRecord) -> bool:
-    """Return whether a copy has seen the other's newest version."""
-    return stamp_of(other) in {b"", *one.arrivals, *(each.stamp for each in one.facts.versions)}
+    """Return whether a copy has seen the other's newest version, or a later try of its commit."""
+    if stamp_of(other) in {b"", *one.arrivals, *(each.stamp for each in one.facts.versions)}:
+        return True
+    tried = other.facts.versions[-1]
+    tries = [each for each in one.repeats if each.commit_id == tried.commit_id != 0]
+    return any(each.tokens >= tried.tokens for each in tries)

@@ -152,3 +152,20 @@ def test_the_rows_of_a_silent_member_are_not_reported_as_lost(monkeypatch):
             holder.kill()  # between the list of blocks and their transfer
             with pytest.raises(errors.ConversationUnavailableError, match="does not answer"):
                 dpu.conversation("a").read()
+
+
+@pytest.mark.slow
+def test_a_restart_leaves_no_fork_of_a_conversation_that_has_moved_often(tmp_path):
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        restarting, one, two = members(cluster, tmp_path, "abc")
+        with host(restarting) as dpu:
+            said = say(dpu.conversation("a"), 0, 21)
+        restarting.process.terminate()
+        assert restarting.process.wait() == 0
+        with host(one) as first, host(two) as second:
+            for turn, dpu in enumerate([first, second] * 10, 1):
+                said += say(dpu.conversation("a"), turn, 3)
+        (restarted,) = members(cluster, tmp_path, "a")
+        with host(restarted) as dpu:
+            assert heard(dpu.conversation("a")) == said
+        assert figure(restarted, "kept") == 0

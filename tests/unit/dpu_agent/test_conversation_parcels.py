@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.conversations.parcels import supersedes
+from dpu_agent.conversations.parcels import continues, supersedes
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 
@@ -41,3 +41,20 @@ def test_a_record_supersedes_a_copy_of_its_own_past(original, copy):
 )
 def test_a_record_does_not_supersede_a_copy_with_other_commits(original, copy):
     assert not supersedes(original, copy)
+
+
+def test_an_old_side_is_contained_only_if_a_copy_took_over_from_it():
+    assert continues(record("abcdefg", {7: 2}), record("ab"))
+    assert not continues(record("abcdefg"), record("ax"))
+
+
+@pytest.mark.parametrize(
+    ("commit_id", "tokens", "is_contained"), [(5, 9, True), (5, 8, False), (6, 9, False)]
+)
+def test_a_repeated_commit_contains_its_earlier_try(commit_id, tokens, is_contained):
+    lost = record("ax")
+    lost.facts.versions[-1].commit_id = 5
+    lost.facts.versions[-1].tokens = 9
+    survivor = record("abcdefg", {7: 1})
+    survivor.repeats.add(commit_id=commit_id, tokens=tokens)
+    assert continues(survivor, lost) == is_contained
