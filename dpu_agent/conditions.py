@@ -34,7 +34,8 @@ REMEDIES = {
     "member_away": "start the member, or see its status if it runs; `kvlane cluster forget` is "
     "for one whose files are gone for good",
     "blocks_withheld": "start or forget any members that it waits for; else `kvlane cluster "
-    "keep` serves the blocks, even deleted ones, and `kvlane cluster drop` deletes them all",
+    "keep` serves the blocks, even deleted and overwritten ones, and `kvlane cluster drop` deletes "
+    "them all",
     "copies_missing": "start or add members with files and room, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "keys_refused": "give this agent the present master key, or check the key service",
@@ -50,8 +51,9 @@ REMEDIES = {
     "cluster_settings_stale": "correct the key file, or the document in etcd",
     "etcd_failed": "the last shared settings stay in force, and no conversation commits; check "
     "etcd and cluster.etcd",
-    "etcd_full": "run `etcdctl compact REVISION`, `etcdctl defrag` and `etcdctl alarm disarm`, "
-    "and start etcd with --auto-compaction-retention=10m",
+    "etcd_full": "run `etcdctl compact` with the revision of `etcdctl endpoint status -w json`, "
+    "then `etcdctl defrag` and `etcdctl alarm disarm`, and start etcd with "
+    "--auto-compaction-retention=10m",
     "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
     "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",

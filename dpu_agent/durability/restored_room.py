@@ -47,7 +47,7 @@ def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mas
     # A burst may have filled the spare room of the backup's agent. Once that room is used, the
     # next stores evict. So it is left alone if the agent must keep blocks beyond the backup's.
     uses_spare = len(own) == int((is_chosen & is_needed).sum())
-    for limit in limits:
+    for limit in reversed(limits):  # the error names the files, which are smaller than their index
         most = limit.usable + (limit.spare if uses_spare else 0)
         taken = int(limit.rooms[: len(own) + needed].sum())
         if needed and taken > most:
