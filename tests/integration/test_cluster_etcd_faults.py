@@ -19,17 +19,10 @@ from tests.support.clusters import (
     wait_for_cause,
 )
 from tests.support.etcd_server import etcd
-from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 
 KEY = b"/kvlane/settings"
 LOCAL = "--set=cluster.network=local"
-
-
-@pytest.fixture
-def address():
-    with held_address() as held:
-        yield held
 
 
 @contextmanager

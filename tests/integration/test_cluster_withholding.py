@@ -32,6 +32,7 @@ def nvme(agent):
     return NvmeHost(agent.nvmeof[0], buffer_bytes=65536)
 
 
+@pytest.mark.slow
 def test_a_withholding_member_refuses_nvme_commands_and_calls_by_name(tmp_path):
     folders = [files_in(tmp_path / name) for name in "ab"]
     with cluster_of(0, *OPTIONS) as cluster:

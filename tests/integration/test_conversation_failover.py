@@ -123,6 +123,7 @@ def test_a_stale_commit_says_that_its_earlier_try_may_have_lasted(dpu):
     assert heard(chat) == said
 
 
+@pytest.mark.slow
 def test_a_conversation_that_arrives_with_a_destroyed_key_erases_no_shared_tokens(tmp_path):
     keys = KeyPlace(tmp_path)
     options = *keys.agent_options, f"--set=tenants.chat={{pipeline: {AES}}}"

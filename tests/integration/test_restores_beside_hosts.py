@@ -8,6 +8,8 @@ from tests.support.chats import heard, host, say, stats
 from tests.support.paused_bucket import PausedBucket
 from tests.support.pipelines import AES, KeyPlace
 
+pytestmark = pytest.mark.slow
+
 SAVED, CACHED, OWN = list(range(260)), list(range(500, 760)), list(range(1000, 1260))
 """Each of these is a little more than half of ``small_files``."""
 
