@@ -19,6 +19,7 @@ def members(cluster, folder, names):
     return agents
 
 
+@pytest.mark.slow
 def test_a_turn_right_after_a_crash_continues_the_copy(tmp_path):
     with cluster_of(0, *TWO_COPIES) as cluster:
         lost, *others = members(cluster, tmp_path, "abc")

@@ -51,6 +51,7 @@ def test_hits_are_those_of_an_unbounded_cache(faults: str) -> None:
     assert said["retransmissions"] > 0 or not faults
 
 
+@pytest.mark.slow
 def test_a_block_that_is_not_what_its_key_says_gives_exit_code_1(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     trace.write_text('{"timestamp": 0, "input_length": 9, "output_length": 1, "hash_ids": [5, 6]}')

@@ -30,6 +30,7 @@ def test_listed():
 """
 
 
+@pytest.mark.slow
 def test_each_kernel_that_the_product_calls_is_listed():
     """A recording misses a call that only a race or a timeout reaches; the sources show it."""
     called = called_kernels({module_name(path): path.read_text() for path in package_files()})

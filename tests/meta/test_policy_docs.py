@@ -30,6 +30,7 @@ def test_every_policy_is_explained() -> None:
 
 
 @pytest.mark.skipif(not JIT_ENABLED, reason="17 million accesses take the interpreter hours")
+@pytest.mark.slow
 def test_the_figures_are_those_of_plan() -> None:
     accesses = flatten(read_trace(conversation_trace()))
     wanted = first_cells(RATES)

@@ -40,6 +40,7 @@ def circle(sources: Mapping[str, str]) -> list[str]:
     return []
 
 
+@pytest.mark.slow
 def test_imports_form_no_circle() -> None:
     assert circle(our_sources()) == []
 

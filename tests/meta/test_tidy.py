@@ -60,21 +60,25 @@ def test_kernels_use_no_freed_memory() -> None:
     assert complaints(kernels, lambda p: tidy.freed_addresses(tree_of(p))) == []
 
 
+@pytest.mark.slow
 def test_kernels_are_in_kernel_modules() -> None:
     found = complaints(package_files(), lambda p: tidy.stray_kernels(tree_of(p), relative(p)))
     assert found == []
 
 
+@pytest.mark.slow
 def test_nothing_banned_is_used() -> None:
     found = complaints(python_files(), lambda p: tidy.banned_uses(tree_of(p), relative(p)))
     assert found == []
 
 
+@pytest.mark.slow
 def test_every_test_file_asserts_something() -> None:
     tests = [path for path in python_files() if path.name.startswith("test_")]
     assert complaints(tests, lambda p: tidy.asserts_nothing(tree_of(p))) == []
 
 
+@pytest.mark.slow
 def test_no_module_is_dead() -> None:
     used = tidy.named_modules((ROOT / "pyproject.toml").read_text())
     for path in [*python_files(), ROOT / "scripts/wheel"]:

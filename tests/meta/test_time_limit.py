@@ -15,6 +15,7 @@ def test_that_hangs():
 """
 
 
+@pytest.mark.slow
 def test_every_test_has_a_time_limit(pytestconfig: pytest.Config, tmp_path: Path) -> None:
     assert float(pytestconfig.getini("faulthandler_timeout")) > 0
     (tmp_path / "test_hang.py").write_text(HANGS)

@@ -80,6 +80,7 @@ def test_blocks_keep_their_bytes_while_they_are_moved(policy, on_device):
     assert rig.store.stats().policy_faults == 0
 
 
+@pytest.mark.slow
 def test_readers_and_writers_in_threads_see_whole_blocks_while_others_gather():
     rig, failures = SizedStore(2048), []
 

@@ -219,5 +219,5 @@ class NothingLeftMachine(SharesMachine):
 
 
 TestStoreMachine = StoreMachine.TestCase
-TestNothingLeftMachine = NothingLeftMachine.TestCase
-TestSharesMachine = SharesMachine.TestCase
+TestNothingLeftMachine = pytest.mark.slow(NothingLeftMachine.TestCase)
+TestSharesMachine = pytest.mark.slow(SharesMachine.TestCase)

@@ -33,6 +33,7 @@ def test_one_tier_is_the_cache_that_plan_simulates(policy: str) -> None:
 
 @pytest.mark.skipif(not JIT_ENABLED, reason="takes minutes by the interpreter")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
+@pytest.mark.slow
 def test_one_tier_is_the_cache_that_plan_simulates_on_the_conversation_trace(policy: str) -> None:
     accesses = flatten(read_trace(conversation_trace()))
     for capacity in (1000, 10_000):

@@ -87,6 +87,7 @@ def conversations() -> Accesses:
 
 @every_policy
 @every_zipf_trace
+@pytest.mark.slow
 def test_on_a_zipf_trace(name: str, exponent: float, capacity: int) -> None:
     accesses = zipf_accesses(exponent)
     expected = independent_hits(CLASSES[name], accesses, capacity)
@@ -95,6 +96,7 @@ def test_on_a_zipf_trace(name: str, exponent: float, capacity: int) -> None:
 
 @every_policy
 @every_capacity
+@pytest.mark.slow
 def test_on_conversations(name: str, capacity: int, conversations: Accesses) -> None:
     expected = independent_hits(CLASSES[name], conversations, capacity)
     assert hits_of(name, conversations, capacity)[0] == expected
@@ -113,6 +115,7 @@ def test_lru_k_on_a_zipf_trace(exponent: float, capacity: int) -> None:
 
 
 @every_capacity
+@pytest.mark.slow
 def test_lru_k_on_conversations(capacity: int, conversations: Accesses) -> None:
     expected = independent_hits("LRUK", conversations, capacity)
     assert lru_k_without_history(conversations, capacity) == expected
@@ -132,5 +135,6 @@ def test_w_tinylfu_is_near_on_a_zipf_trace(exponent: float, capacity: int) -> No
 
 
 @every_capacity
+@pytest.mark.slow
 def test_w_tinylfu_is_not_far_on_conversations(capacity: int, conversations: Accesses) -> None:
     assert -0.01 < w_tinylfu_advantage(conversations, capacity) < 0.05

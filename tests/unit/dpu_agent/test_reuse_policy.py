@@ -47,6 +47,7 @@ def traffic(kind: str) -> Accesses:
         (50_000, 0.3557, 1.00),
     ],
 )
+@pytest.mark.slow
 def test_more_hits_than_the_best_known_on_conversations(
     capacity: int, best_known: float, ratio: float
 ) -> None:
@@ -59,6 +60,7 @@ def test_more_hits_than_the_best_known_on_conversations(
 @compiled_only
 @pytest.mark.parametrize("capacity", [300, 1_000, 3_000, 10_000])
 @pytest.mark.parametrize("kind", sorted(KINDS))
+@pytest.mark.slow
 def test_never_far_from_the_best_whatever_the_traffic(kind: str, capacity: int) -> None:
     # Where only frequency tells what comes again, policies that count nothing else know it better.
     least = 0.97 if kind == "popular" else 0.99

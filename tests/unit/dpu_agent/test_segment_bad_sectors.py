@@ -122,6 +122,7 @@ def test_stripes_that_a_rebuild_could_not_read_are_whole_once_they_are_readable(
         assert contents(log, BLOCK_BYTES) == kept
 
 
+@pytest.mark.slow
 def test_a_rebuild_from_a_dead_device_fails_and_can_be_repeated(tmp_path, monkeypatch):
     monkeypatch.setattr(striped_volume, "_MOST_UNREADABLE_STRIPES", 8)
     with degraded(tmp_path / "log", 2) as (log, faults, kept):

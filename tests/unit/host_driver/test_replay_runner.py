@@ -273,6 +273,7 @@ def test_a_released_turn_is_not_waited_for() -> None:
     assert (third.owned, third.unbounded_hits) == ((), 3)
 
 
+@pytest.mark.slow
 async def test_the_first_2000_requests_of_the_real_trace_hit_what_a_set_says() -> None:
     requests = list(islice(read_trace(conversation_trace()), 2000))
     result = await replayed(MemoryDpu(), requests, concurrency=8)

@@ -53,6 +53,7 @@ def test_a_pidfd_tells_of_the_end_and_a_missing_process_is_named() -> None:
         descriptors.pidfd_open(child.pid)
 
 
+@pytest.mark.slow
 def test_driver_and_agent_work_on_a_python_without_the_names(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(_AS_IN_CONDA)
     path = os.pathsep.join(map(str, (tmp_path, ROOT, ROOT / "proto")))

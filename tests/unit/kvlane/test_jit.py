@@ -62,6 +62,7 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path / "tree"
 
 
+@pytest.mark.slow
 def test_cache_folder_changes_with_a_kernel_source_and_with_nothing_else(
     tmp_path: Path, checkout: Path
 ) -> None:

@@ -126,6 +126,7 @@ def test_a_datagram_that_no_blast_sends_ends_the_turn(
         assert End(there, np.zeros(1 << 17, np.uint8)).receive(1) == TOO_LONG
 
 
+@pytest.mark.slow
 def test_a_receiver_that_is_killed_ends_the_blast(monkeypatch: pytest.MonkeyPatch) -> None:
     with ExitStack() as undo:
         blast = Blast(WHOLE, WHOLE // 4, undo)
