@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -76,6 +77,7 @@ async def serve(
     Raises ``ConfigError`` if the address is malformed, not local, or in use.
     """
     host, port = _parse_listen(listen)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
     server = _new_server(guard)
     health = AgentHealth()
     health.attach(server)
@@ -96,6 +98,12 @@ async def serve(
         ) from error
     await server.start()
     return ControlServer(server, service, health, f"{host}:{bound}")
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """gRPC logs a traceback if a host leaves just as its finished call's status is sent."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (type(error).__name__ == "ExecuteBatchError" and "SendStatus" in str(error))
 
 
 def _new_server(guard: Guard | None) -> aio.Server:

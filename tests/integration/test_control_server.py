@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator
 
 import pytest
 from grpc import aio
+from grpc._cython import cygrpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
@@ -100,3 +102,12 @@ async def test_second_agent_on_a_port_fails_and_the_first_stays(
 async def test_malformed_listen_address_is_refused(listen: str) -> None:
     with pytest.raises(ConfigError, match="must be host:port"):
         await serve(FakeCore(), listen)
+
+
+async def test_a_status_that_misses_its_host_logs_no_traceback(server, caplog) -> None:
+    status = cygrpc.SendStatusFromServerOperation((), 0, b"", 0)
+    missed = cygrpc.ExecuteBatchError(f'Failed "execute_batch": {(status,)}')
+    fault = ValueError("a fault of the agent")
+    for error in (missed, fault):
+        logging.getLogger(cygrpc.__name__).error("a call has failed", exc_info=error)
+    assert [record.exc_info[1] for record in caplog.records if record.exc_info] == [fault]
