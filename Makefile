@@ -48,8 +48,9 @@ demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file RE
 test: lint ## Check lint, types and layers, then run the quick cases; ARGS=...
 	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow' $(ARGS)
 
+# These cases often wait for timers of gossip and repairs, so they get one worker more.
 test-slow: setup ## Run the cases with the marker slow; ARGS=...
-	$(BIN)/pytest -n auto --dist=worksteal -m slow $(ARGS)
+	$(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal -m slow $(ARGS)
 
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)
