@@ -143,11 +143,11 @@ def test_a_conversation_that_arrives_with_a_destroyed_key_erases_no_shared_token
 def test_the_rows_of_a_silent_member_are_not_reported_as_lost(monkeypatch):
     hasty = shared(answer_timeout_ms=30, call_timeout_ms=1000)
     with cluster_of(0, "--set=cluster.network=wan") as cluster:
+        reader = cluster.add(hasty)  # it comes first, because a newcomer is given blocks
         holder = cluster.add()
         with host(holder) as dpu:
             say(dpu.conversation("a"), 0, 21)
             listed = ConversationCalls(dpu._switch, dpu.root_key, "a").read()
-        reader = cluster.add(hasty)
         cluster.settle()
         monkeypatch.setattr(ConversationCalls, "read", lambda *_: listed)
         with host(reader) as dpu:
