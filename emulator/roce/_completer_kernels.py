@@ -104,6 +104,7 @@ def _implied_nak(nic: Any, qp: Any) -> None:
 def _on_rnr_nak(nic: Any, qp: Any, timer_code: int, now: int) -> None:
     """Handle an RNR NAK: wait for the time that the peer names, then retransmit."""
     counters_at(nic.counters, 0).rnr_nak_retry_err += 1
+    qp.met_rnr = 1
     if qp.rnr_deadline != 0:
         return  # a duplicate of the NAK that started this wait
     if qp.rnr_retry_count != _FOR_EVER:
@@ -123,9 +124,9 @@ def _on_nak(nic: Any, qp: Any, code: int) -> None:
     counters = counters_at(nic.counters, 0)
     if code == NakCode.PSN_SEQUENCE_ERROR.value:
         counters.packet_seq_err += 1
-        # An RNR wait ends with a retransmission anyway. After an RNR NAK, soft-RoCE reports the
-        # rest of the message as out of sequence each time; that must not use up the retries.
-        if qp.rnr_deadline == 0 and spend_retry(nic, qp):
+        # After each RNR NAK, soft-RoCE reports the rest of the message as out of sequence, perhaps
+        # only after our wait. The RNR timer or the ACK timer retransmits, so that costs no retry.
+        if qp.rnr_deadline == 0 and qp.met_rnr == 0 and spend_retry(nic, qp):
             go_back(qp, qp.una_psn)
     elif code == NakCode.INVALID_REQUEST.value:
         counters.req_remote_invalid_request += 1

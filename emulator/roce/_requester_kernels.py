@@ -82,6 +82,7 @@ def note_progress(qp: Any, now: int) -> None:
     """Reset the retry counts and the ACK timer after an acknowledgement."""
     qp.retries_left = qp.retry_count
     qp.rnr_retries_left = qp.rnr_retry_count
+    qp.met_rnr = 0
     qp.went_back = 0
     arm_ack_timer(qp, now)
 

@@ -169,6 +169,7 @@ QP = int_record(
     "rnr_retry_count",
     "rnr_retries_left",
     "rnr_deadline",  # 0 = not waiting
+    "met_rnr",  # the oldest unacknowledged packet has got an RNR NAK
     "went_back",  # an implied NAK has been acted on and nothing has arrived since
     # receive queue
     "rq",

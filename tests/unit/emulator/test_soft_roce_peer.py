@@ -46,6 +46,46 @@ def test_a_sequence_nak_during_the_wait_for_a_receive_costs_no_retry() -> None:
     assert script.counter("packet_seq_err") == retries + 2
 
 
+@pytest.mark.parametrize("retries", [0, 3])
+def test_a_sequence_nak_after_the_wait_for_a_receive_costs_no_retry(retries: int) -> None:
+    """A busy peer's NAK for the rest of the message comes after the retransmission."""
+    script = Script(options=QpOptions(retry_count=retries, rnr_retry_count=7))
+    post(script.port, work(WrOpcode.SEND, [part(script.port.region(2 * MTU))]))
+    assert script.requests() == ["SEND_FIRST 0", "SEND_LAST 1"]
+    for _ in range(retries + 2):
+        script.acknowledge(0, RNR | RNR_CODE)
+        script.now += RNR_TIMER_NS[RNR_CODE]
+        assert script.requests() == ["SEND_FIRST 0", "SEND_LAST 1"]
+        script.acknowledge(0, NAK_SEQUENCE)
+        assert script.requests() == []
+    script.acknowledge(1)
+    assert statuses(script.port.poll()) == [WcStatus.SUCCESS]
+
+
+def test_the_ack_timer_repeats_a_retransmission_that_is_lost_after_an_rnr_nak() -> None:
+    script = Script(options=QpOptions(ack_timeout_code=10, rnr_retry_count=7))
+    post(script.port, work(WrOpcode.SEND, [part(script.port.region(2 * MTU))]))
+    assert script.requests() == ["SEND_FIRST 0", "SEND_LAST 1"]
+    script.acknowledge(0, RNR | RNR_CODE)
+    script.now += RNR_TIMER_NS[RNR_CODE]
+    assert script.requests() == ["SEND_FIRST 0", "SEND_LAST 1"]
+    script.acknowledge(0, NAK_SEQUENCE)
+    script.now += 4096 << 10
+    assert script.requests() == ["SEND_FIRST 0", "SEND_LAST 1"]
+
+
+def test_a_sequence_nak_with_progress_after_an_rnr_nak_is_answered_at_once() -> None:
+    script = Script(options=QpOptions(rnr_retry_count=7))
+    post(script.port, work(WrOpcode.SEND, [part(script.port.region(3 * MTU))]))
+    names = ["SEND_FIRST 0", "SEND_MIDDLE 1", "SEND_LAST 2"]
+    assert script.requests() == names
+    script.acknowledge(0, RNR | RNR_CODE)
+    script.now += RNR_TIMER_NS[RNR_CODE]
+    assert script.requests() == names
+    script.acknowledge(1, NAK_SEQUENCE)
+    assert script.requests() == names[1:]
+
+
 def test_a_sequence_nak_without_such_a_wait_still_costs_one() -> None:
     script = Script(options=QpOptions(retry_count=2))
     post(script.port, work(WrOpcode.SEND, [part(script.port.region(2 * MTU))]))
