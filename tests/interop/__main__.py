@@ -115,9 +115,7 @@ def run_matrix(opts: argparse.Namespace, records: Path) -> Report:
 
 def complaints(report: Report, parts: Sequence[str]) -> list[str]:
     """List a run's failures, missing cells and forbidden skips."""
-    wrong = []
-    if report.count(Outcome.FAILED):
-        wrong.append(f"{report.count(Outcome.FAILED)} cells failed")
+    wrong = [cell.line() for cell in report.cells if cell.outcome is Outcome.FAILED]
     expected = sum(CELLS[part] for part in parts)
     if len(report.cells) != expected:
         wrong.append(f"{len(report.cells)} cells, and there should be {expected}")

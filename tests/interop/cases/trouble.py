@@ -25,6 +25,8 @@ LOSS = ("--faults", "drop=0.01", "--seed", "11")
 PATIENT = {"timeout": 14, "retry_cnt": 7}
 """Soft-RoCE counts each NAK as a retry until it gets an ACK, and ten losses in a thousand packets
 can give seven NAKs in a row; so for ever, which 7 means to it."""
+TWO_TRIES = {"timeout": 17, "retry_cnt": 1}
+"""Half a second each, so that a sound message arrives on a busy machine too."""
 LARGE = 1 << 20
 UNTOUCHED = int.from_bytes(b"\xee" * 8, "big")
 """A word of memory that the endpoint has blanked."""
@@ -139,7 +141,7 @@ def _nothing_completes(ends: Ends, wiring: Wiring) -> None:
     The same connection carries a message first, so that nothing else can be the reason.
     """
     emulator = ends.end(EMULATOR)
-    with connected(ends, wiring, {"timeout": 13, "retry_cnt": 2}) as pair:
+    with connected(ends, wiring, TWO_TRIES) as pair:
         reliable.send(pair, 64)
         sent_before = emulator.call("counters")["tx_frames"]
         emulator.call("spoil", on=True)
