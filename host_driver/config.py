@@ -27,7 +27,8 @@ EMULATED_START_TIMEOUT_MS = 30 * 60_000
 class DriverConfig:
     """Settings of one connection; ``ConfigError`` names the field that cannot be used.
 
-    ``verbs``: the NIC. "emulator" is a software NIC, "pyverbs" an RDMA device.
+    ``verbs``: the NIC. "emulator" is a software NIC, "ibverbs" and "pyverbs" are an RDMA device,
+    which is set up through the library of that name.
 
     ``device_options``: options of that NIC, such as ``{"link": "pcie"}`` for shared memory with an
     agent in the same host, or ``{"device": "mlx5_0"}``. An unknown one is an error that lists them

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import poll_descriptors, watch
 from emulator.driving.faults import Fault
 from emulator.link.frames import FRAME, burst_at
 from emulator.roce import _queue_kernels as queues
@@ -20,6 +19,7 @@ from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
 from kvlane.jit import kernel
 from kvlane.native._clock_kernels import monotonic_ns
 from kvlane.native._eventfd_kernels import ring, silence
+from kvlane.native._sleep_kernels import poll_descriptors, watch
 from kvlane.native.atomics import full_fence, load_acquire
 from kvlane.native.calls import call, exported
 from kvlane.native.rawmem import array_accessor, copy, record_accessor, stack_words

@@ -14,17 +14,18 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import add_to_word
-from emulator.driving.device_lock import guard, waking_lock
+from emulator.driving.device_lock import guard
 from emulator.driving.faults import fault_error, verb_calls
 from emulator.link.calls import LinkCalls, LinkCover, calls_of
 from emulator.link.frames import Burst, Link
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
 from emulator.roce.engine import AsyncEvent, RoceEngine
+from kvlane.native._sleep_kernels import add_to_word
 from kvlane.native.calls import Callbacks
 from kvlane.seams import Clock
 from kvlane.verbs.calls import VerbCalls
+from kvlane.verbs.device_lock import waking_lock
 from kvlane.verbs.records import RecordArray, new_records
 
 _BURST_FRAMES = 256

@@ -7,7 +7,6 @@ from typing import Any
 
 from numba import types
 
-from emulator.driving._sleep_kernels import add_to_word, load_word, store_word
 from emulator.driving.faults import Fault
 from emulator.pcie import _completion_kernels as completions
 from emulator.pcie import _progress_kernels as turns
@@ -17,6 +16,7 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie._sleep_kernels import kick
 from emulator.pcie.layout import PROGRESS_BYTES, QUEUE_INDEX_MASK, News, context_at, cq_at, qp_at
 from kvlane.jit import JIT_ENABLED, kernel
+from kvlane.native._sleep_kernels import add_to_word, load_word, store_word
 from kvlane.native.calls import exported
 from kvlane.verbs.calls import FAULT, PostResult
 from kvlane.verbs.enums import QpState

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 from numba import types
 
-from emulator.driving._sleep_kernels import poll_descriptors, watch
 from emulator.pcie.layout import BOARD_SLEEPING, SLEEPING_BITS, News, Sleeping, peer_at
 from kvlane.jit import external, kernel
 from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.native._eventfd_kernels import ring, silence
+from kvlane.native._sleep_kernels import poll_descriptors, watch
 from kvlane.native.atomics import full_fence, load_acquire, store_release
 from kvlane.native.rawmem import stack_words
 

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.driving.device_lock import guard, waking_lock
+from emulator.driving.device_lock import guard
 from emulator.driving.faults import fault_error, verb_calls
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.channels import AUTO_CHANNELS, Channels
@@ -25,6 +25,7 @@ from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.native.calls import PROTOTYPE
 from kvlane.verbs.calls import FAULT, PostResult
+from kvlane.verbs.device_lock import waking_lock
 from kvlane.verbs.enums import AccessFlags, QpState
 from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_registrable
 from kvlane.verbs.records import RecordArray

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import load_word, store_word
 from emulator.pcie import layout
 from emulator.pcie.mapping import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
 from emulator.pcie.messages import bell_name
 from emulator.pcie.state import State
 from kvlane.errors import CapacityError, ProtocolError
+from kvlane.native._sleep_kernels import load_word, store_word
 from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import WcStatus
 from kvlane.verbs.protocols import QpEndpoint, QpOptions

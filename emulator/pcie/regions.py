@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.driving._sleep_kernels import store_word
 from emulator.pcie import layout
 from emulator.pcie.mapping import SharedFile, shared_memory
 from kvlane.errors import CapacityError
+from kvlane.native._sleep_kernels import store_word
 from kvlane.verbs.enums import AccessFlags
 
 REMOTE = AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE

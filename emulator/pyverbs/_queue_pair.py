@@ -6,7 +6,7 @@ import errno
 from dataclasses import asdict, dataclass
 from typing import ClassVar
 
-from emulator.pyverbs import _posting
+from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._qp_attributes import QPAttr, QPCap, QPInitAttr, QPInitAttrEx
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32
@@ -66,6 +66,7 @@ class QP(DeviceQueue):
     _kind: ClassVar[str] = "qp"
     _noun = "queue pair"
     qp_num: int = read_only("_number", "The number by which peers address the queue pair.")
+    c_address = property(_c_interface.c_address)
 
     def __init__(
         self,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.pyverbs import _c_interface
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._structure import i32, read_only, text_lines, u8, u16, u32, u64, unsigned64
 from emulator.pyverbs.base import (
@@ -38,6 +39,7 @@ class CompChannel(Parent):
     """A channel that reports ready completion queues; a program can wait on ``fd``."""
 
     _kind: ClassVar[str] = "comp_channel"
+    c_address = property(_c_interface.c_address)
 
     def __init__(self, context: Context) -> None:
         self.events: EventQueue[int] | None = None
@@ -115,6 +117,7 @@ class CQ(_CompletionQueue):
 
     comp_channel: CompChannel | None = read_only("channel", "The queue's completion channel.")
     cqe: int = read_only("_depth", "Capacity in completions.")
+    c_address = property(_c_interface.c_address)
 
     def __init__(
         self,

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from emulator.pyverbs import fabric
+from emulator.pyverbs import _c_interface, fabric
 from emulator.pyverbs import libibverbs_enums as e
+from emulator.pyverbs._c_interface import c_function as c_function
 from emulator.pyverbs._device_attributes import *  # noqa: F403 -- pyverbs has these here
 from emulator.pyverbs._device_attributes import (
     GID_TABLE_LENGTH,
@@ -107,6 +108,7 @@ class Context(Parent):
     limits: DeviceAttr
     _open: bool = False
     cmd_fd: int = read_only("port.cmd_fd", "A descriptor for sharing the device with a context.")
+    c_address = property(_c_interface.c_address)
 
     def __init__(
         self, *, name: str | None = None, attr: Any = None, cmid: Any = None, cmd_fd: Any = None

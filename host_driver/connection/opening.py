@@ -110,7 +110,8 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
             "host:port of an agent"
         )
     nic = device_sets(config.verbs, _on_link(emulated, config).device_options)
-    compile_ahead(emulated, [DRIVER, *nic, *([PSP] if nic and config.wants_psp() else [])])
+    has_psp = config.verbs == "emulator" and config.wants_psp()
+    compile_ahead(emulated, [DRIVER, *nic, *([PSP] if has_psp else [])])
     warm_up()
     with ExitStack() as undo:
         spans = undo.enter_context(closing(CallSpans(config))) if config.tracing_endpoint else None

@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import poll_descriptors
 from emulator.link._socket_kernels import (
     MESSAGE,
     TRUNCATED,
@@ -18,6 +17,7 @@ from emulator.link._socket_kernels import (
 )
 from kvlane.jit import kernel
 from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._sleep_kernels import poll_descriptors
 from kvlane.native.atomics import load_acquire
 from kvlane.native.rawmem import record_accessor
 

@@ -18,10 +18,10 @@ from typing import Any
 
 import numpy as np
 
-from emulator.driving._sleep_kernels import watch
 from emulator.link._udp_kernels import IPPROTO_UDP, UDP_GRO, UDP_SEGMENT
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, enlarge_buffers
 from kvlane.errors import KvlaneError
+from kvlane.native._sleep_kernels import watch
 from kvlane.verbs.records import new_records
 from kvlane_tools.bench import _blast_kernels as kernels
 from kvlane_tools.bench._blast_kernels import BLAST_END, DONE, SEGMENT_BYTES, TIMED_OUT

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dpu_agent.config import AgentConfig
+from kvlane.verbs.backends import HARDWARE_BACKENDS
 
 OK, NOTE, WARNING, PROBLEM = "ok", "note", "warning", "problem"
 """A warning costs speed or safety. A problem keeps this configuration from working."""
@@ -49,4 +50,4 @@ class ExaminedMachine:
     @property
     def uses_hardware(self) -> bool:
         """True if the agent needs an RDMA device."""
-        return self.config.device.verbs == "pyverbs"
+        return self.config.device.verbs in HARDWARE_BACKENDS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterator
+from ctypes.util import find_library
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
@@ -29,9 +30,10 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
     found = ", ".join(each.name for each in devices) or "none"
     yield judged(ports, needed, "RDMA devices", found, remedy)
     if machine.uses_hardware:
-        has = find_spec("pyverbs") is not None
-        remedy = "apt install python3-pyverbs, and make the venv with --system-site-packages"
-        yield judged(has, PROBLEM, "pyverbs", "installed" if has else "missing", remedy)
+        has = bool(find_library("ibverbs"))
+        has |= machine.config.device.verbs == "pyverbs" and find_spec("pyverbs") is not None
+        remedy = "apt install libibverbs1 ibverbs-providers, or dnf install libibverbs"
+        yield judged(has, PROBLEM, "libibverbs", "installed" if has else "missing", remedy)
     if ports:
         port = max(ports, key=_is_active)
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from kvlane.verbs.backends import HARDWARE_BACKENDS
+
 DRIVER = "driver"
 AGENT = "agent"
 TIERS = "tiers"
@@ -11,6 +13,7 @@ TENANTS = "tenants"
 EVENTS = "events"
 CLUSTER = "cluster"
 PSP = "psp"
+HARDWARE = "nic-hardware"
 PYVERBS = "pyverbs"
 NVME_RDMA = "nvme-rdma"
 IBVERBS = "ibverbs"
@@ -22,7 +25,9 @@ VIRTUAL_REPLAY = "virtual-replay"
 
 
 def device_sets(verbs: str, options: Mapping[str, object]) -> list[str]:
-    """Return the kernel sets that a NIC needs; hardware needs none."""
+    """Return the kernel sets that a NIC needs."""
+    if verbs in HARDWARE_BACKENDS:
+        return [HARDWARE]
     if verbs != "emulator":
         return []
     return ["nic-pcie" if options.get("link") == "pcie" else "nic-udp"]

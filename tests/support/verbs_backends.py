@@ -6,9 +6,10 @@ the real one, down to the calls of pyverbs.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,9 @@ BACKENDS: dict[str, tuple[str, dict[str, object]]] = {
     "pcie": ("emulator", {"link": "pcie"}),
 }
 """A backend's name in tests -> its registered name and device options."""
-BACKEND_NAMES = tuple(BACKENDS)
+UNDER_RUN = os.environ.get("KVLANE_TEST_VERBS")
+"""Names the only backend of a test run that has real devices, or those of ``kvlane run``."""
+BACKEND_NAMES = (UNDER_RUN,) if UNDER_RUN else tuple(BACKENDS)
 ALL_ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
 PATIENCE_S = 120.0
 """After this a test fails that would otherwise hang; a first run compiles kernels."""
@@ -36,8 +39,8 @@ PATIENCE_S = 120.0
 @contextmanager
 def device_of(backend: str) -> Iterator[Device]:
     """An open device of the backend, on loopback."""
-    with installed(FabricConfig()):
-        name, options = BACKENDS[backend]
+    with nullcontext() if UNDER_RUN else installed(FabricConfig()):
+        name, options = BACKENDS.get(backend, (backend, {}))
         device = open_device(name, options)
         try:
             yield device

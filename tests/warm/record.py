@@ -34,7 +34,8 @@ _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
 _VIRTUAL = f"{_KVLANE} replay {_TRACE} --virtual --tier=dram=1GiB --tier=nvme=4GiB"
 _POLICY_SETS = tuple(warm_ups.policy_sets(POLICIES))
-_START = ("nic-udp", "nic-pcie", warm_ups.AGENT, warm_ups.DRIVER, *_POLICY_SETS)
+_NICS = ("nic-udp", "nic-pcie", warm_ups.HARDWARE)
+_START = (*_NICS, warm_ups.AGENT, warm_ups.DRIVER, *_POLICY_SETS)
 
 
 @dataclass(frozen=True)
@@ -52,9 +53,13 @@ def _tests(*names: str) -> str:
 
 
 RECIPES = {
-    "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator",)),
+    "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator", "kvlane.native._sleep_kernels")),
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
     "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
+    warm_ups.HARDWARE: Recipe(
+        (_tests("kvlane/test_hardware_device"),),
+        ("kvlane.hardware", "kvlane.native._sleep_kernels"),
+    ),
     warm_ups.FABRIC: Recipe(
         (f"{_KVLANE} fabric simulate victim", _tests("emulator/test_live_switch")),
         ("emulator.fabric",),

@@ -1,3 +1,3 @@
-"""The verbs backend for real RDMA devices, through pyverbs. It is imported only when used."""
+"""The verbs backend for real RDMA devices. It is imported only when used."""
 
 from kvlane import former_names  # noqa: F401

@@ -1,31 +1,42 @@
-"""Access to pyverbs: its delayed import, and the descriptors of its completion channels."""
+"""The two ways to set a device up: through pyverbs, or through libibverbs alone."""
 
 from __future__ import annotations
 
+import ctypes
+import logging
 import os
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
 from typing import Any
 
-from kvlane.errors import ConfigError, VerbsError
+from kvlane.errors import ConfigError
+from kvlane.hardware import libibverbs, pointers
 
-_INSTALL = (
-    "install it with `apt install python3-pyverbs` (Debian and Ubuntu; a virtual environment "
-    "sees it when made with --system-site-packages) or `pip install pyverbs` (which builds "
-    "rdma-core, so it needs a compiler, cmake and cython), or set verbs: emulator"
-)
+_PACKAGES = "`apt install libibverbs1 ibverbs-providers`, or `dnf install libibverbs`"
+_log = logging.getLogger(__name__)
 
-_DESCRIPTORS = Path("/proc/self/fd")
-_EVENT_FILE = "anon_inode:[infinibandevent]"
-"""Linux's name for the file of a completion channel or of asynchronous events."""
-event_files = threading.Lock()
-"""Held while a channel or device opens or closes, so a new descriptor can be attributed."""
+
+def _address_in(library: ctypes.CDLL, name: str) -> int:
+    """Return the address of a library's function, or 0."""
+    return ctypes.cast(getattr(library, name, 0), ctypes.c_void_p).value or 0
+
+
+def _system_function(name: str) -> int:
+    return _address_in(libibverbs.library(), name)
+
+
+def _function_behind(module: Any, name: str) -> int:
+    """Find a function as the loader does for a module of pyverbs, whose wheel carries a libibverbs
+    of its own: first among the preloaded libraries, then among the module's."""
+    return _address_in(ctypes.CDLL(None), name) or _address_in(ctypes.CDLL(module.__file__), name)
 
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """The untyped pyverbs modules. Each device imports them anew, so they can be substituted."""
+    """The untyped modules of pyverbs, or their like. Each device loads them anew, so they can be
+    substituted."""
 
     addr: Any
     cq: Any
@@ -35,63 +46,58 @@ class Binding:
     qp: Any
     wr: Any
     error: type[Exception]
-    """``PyverbsError``, the base class of pyverbs' exceptions."""
+    """The base class of the modules' exceptions."""
+    function: Callable[[str], int] = _system_function
+    """Returns the address of a function of the libibverbs behind the modules, or 0."""
+
+
+def load_library() -> Binding:
+    """Load the system's libibverbs; ``ConfigError`` tells how to get it."""
+    try:
+        libibverbs.library()
+    except OSError as error:
+        raise ConfigError(
+            f"libibverbs cannot be loaded ({error}); install it with {_PACKAGES}, or set verbs: "
+            f"emulator"
+        ) from error
+    own = libibverbs
+    return Binding(addr=own, cq=own, device=own, mr=own, pd=own, qp=own, wr=None, error=OSError)
 
 
 def load_binding() -> Binding:
-    """Import pyverbs; ``ConfigError`` tells how to get it, or why it cannot be loaded."""
+    """Import pyverbs, or load libibverbs alone if this Python has none."""
     try:
         from pyverbs import addr, cq, device, mr, pd, qp, wr
         from pyverbs.pyverbs_error import PyverbsError
-    except ModuleNotFoundError as error:
-        if error.name != "pyverbs":
-            raise ConfigError(
-                f"verbs: pyverbs is not complete here ({error}); {_INSTALL}"
-            ) from error
-        raise ConfigError(f"verbs: pyverbs is not installed here; {_INSTALL}") from error
     except ImportError as error:
+        if isinstance(error, ModuleNotFoundError) and error.name == "pyverbs":
+            _log.info("pyverbs is not installed, so libibverbs is called directly")
+            return load_library()
         raise ConfigError(
             f"verbs: pyverbs cannot be loaded ({error}); it needs libibverbs of its own release "
-            f"(packages libibverbs1 and ibverbs-providers on Debian and Ubuntu), or set "
-            f"verbs: emulator"
+            f"({_PACKAGES}); or set verbs: ibverbs, which needs no pyverbs"
         ) from error
-    return Binding(addr, cq, device, mr, pd, qp, wr, PyverbsError)
+    # The emulator's pyverbs has no library behind it, and brings these functions itself.
+    function = getattr(device, "c_function", None) or partial(_function_behind, cq)
+    return Binding(addr, cq, device, mr, pd, qp, wr, PyverbsError, function)
 
 
-def open_channel(binding: Binding, context: Any, event_file: str = _EVENT_FILE) -> tuple[Any, int]:
-    """Open a completion channel for one queue; return it and its non-blocking descriptor.
+def open_channel(binding: Binding, context: Any) -> tuple[Any, int]:
+    """Open a completion channel for one queue; return it and its non-blocking descriptor."""
+    channel = binding.cq.CompChannel(context)
+    try:
+        _, found = pointers.channel_of(channel, pointers.context_of(context)[0])
+        os.set_blocking(found.fd, False)
+    except BaseException:
+        channel.close()
+        raise
+    return channel, found.fd
 
-    Queues cannot share one: pyverbs consumes another queue's event without acknowledging it, and
-    that queue can then never be destroyed.
-    """
-    with event_files:
-        before = _event_descriptors(event_file)
-        channel = binding.cq.CompChannel(context)
-        # pyverbs 44 has no property ``fd``, so look for the new descriptor in /proc.
-        fd = getattr(channel, "fd", None)
-        new = [fd] if fd is not None else sorted(_event_descriptors(event_file) - before)
-    if len(new) != 1:
-        close_with_events(channel)
-        raise VerbsError(
-            f"this pyverbs does not expose the descriptor of a completion channel, and "
-            f"{_DESCRIPTORS} shows {len(new)} new ones instead of one; upgrade pyverbs"
-        )
-    os.set_blocking(new[0], False)
-    return channel, new[0]
+
+event_files = threading.Lock()
+"""kvlane needs this lock no more; the name is released."""
 
 
 def close_with_events(opened: Any) -> None:
-    """Close a channel or a device while holding ``event_files``."""
-    with event_files:
-        opened.close()
-
-
-def _event_descriptors(event_file: str) -> set[int]:
-    found: set[int] = set()
-    for entry in _DESCRIPTORS.iterdir():
-        try:
-            if os.readlink(entry) == event_file:
-                found.add(int(entry.name))
-        except OSError:  # closed meanwhile, such as the one that lists this folder
-            continue
-    return found
+    """Close a channel or a device; the name is released."""
+    opened.close()

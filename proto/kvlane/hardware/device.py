@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
-import math
-import mmap
-import select
-from collections.abc import Iterable
+import errno
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import VerbsError
-from kvlane.hardware.binding import Binding, close_with_events
+from kvlane.hardware import forking, pointers
+from kvlane.hardware.binding import Binding
+from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
-from kvlane.hardware.core import DeviceCore, Sleepers
-from kvlane.hardware.failures import CREATING, DESTROYING, REGISTERING, failing
+from kvlane.hardware.core import DeviceCore
+from kvlane.hardware.failures import CREATING, DESTROYING, REGISTERING, errno_of, failing
 from kvlane.hardware.options import HardwareOptions
 from kvlane.hardware.queue_pair import HardwareQp
-from kvlane.hardware.requests import SendRequests
 from kvlane.hardware.selection import choose_port, port_now
 from kvlane.hardware.sysfs import port_folder, read_counters
+from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs import protocols
-from kvlane.verbs.calls import DeviceOfMethods
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.protocols import QpOptions
 
 _REMOTE_CHANGES = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
+_RELAXED = int(AccessFlags.RELAXED_ORDERING)
 
 
 def require_registrable(buffer: NDArray[np.uint8], access: AccessFlags) -> None:
@@ -52,14 +52,24 @@ class HardwareRegion:
         self.length = int(buffer.nbytes)
         binding = core.binding
         with core.lock, failing(binding, f"registering {self.length} bytes", REGISTERING):
-            self._mr = binding.mr.MR(pd, self.length, int(access), address=self.addr)
+            self._mr = self._registered(pd, int(access))
         self.lkey = int(self._mr.lkey)
         self.rkey = int(self._mr.rkey)
+
+    def _registered(self, pd: Any, access: int) -> Any:
+        """Register the memory, and do without relaxed ordering if the device refuses that."""
+        binding = self._core.binding
+        try:
+            return binding.mr.MR(pd, self.length, access, address=self.addr)
+        except binding.error as error:
+            if not access & _RELAXED or errno_of(error) not in (errno.EINVAL, errno.EOPNOTSUPP):
+                raise
+        return self._registered(pd, access & ~_RELAXED)
 
     def close(self) -> None:
         """Deregister."""
         with self._core.lock:
-            if self._buffer is None:
+            if not self._core.has(self):
                 return
             with failing(self._core.binding, "deregistering memory", DESTROYING):
                 self._mr.close()
@@ -67,31 +77,31 @@ class HardwareRegion:
             self._core.forget(self)
 
 
-class HardwareDevice(DeviceOfMethods):
+class HardwareDevice:
     """One port, with one protection domain."""
 
     def __init__(self, binding: Binding, options: HardwareOptions) -> None:
-        super().__init__()
         self._port = port = choose_port(binding, options)
         self._core = DeviceCore(binding)
-        try:
-            with failing(binding, f"setting up {port.name}", CREATING):
-                self._limits: Any = port.context.query_device()
-                self._pd = binding.pd.PD(port.context)
-        except VerbsError:
-            close_with_events(port.context)
-            raise
-        self._cqs: dict[HardwareCq, None] = {}
-        self._sleepers = Sleepers()
-        self._send_requests = SendRequests(binding)
+        with failing(binding, f"setting up {port.name}", CREATING), ExitStack() as undo:
+            undo.callback(port.context.close)
+            forking.protect_pages(binding)
+            self._limits: Any = port.context.query_device()
+            self._pd = binding.pd.PD(port.context)
+            undo.callback(self._pd.close)
+            _, context = pointers.context_of(port.context)
+            self._verbs = CompiledVerbs(context, binding.function, port.max_message_bytes)
+            undo.pop_all()
         self._is_open = True
+        self.calls = self._verbs.calls
         self.max_message_bytes = port.max_message_bytes
         self.moves_alone = True
         self.name = f"{port.name} port {port.number}, GID {port.gid}, MTU {port.mtu_bytes}"
+        forking.protect_objects(self)
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
-        """Page-aligned zeroed memory."""
-        return np.frombuffer(mmap.mmap(-1, max(nbytes, 1)), np.uint8)[:nbytes]
+        """Private zeroed memory, in huge pages if it is large enough."""
+        return anonymous_memory(nbytes)
 
     def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> HardwareRegion:
         """Register a contiguous array, pinned."""
@@ -105,13 +115,11 @@ class HardwareDevice(DeviceOfMethods):
 
     def create_cq(self, depth: int) -> HardwareCq:
         """A completion queue."""
-        with self._core.lock:
+        with self._verbs.lock, self._core.lock:
             self._require_open()
             self._require_within("entries of a completion queue", depth, "max_cqe")
-            cq = HardwareCq(self._core, self._port.context, depth, self._sleepers, self.methods)
+            cq = HardwareCq(self._core, self._verbs, self._port.context, depth)
             self._core.remember(cq)
-            self._cqs[cq] = None
-            self._sleepers.kick()  # sleeping threads do not watch the new queue yet
             return cq
 
     def create_qp(self, cq: HardwareCq, options: QpOptions) -> HardwareQp:
@@ -121,17 +129,17 @@ class HardwareDevice(DeviceOfMethods):
                 "libibverbs cannot set up PSP; encrypt in the NIC (IPsec or MACsec) and set "
                 "data_path to plain"
             )
-        with self._core.lock:
+        with self._verbs.lock, self._core.lock:
             self._require_open()
+            if not self._core.has(cq):
+                raise VerbsError("the completion queue is closed, or belongs to another device")
             self._require_within("max_send_wr", options.max_send_wr, "max_qp_wr")
             self._require_within("max_recv_wr", options.max_recv_wr, "max_qp_wr")
             # The peer relies on this value, so silently lowering it would break the connection.
             for limit in ("max_qp_rd_atom", "max_qp_init_rd_atom"):
                 self._require_within("max_rd_atomic", options.max_rd_atomic, limit)
             port = port_now(self._core.binding, self._port)
-            qp = HardwareQp(
-                self._core, port, self._pd, cq, options, self._send_requests, self.methods
-            )
+            qp = HardwareQp(self._core, self._verbs, port, self._pd, cq, options)
             self._core.remember(qp)
             return qp
 
@@ -141,20 +149,15 @@ class HardwareDevice(DeviceOfMethods):
 
     def wait(self, timeout_ms: float, wake_fd: int = -1) -> None:
         """Sleep until a completion comes, ``wake_fd`` is readable or time is up."""
-        with self._core.lock:
-            if not self._is_open or any(cq.arm() for cq in self._open_cqs()):
-                return
-            descriptors = [cq.fd for cq in self._cqs]
-            self._sleepers.enter()
-        ready: set[int] = set()
-        try:
-            ready = _sleep((*descriptors, self._sleepers.fd, wake_fd), timeout_ms)
-        finally:
-            with self._core.lock:
-                self._sleepers.leave()
-                for cq in self._open_cqs():
-                    if cq.fd in ready and cq.take_event():
-                        self._sleepers.kick()
+        self._verbs.wait(timeout_ms, wake_fd)
+
+    def hold(self) -> AbstractContextManager[None]:
+        """Reserve the data path for this thread."""
+        return self._verbs.lock
+
+    def take_fault(self) -> BaseException | None:
+        """Return and clear the error of a failed function in ``calls``."""
+        return self._verbs.take_fault()
 
     def counters(self) -> dict[str, int]:
         """Return the port's counters from sysfs, if there are any."""
@@ -162,23 +165,23 @@ class HardwareDevice(DeviceOfMethods):
 
     def close(self) -> None:
         """Close the queues and regions, then the protection domain and the device."""
-        with self._core.lock:
+        with self._verbs.lock, self._core.lock:
             if not self._is_open:
                 return
             self._is_open = False
-            self._sleepers.close()
+            self._verbs.close()
             try:
                 self._core.close_all()
             finally:
                 with failing(self._core.binding, f"closing {self._port.name}", DESTROYING):
                     self._pd.close()
-                    close_with_events(self._port.context)
-                self._send_requests.close()
+                    self._port.context.close()
 
-    def _open_cqs(self) -> list[HardwareCq]:
-        for cq in [cq for cq in self._cqs if not cq.is_open]:
-            del self._cqs[cq]
-        return list(self._cqs)
+    def leave_to_parent(self) -> None:
+        """In a forked child: count as closed, and destroy nothing."""
+        self._is_open = False
+        self._core.leave_to_parent()
+        self._verbs.leave_to_parent()
 
     def _require_open(self) -> None:
         if not self._is_open:
@@ -188,12 +191,3 @@ class HardwareDevice(DeviceOfMethods):
         most = int(getattr(self._limits, limit))
         if value > most:
             raise VerbsError(f"{what}: {self._port.name} has at most {most} ({limit}), not {value}")
-
-
-def _sleep(descriptors: Iterable[int], timeout_ms: float) -> set[int]:
-    """Sleep until input or timeout; return the ready descriptors."""
-    poller = select.poll()
-    for fd in descriptors:
-        if fd >= 0:
-            poller.register(fd, select.POLLIN)
-    return {fd for fd, _ in poller.poll(math.ceil(timeout_ms))}

@@ -25,9 +25,14 @@ class Call:
 
 _NO_CODE = -1
 """pyverbs' ``error_code`` when it has no errno."""
-_GONE = "the device is gone or was reset; see `dmesg`, and start again when it is back"
-_LIMIT = "the device or the system is out of resources; lower the depth or the number in use"
-_ANY = {errno.ENODEV: _GONE, errno.EIO: _GONE}
+GONE = "the device is gone or was reset; see `dmesg`, and start again when it is back"
+_MEMLOCK = "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity)"
+_LIMIT = (
+    f"the device is out of resources; lower the depth or the number in use. Or the limit of locked "
+    f"memory is reached; {_MEMLOCK}"
+)
+_NO_LOCKING = f"the limit of locked memory is 0; {_MEMLOCK}"
+_ANY = {errno.ENODEV: GONE, errno.EIO: GONE}
 _NO_ACCESS = (
     "this process may not use /dev/infiniband/uverbs*; give its user access, pass the device "
     "nodes into the container, and set PrivateDevices=no in a systemd unit"
@@ -49,14 +54,15 @@ OPENING = Call(
 CREATING = Call(
     {
         errno.ENOMEM: _LIMIT,
+        errno.EPERM: _NO_LOCKING,
         errno.EINVAL: "the device does not take these sizes; lower the depth",
         errno.EMFILE: _NO_DESCRIPTOR,
     }
 )
 REGISTERING = Call(
     {
-        errno.ENOMEM: "the limit of locked memory is reached; raise it (ulimit -l unlimited, "
-        "LimitMEMLOCK=infinity) or register less",
+        errno.ENOMEM: f"the limit of locked memory is reached; {_MEMLOCK} or register less",
+        errno.EPERM: _NO_LOCKING,
         errno.EFAULT: "the memory is not mapped, or is mapped read-only",
         errno.EINVAL: "the device does not offer this access to this memory",
         errno.EOPNOTSUPP: "the device does not offer this access to this memory",
@@ -79,19 +85,25 @@ POSTING = Call(
 WORKING = Call()
 
 
+def explained(doing: str, cause: object, code: int, call: Call) -> str:
+    """Return the text of a failed call, with the remedy for its errno."""
+    hint = call.hints.get(code) or _ANY.get(code)
+    return f"{doing} failed ({cause}){f'; {hint}' if hint else ''}"
+
+
 @contextmanager
 def failing(binding: Binding, doing: str, call: Call) -> Iterator[None]:
-    """Turn pyverbs errors in the block into ``VerbsError`` with cause and remedy."""
+    """Turn the binding's errors in the block into ``VerbsError`` with cause and remedy."""
     try:
         yield
-    except binding.error as error:
+    except (binding.error, OSError) as error:
         code = errno_of(error)
-        hint = call.hints.get(code) or _ANY.get(code)
-        advice = f"; {hint}" if hint else ""
-        raise call.errors.get(code, VerbsError)(f"{doing} failed ({error}){advice}") from error
+        raise call.errors.get(code, VerbsError)(explained(doing, error, code, call)) from error
 
 
 def errno_of(error: Exception) -> int:
-    """Return a pyverbs error's errno, or 0. Some calls report it negated."""
+    """Return the errno of a binding's error, or 0. Some calls of pyverbs report it negated."""
+    if isinstance(error, OSError):
+        return error.errno or 0
     code = int(getattr(error, "error_code", _NO_CODE))
     return 0 if code == _NO_CODE else abs(code)

@@ -19,7 +19,7 @@ MAX_GID_INDEX = 255
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HardwareOptions:
-    """One port of an RDMA device that pyverbs opens."""
+    """One port of an RDMA device."""
 
     device: str = setting(
         "",

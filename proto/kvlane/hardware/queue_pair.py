@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, suppress
 from ipaddress import IPv6Address
 from typing import Any
 
 from kvlane.errors import VerbsError
-from kvlane.hardware import requests as batches
+from kvlane.hardware import pointers
 from kvlane.hardware.abi import QP_STATE_MASK
+from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
-from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, POSTING, WORKING, failing
+from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, WORKING, failing
 from kvlane.hardware.gids import address_text
 from kvlane.hardware.selection import ChosenPort, row_now
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.verbs.calls import CallsOfMethods
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_same_protection
 from kvlane.verbs.records import RecordArray
@@ -29,42 +28,43 @@ _GID_BYTES = 16
 
 
 class HardwareQp:
-    """A reliable connected queue pair."""
+    """A reliable connected queue pair. The caller of its constructor holds both locks of the
+    device."""
 
     def __init__(
         self,
         core: DeviceCore,
+        verbs: CompiledVerbs,
         port: ChosenPort,
         pd: Any,
         cq: HardwareCq,
         options: QpOptions,
-        send_requests: batches.SendRequests,
-        methods: CallsOfMethods,
     ) -> None:
-        self._core = core
+        self._core, self._verbs = core, verbs
         self._port = port
         self._cq = cq
         self._options = options
-        self._send_requests = send_requests
-        self._work = batches.QueuePairWork(options.max_send_wr, options.max_recv_wr)
-        self._is_connected = False
-        self._broken = ""
-        with core.lock:
+        depths = f"{options.max_send_wr} sends and {options.max_recv_wr} receives"
+        doing = f"creating a queue pair of {depths}"
+        with failing(core.binding, doing, CREATING), ExitStack() as undo:
             self._qp = self._created(pd)
-            self.endpoint = QpEndpoint(
-                gid=port.gid.address.packed,
-                udp_port=ROCE_V2_UDP_PORT,
-                qp_num=int(self._qp.qp_num),
-                psn=secrets.randbits(_PSN_BITS),
-                mtu_bytes=port.mtu_bytes,
-            )
-            cq.attach(self.endpoint.qp_num, self._work)
-        self._is_open = True
-        self._methods = methods
-        self.handle = methods.add_qp(self)
+            undo.callback(self._qp.close)
+            pointer = pointers.qp_of(self._qp, cq.pointer)
+            self._record = verbs.add_qp(pointer, options.max_send_wr, options.max_recv_wr)
+            undo.pop_all()
+        self._record.on_refusal = self._end
+        self.handle = self._record.handle
+        self.endpoint = QpEndpoint(
+            gid=port.gid.address.packed,
+            udp_port=ROCE_V2_UDP_PORT,
+            qp_num=int(self._qp.qp_num),
+            psn=secrets.randbits(_PSN_BITS),
+            mtu_bytes=port.mtu_bytes,
+        )
+        cq.queue_pairs += 1
 
     def _created(self, pd: Any) -> Any:
-        """A queue pair of pyverbs in INIT."""
+        """A queue pair of the binding in INIT."""
         options, names = self._options, self._core.binding.qp
         cap = names.QPCap(options.max_send_wr, options.max_recv_wr, 1, 1, 0)
         init = names.QPInitAttr(
@@ -72,15 +72,13 @@ class HardwareQp:
         )
         attributes = names.QPAttr(port_num=self._port.number)
         attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
-        depths = f"{options.max_send_wr} sends and {options.max_recv_wr} receives"
-        with failing(self._core.binding, f"creating a queue pair of {depths}", CREATING):
-            return names.QP(pd, init, attributes)
+        return names.QP(pd, init, attributes)
 
     @property
     def state(self) -> QpState:
         """The state, queried from the device because pyverbs' cached state never becomes ERR."""
         with self._core.lock:
-            if not self._is_open:
+            if not self._core.has(self):
                 return QpState.RESET
             with failing(self._core.binding, "querying a queue pair", WORKING):
                 attributes, _ = self._qp.query(QP_STATE_MASK)
@@ -104,13 +102,14 @@ class HardwareQp:
         attributes.rnr_retry = options.rnr_retry_count
         whither = f"{address_text(peer)} from {address_text(self._port.gid.address)}"
         with self._core.lock:
-            self._require_open()
+            if not self._core.has(self):
+                raise VerbsError("the queue pair is closed")
             attributes.ah_attr = self._path_to(peer)
             for step in ("to_rtr", "to_rts"):
                 doing = f"connecting to {whither} ({step})"
                 with failing(self._core.binding, doing, CONNECTING):
                     getattr(self._qp, step)(attributes)
-            self._is_connected = True
+            self._record.fields.is_connected = 1
 
     def _path_to(self, peer: IPv6Address) -> Any:
         names = self._core.binding.addr
@@ -124,63 +123,31 @@ class HardwareQp:
 
     def post_recv(self, requests: RecordArray) -> None:
         """Post receives."""
-        rows = batches.rows_of(requests)
-        for row in rows:
-            batches.require_length(row[2], self._port.max_message_bytes)
-        with self._core.lock:
-            self._require_open()
-            tickets = self._work.receives.admit(requests["wr_id"])
-            if rows:
-                with self._posting("posting receives"):
-                    batches.post_receives(self._core.binding, self._qp, rows, tickets)
+        self._verbs.post_recv(self._record, requests)
 
     def post_send(self, requests: RecordArray) -> None:
         """Post sends."""
-        rows = batches.rows_of(requests)
-        batches.require_postable_sends(rows, self._port.max_message_bytes)
-        with self._core.lock:
-            self._require_open()
-            if not self._is_connected:
-                # Providers do not check this, and the result would be undefined.
-                raise VerbsError("nothing can be posted before the queue pair is connected")
-            tickets = self._work.sends.admit(requests["wr_id"])
-            if rows:
-                with self._posting("posting sends"):
-                    self._qp.post_send(self._send_requests.fill(rows, tickets))
+        self._verbs.post_send(self._record, requests)
 
     def rouse_peer(self) -> None:
         """Do nothing: hardware does not sleep."""
 
-    @contextmanager
-    def _posting(self, doing: str) -> Iterator[None]:
-        """Fail the queue pair if a post fails: the device may have accepted an unknown part."""
-        try:
-            with failing(self._core.binding, doing, POSTING):
-                yield
-        except VerbsError as error:
-            self._broken = str(error)
-            ended = self._core.binding.qp.QPAttr(qp_state=int(QpState.ERR))
-            with suppress(VerbsError), failing(self._core.binding, "ending a queue pair", WORKING):
-                self._qp.modify(ended, QP_STATE_MASK)
-            raise
-
-    def _require_open(self) -> None:
-        if not self._is_open:
-            raise VerbsError("the queue pair is closed")
-        if self._broken:
-            raise VerbsError(f"the queue pair has ended, since {self._broken}")
+    def _end(self) -> None:
+        """Move to ERR after a refused batch, of which the device may have taken a part."""
+        binding = self._core.binding
+        with self._core.lock, suppress(binding.error):
+            self._qp.modify(binding.qp.QPAttr(qp_state=int(QpState.ERR)), QP_STATE_MASK)
 
     def close(self) -> None:
         """Destroy the queue pair; its requests access no memory afterwards."""
-        with self._core.lock:
-            if not self._is_open:
+        with self._verbs.lock, self._core.lock:
+            if not self._core.has(self):
                 return
+            self._verbs.remove(self._record)
             with failing(self._core.binding, "destroying a queue pair", DESTROYING):
                 self._qp.close()
-            self._is_open = False
-            self._cq.detach(self.endpoint.qp_num)
+            self._cq.queue_pairs -= 1
             self._core.forget(self)
-            self._methods.forget(self.handle)
 
 
 def _peer_address(remote: QpEndpoint, own: IPv6Address) -> IPv6Address:

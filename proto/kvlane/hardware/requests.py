@@ -1,5 +1,7 @@
 """Batches of work requests as the linked lists that pyverbs posts.
 
+kvlane itself posts from ``_verb_kernels.py``. These names are released, and stay for programs.
+
 A send request costs 1 us to create and 0.2 us to refill, so they are reused. pyverbs cannot cut a
 list, so a batch of n uses the last n of one permanent list. Receives cannot be refilled. Both kinds
 are closed explicitly, because pyverbs frees them by itself only from release 65 on.

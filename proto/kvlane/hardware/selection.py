@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kvlane.errors import ConfigError, VerbsError
+from kvlane.hardware import sysfs
 from kvlane.hardware.abi import LinkLayer, PortState
-from kvlane.hardware.binding import Binding, close_with_events, event_files
+from kvlane.hardware.binding import Binding
 from kvlane.hardware.failures import OPENING, WORKING, failing
 from kvlane.hardware.gids import Gid, address_text, choose_gid, find_gid
 from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
@@ -47,7 +48,7 @@ def choose_port(binding: Binding, options: HardwareOptions) -> ChosenPort:
             options=options,
         )
     except BaseException:
-        close_with_events(context)
+        context.close()
         raise
 
 
@@ -97,9 +98,15 @@ def device_names(binding: Binding) -> list[str]:
 
 def _open_chosen(binding: Binding, options: HardwareOptions) -> Any:
     names = device_names(binding)
+    if not names and (known := sysfs.device_names()):
+        raise ConfigError(
+            f"Linux has {', '.join(known)}, but libibverbs lists no RDMA device; install its "
+            f"provider (`apt install ibverbs-providers`, or the vendor's rdma-core), and in a "
+            f"container pass /dev/infiniband"
+        )
     if not names:
         raise ConfigError(
-            "verbs: pyverbs finds no RDMA device; check `rdma link` and that the driver is loaded "
+            "libibverbs finds no RDMA device; check `rdma link` and that the driver is loaded "
             "(mlx5_ib for ConnectX and BlueField; soft-RoCE is made by `rdma link add rxe0 type "
             "rxe netdev IFACE`), in a container pass /dev/infiniband, or set verbs: emulator"
         )
@@ -115,7 +122,7 @@ def _open_chosen(binding: Binding, options: HardwareOptions) -> Any:
 
 
 def _open(binding: Binding, name: str) -> Any:
-    with failing(binding, f"opening {name}", OPENING), event_files:
+    with failing(binding, f"opening {name}", OPENING):
         return binding.device.Context(name=name)
 
 
@@ -131,7 +138,7 @@ def _first_active(binding: Binding, names: list[str], port: int) -> Any:
         try:
             _usable_port(binding, context, port)
         except (ConfigError, VerbsError) as error:
-            close_with_events(context)
+            context.close()
             reasons.append(str(error))
         else:
             return context

@@ -29,6 +29,11 @@ _PORT_COUNTERS = {
 _NO_COUNTERS = frozenset({"lifespan"})
 
 
+def device_names() -> list[str]:
+    """List the RDMA devices that Linux has, whether or not libibverbs can use them."""
+    return sorted(folder.name for folder in ROOT.glob("*"))
+
+
 def port_folder(device: str, port: int) -> Path:
     """Return a port's sysfs folder, which an emulated device lacks."""
     return ROOT / device / "ports" / str(port)

@@ -11,8 +11,14 @@ from kvlane.settings.config import setting
 from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import Device
 
-BACKENDS: dict[str, str] = {"emulator": "emulator.backend", "pyverbs": "kvlane.hardware.backend"}
+BACKENDS: dict[str, str] = {
+    "emulator": "emulator.backend",
+    "ibverbs": "kvlane.hardware.ibverbs_backend",
+    "pyverbs": "kvlane.hardware.backend",
+}
 """The module that implements each backend."""
+HARDWARE_BACKENDS = ("ibverbs", "pyverbs")
+"""The backends for RDMA devices. They differ only in the library that sets a device up."""
 
 Protection = Literal["psp", "local", "none"]
 

@@ -1,7 +1,7 @@
 """The verbs as a table of function addresses, for compiled loops.
 
-A software NIC fills ``VerbCalls`` with kernels. Other devices use ``CallsOfMethods``, which costs
-one call into Python per verb.
+Every backend fills ``VerbCalls`` with kernels. A device that is written in Python uses
+``CallsOfMethods``, which costs one call into Python per verb.
 """
 
 from __future__ import annotations

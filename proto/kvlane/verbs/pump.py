@@ -37,8 +37,8 @@ class Pump:
         """Return the completions of a short turn; None if there was no work for ``spin_ns``."""
         with self._device.hold():
             count = pump(self._calls, self._cq, self._address, _BATCH, spin_ns)
-        if count == FAULT:
-            raise self._fault()
+            if count == FAULT:
+                raise self._fault()
         rows: list[Row] | None = None if count == IDLE else self._rows[:count].tolist()
         return rows
 

@@ -1,4 +1,4 @@
-"""pyverbs is imported when a device is opened, and its absence is said with what to install."""
+"""pyverbs is imported when a device is opened. A missing library is named with its remedy."""
 
 from __future__ import annotations
 
@@ -10,49 +10,54 @@ import pytest
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
+from kvlane.hardware import libibverbs
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.binding import load_binding
+from kvlane.verbs.backends import HARDWARE_BACKENDS
 from tests.support.repository import run_python
+from tests.support.verbs_checks import require_headers
 
-WITHOUT_PYVERBS = """
+WITHOUT_LIBRARIES = """
 import sys
 sys.modules["pyverbs"] = None  # as if it were not installed
 from kvlane.errors import ConfigError
+from kvlane.hardware import libibverbs
 from kvlane.verbs.backends import open_device, options_type
-options_type("pyverbs")
+libibverbs.SONAME = "libibverbs.so.absent"
+options_type(sys.argv[1])
 try:
-    open_device("pyverbs", {})
+    open_device(sys.argv[1], {})
 except ConfigError as error:
     print(error)
 print([name for name in sys.modules if name.startswith(("emulator", "dpu_agent", "host_driver"))])
 """
 
 
-def test_without_pyverbs_options_are_known_and_opening_says_what_to_install(
-    tmp_path: Path,
+@pytest.mark.parametrize("verbs", HARDWARE_BACKENDS)
+def test_without_libibverbs_options_are_known_and_opening_says_what_to_install(
+    verbs: str, tmp_path: Path
 ) -> None:
-    done = run_python(["-c", WITHOUT_PYVERBS], cwd=tmp_path)
+    done = run_python(["-c", WITHOUT_LIBRARIES, verbs], cwd=tmp_path)
     told, others = done.stdout.strip().splitlines()
-    assert "apt install python3-pyverbs" in told, done.stderr
-    assert "pip install pyverbs" in told
+    assert "apt install libibverbs1 ibverbs-providers" in told, done.stderr
     assert others == "[]"
 
 
-@pytest.mark.parametrize(
-    ("text", "told"),
-    [
-        ("raise ImportError('libibverbs.so.1: no such file')", "cannot be loaded .*libibverbs1"),
-        ("", "not complete .*pyverbs.addr|cannot be loaded"),
-    ],
-)
+def test_a_python_without_pyverbs_takes_libibverbs(monkeypatch: pytest.MonkeyPatch) -> None:
+    require_headers()
+    monkeypatch.setitem(sys.modules, "pyverbs", None)
+    assert load_binding().device is libibverbs
+
+
+@pytest.mark.parametrize("text", ["raise ImportError('libibverbs.so.1: no such file')", ""])
 def test_a_broken_pyverbs_is_told_from_none(
-    text: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs" / "__init__.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "pyverbs", raising=False)
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=r"cannot be loaded .*libibverbs1.*verbs: ibverbs"):
         load_binding()
     sys.modules.pop("pyverbs", None)
 

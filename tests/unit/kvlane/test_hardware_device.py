@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -11,13 +13,16 @@ import pytest
 
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
+from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from kvlane.errors import VerbsError
+from kvlane.hardware import forking
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.device import HardwareDevice
-from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, WrOpcode
+from kvlane.limits import MAX_DEVICE_QUEUES, ROCE_V2_UDP_PORT
+from kvlane.verbs.enums import AccessFlags, Mtu, QpState, SendFlags, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import WC, new_records
+from tests.support.fake_rdma import fake_binding
 from tests.support.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
 
 HOUR_MS = 3_600_000.0
@@ -92,6 +97,39 @@ def test_a_registration_that_fails_says_what_to_do(
         device.register(device.alloc(64), ALL_ACCESS)
 
 
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP])
+def test_relaxed_ordering_is_left_out_where_the_device_refuses_it(
+    code: int, device: HardwareDevice, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    binding, asked = device._core.binding, []
+    register = binding.mr.MR
+
+    def without_relaxed_ordering(pd: Any, length: int, access: int, address: int) -> Any:
+        asked.append(access)
+        if access & AccessFlags.RELAXED_ORDERING:
+            raise PyverbsRDMAError("Failed to register a MR", code)
+        return register(pd, length, access, address=address)
+
+    monkeypatch.setattr(binding.mr, "MR", without_relaxed_ordering)
+    device.register(device.alloc(64), ALL_ACCESS | AccessFlags.RELAXED_ORDERING)
+    assert asked == [ALL_ACCESS | AccessFlags.RELAXED_ORDERING, ALL_ACCESS]
+
+
+@pytest.mark.parametrize(("status", "calls"), [(None, 1), (0, 1), (1, 0), (2, 0)])
+def test_libibverbs_protects_pages_from_forks_unless_linux_does(status: Any, calls: int) -> None:
+    called = []
+    kind = ctypes.CFUNCTYPE(ctypes.c_int)
+    functions = {"ibv_fork_init": kind(lambda: called.append(1) or 0)}
+    if status is not None:
+        functions["ibv_is_fork_initialized"] = kind(lambda: status)
+
+    def address_of(name: str) -> int:
+        return ctypes.cast(functions.get(name), ctypes.c_void_p).value or 0
+
+    forking.protect_pages(replace(fake_binding(), function=address_of))
+    assert len(called) == calls
+
+
 # Addresses
 
 
@@ -160,16 +198,48 @@ def test_a_completion_queue_outlives_its_queue_pairs(pair: Pair) -> None:
     pair.cq.close()
 
 
-def test_a_number_that_is_used_again_gets_no_old_completion(pair: Pair) -> None:
+def test_a_slot_that_is_used_again_gets_no_old_completion(pair: Pair) -> None:
     pair.connect()
     pair.near.post_send(pair.sends(3, WrOpcode.RDMA_WRITE, wr_id=[7, 8, 9]))
     pair.completions(1)
-    pair.device.wait(HOUR_MS)  # fetches what has come of the other two
-    cq: Any = pair.cq
-    number = pair.near.endpoint.qp_num
-    pair.near.close()
-    assert number not in cq._works
-    assert not cq._fetched
+    pair.device.wait(HOUR_MS)  # takes one of the other two from the device
+    closed = pair.near
+    closed.close()
+    successor = pair.device.create_qp(pair.cq, QpOptions())
+    assert successor.handle % MAX_DEVICE_QUEUES == closed.handle % MAX_DEVICE_QUEUES
+    assert pair.cq.poll(new_records(WC, 4)) == 0
+    with pytest.raises(VerbsError, match="closed"):
+        closed.post_recv(pair.receives())
+
+
+def test_serial_numbers_wrap_around(device: HardwareDevice) -> None:
+    pair = Pair(device, QpOptions(max_send_wr=5)).connect()
+    rings = pair.near._record._memory[1]
+    rings.posted = rings.retired = (1 << 32) - 7
+    for first in range(0, 15, 5):
+        wr_ids = list(range(first, first + 5))
+        pair.near.post_send(pair.sends(5, WrOpcode.RDMA_WRITE, wr_id=wr_ids))
+        assert pair.completions(5).wr_id.tolist() == wr_ids
+
+
+@pytest.mark.parametrize(
+    ("fields", "told"),
+    [
+        ({"opcode": WrOpcode.ATOMIC_CMP_AND_SWP}, "opcode 5 is not"),
+        ({"opcode": -1}, "opcode -1 is not"),
+        ({"send_flags": SendFlags.INLINE}, "leave INLINE out"),
+        ({"length": -1}, "not -1"),
+    ],
+)
+def test_a_batch_with_a_bad_request_posts_nothing(fields: Any, told: str, pair: Pair) -> None:
+    pair.connect()
+    batch = pair.sends(2, WrOpcode.RDMA_WRITE)
+    for name, value in fields.items():
+        batch[name][1] = value
+    with pytest.raises(VerbsError, match=told):
+        pair.near.post_send(batch)
+    pair.near.post_send(pair.sends(256, WrOpcode.RDMA_WRITE, wr_id=9, length=1))
+    assert set(pair.completions(256).wr_id) == {9}
 
 
 def test_a_completion_between_the_last_poll_and_the_arming_is_not_slept_over(pair: Pair) -> None:
@@ -178,7 +248,7 @@ def test_a_completion_between_the_last_poll_and_the_arming_is_not_slept_over(pai
     inner = cq.cq
     arm = inner.req_notify
 
-    def complete_then_arm() -> None:
+    def complete_then_arm(_solicited_only: bool) -> None:
         pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE, length=1))
         arrived = False
         while not arrived:
@@ -193,28 +263,26 @@ def test_a_completion_between_the_last_poll_and_the_arming_is_not_slept_over(pai
     assert pair.cq.poll(new_records(WC, 1)) == 1
 
 
-def test_events_are_acknowledged_and_the_queue_is_armed_once_for_each(pair: Pair) -> None:
+def test_the_queue_is_armed_once_for_each_event(pair: Pair) -> None:
     pair.connect()
     cq: Any = pair.cq
     armed: list[int] = []
     arm = cq.cq.req_notify
-    cq.cq.req_notify = lambda: (armed.append(1), arm())
+    cq.cq.req_notify = lambda _solicited_only: (armed.append(1), arm())
     for rounds in range(1, 4):
         pair.device.wait(0.0)
         pair.device.wait(0.0)
         assert len(armed) == rounds
         pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE, length=1))
-        while cq._armed:
-            pair.device.wait(HOUR_MS)
-            pair.cq.poll(new_records(WC, 1))
-        assert cq.cq.num_events == 0
+        pair.device.wait(HOUR_MS)
+        assert pair.cq.poll(new_records(WC, 1)) == 1
 
 
 def test_two_sleepers_both_hear_of_one_event(pair: Pair) -> None:
     pair.connect()
     with ThreadPoolExecutor() as pool:
         sleepers = [pool.submit(pair.device.wait, HOUR_MS) for _ in range(2)]
-        while pair.device._sleepers._count < 2:  # type: ignore[attr-defined]
+        while pair.device._verbs._waiters._count[0] < 2:
             pass
         pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE, length=1))
         for sleeper in sleepers:
@@ -225,7 +293,7 @@ def test_a_queue_that_is_made_while_others_sleep_is_watched(device: HardwareDevi
     device.create_cq(1)
     with ThreadPoolExecutor() as pool:
         sleeper = pool.submit(device.wait, HOUR_MS)
-        while device._sleepers._count < 1:
+        while device._verbs._waiters._count[0] < 1:
             pass
         device.create_cq(1)
         sleeper.result(PATIENCE_S)

@@ -28,6 +28,8 @@ from tests.support.fake_rdma import FakePyverbsError, fake_binding
         (OPENING, errno.EACCES, "/dev/infiniband/uverbs"),
         (CREATING, errno.ENOMEM, "lower the depth"),
         (REGISTERING, errno.ENOMEM, "LimitMEMLOCK=infinity"),
+        (REGISTERING, errno.EPERM, "locked memory is 0; raise it"),
+        (CREATING, errno.ENOMEM, "LimitMEMLOCK=infinity"),
         (REGISTERING, errno.EOPNOTSUPP, "does not offer this access"),
         (CONNECTING, errno.ETIMEDOUT, "no neighbour answers"),
         (CONNECTING, errno.EINVAL, "refuses the peer's parameters"),

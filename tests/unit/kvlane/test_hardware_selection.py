@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import errno
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError, VerbsError
+from kvlane.hardware import sysfs
 from kvlane.hardware.abi import GidType, LinkLayer, PortState
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.options import HardwareOptions
@@ -23,6 +25,11 @@ OPTIONS = HardwareOptions()
 
 def context(name: str = "mlx5_0", port: FakePort | None = None) -> FakeContext:
     return FakeContext(name, port or FakePort(), GIDS)
+
+
+@pytest.fixture(autouse=True)
+def empty_sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sysfs, "ROOT", tmp_path)
 
 
 # Over the drop-in
@@ -87,6 +94,12 @@ def test_without_the_kernels_modules_pyverbs_raises_and_there_is_no_device() -> 
     assert device_names(binding) == []
     with pytest.raises(ConfigError, match="no RDMA device"):
         choose_port(binding, OPTIONS)
+
+
+def test_a_device_that_only_linux_has_lacks_its_provider(tmp_path: Path) -> None:
+    (tmp_path / "mlx5_0").mkdir()
+    with pytest.raises(ConfigError, match=r"Linux has mlx5_0, .*apt install ibverbs-providers"):
+        choose_port(fake_binding(), OPTIONS)
 
 
 def test_a_port_that_is_down_is_refused_and_its_device_closed() -> None:

@@ -8,9 +8,9 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from emulator.driving._sleep_kernels import watch
 from kvlane.errors import KvlaneError
 from kvlane.jit import JIT_ENABLED
+from kvlane.native._sleep_kernels import watch
 from kvlane.verbs.records import new_records
 from kvlane_tools.bench import _blast_kernels as kernels
 from kvlane_tools.bench import blast as blast_module

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-import emulator.driving.device_lock as subject
-from emulator.driving.device_lock import DeviceLock
+import kvlane.verbs.device_lock as subject
+from kvlane.verbs.device_lock import DeviceLock
 
 PATIENCE_S = 60.0
 

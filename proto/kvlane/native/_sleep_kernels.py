@@ -12,6 +12,9 @@ from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_rel
 from kvlane.native.rawmem import stack_words
 
 _POLLIN = 1
+_FAILURES = 0x38
+"""POLLERR, POLLHUP and POLLNVAL."""
+_MASK_BITS = 63
 _REVENTS_SHIFT, _REVENTS_MASK = 48, 0xFFFF
 _NS_PER_S = 1_000_000_000
 
@@ -32,10 +35,16 @@ def poll_descriptors(descriptors: Any, limit_ns: int) -> int:
     limit[1] = limit_ns % _NS_PER_S
     _ppoll(descriptors.ctypes.data, np.uint64(len(descriptors)), limit.ctypes.data, 0)
     readable = 0
-    for index in range(len(descriptors)):
+    for index in range(min(len(descriptors), _MASK_BITS)):
         if (descriptors[index] >> _REVENTS_SHIFT) & _REVENTS_MASK:
             readable |= 1 << index
     return readable
+
+
+@kernel
+def has_failed(descriptors: Any, index: int) -> bool:
+    """Return whether the last poll found an error or a hang-up on an entry's descriptor."""
+    return bool((descriptors[index] >> _REVENTS_SHIFT) & _FAILURES)
 
 
 @kernel

@@ -1,0 +1,13 @@
+"""Entry points of the backend ``verbs: ibverbs``, which never imports pyverbs."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvlane.hardware import backend
+from kvlane.hardware.binding import load_library
+
+options_type = backend.options_type
+open_device = partial(backend.open_device, load=load_library)
+open_listener = partial(backend.open_listener, load=load_library)
+open_ports = partial(backend.open_ports, load=load_library)

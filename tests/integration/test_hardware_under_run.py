@@ -1,0 +1,144 @@
+"""The hardware backend calls a C provider: the one of ``kvlane run``, with and without pyverbs."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+from kvlane.settings.config import parse_endpoint
+from kvlane.verbs.backends import HARDWARE_BACKENDS
+from tests.support.hardware_backend import under_run
+from tests.support.repository import ROOT
+from tests.support.waiting import wait_until
+
+KVLANE = [sys.executable, "-m", "kvlane_tools.command_line.main"]
+PRELUDE = """
+import os, sys, threading
+import numpy as np
+from kvlane.errors import VerbsError
+from kvlane.verbs.backends import open_device
+from kvlane.verbs.enums import WrOpcode
+from tests.support.verbs_backends import Pair
+verbs = sys.argv[1]
+"""
+FORK = """
+device = open_device(verbs, {})
+pair = Pair(device).connect()
+pair.near_bytes[:] = 1
+if os.fork() == 0:
+    pair.near_bytes[:] = 2
+    try:
+        pair.near.post_send(pair.sends())
+    except VerbsError as error:
+        print(error)
+    device.close()
+    del device, pair
+    sys.exit()  # which runs the destructors of pyverbs
+assert os.wait()[1] == 0
+pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE))
+assert pair.completions(1).status[0] == 0 and (pair.far_bytes == 1).all()
+"""
+CLOSE_UNDER_LOAD = """
+from kvlane.verbs.pump import Pump
+from kvlane.errors import QueueFullError
+
+def until_closed(step, began):
+    try:
+        while True:
+            step()
+            began.set()
+    except VerbsError as error:
+        reasons.append(str(error))
+
+def post():
+    try:
+        pair.near.post_send(pair.sends(8, WrOpcode.RDMA_WRITE))
+    except QueueFullError:
+        device.wait(1.0)
+
+reasons, descriptors = [], []
+for _ in range(20):
+    device = open_device(verbs, {})
+    pair = Pair(device).connect()
+    pump = Pump(device, pair.cq)
+    steps = {step: threading.Event() for step in (post, lambda: post(), lambda: pump.turn(50_000))}
+    threads = [threading.Thread(target=until_closed, args=each) for each in steps.items()]
+    for thread in threads:
+        thread.start()
+    for began in steps.values():
+        began.wait()
+    device.close()
+    for thread in threads:
+        thread.join()
+    descriptors.append(len(os.listdir("/proc/self/fd")))
+assert len(reasons) == 60 and all("is closed" in each for each in reasons), reasons
+assert len(set(descriptors)) == 1, descriptors
+"""
+
+
+@pytest.fixture(params=HARDWARE_BACKENDS)
+def verbs(request):
+    return request.param
+
+
+@pytest.fixture
+def environment(verbs, tmp_path):
+    with under_run(verbs, tmp_path, devices=2) as variables:
+        yield variables
+
+
+def output_of(command, environment):
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout
+
+
+def test_the_contract_of_the_verbs_holds(verbs, environment, tmp_path):
+    command = [sys.executable, "-m", "pytest", "-n0", "-q", "-pno:cacheprovider"]
+    command += [f"--basetemp={tmp_path / 'inner'}", "tests/unit/kvlane/test_verbs_contract.py"]
+    summary = output_of(command, environment | {"KVLANE_TEST_VERBS": verbs}).splitlines()[-1]
+    assert int(summary.split()[0]) >= 50
+    assert "skipped" not in summary
+
+
+def test_only_the_backend_of_that_name_imports_pyverbs(verbs, environment):
+    program = f"{PRELUDE}open_device(verbs, {{}}).close(); print('pyverbs.cq' in sys.modules)"
+    told = output_of([sys.executable, "-c", program, verbs], environment)
+    assert told == f"{verbs == 'pyverbs'}\n"
+
+
+def is_serving(agent, address):
+    assert agent.poll() is None
+    with suppress(OSError), socket.create_connection(parse_endpoint(address)):
+        return True
+    return False
+
+
+def test_a_replay_verifies_every_byte(verbs, environment, address):
+    settings = f"device.verbs={verbs}", "store.capacity_bytes=64MiB", "data.workers=1"
+    start = [*KVLANE, "agent", f"--listen={address}", *(f"--set={each}" for each in settings)]
+    replay = [*KVLANE, "replay", f"--target={address}", "--rdma-device=kvlane1", "--json"]
+    with subprocess.Popen(start, env=environment) as agent:
+        try:
+            wait_until(lambda: is_serving(agent, address), 120)
+            told = output_of([*replay, "--requests=30", "--block-bytes=16384"], environment)
+        finally:
+            agent.terminate()
+    assert agent.returncode == 0
+    report = json.loads(told.splitlines()[-1])
+    assert (report["requests"], report["verification_errors"]) == (30, 0)
+
+
+def test_a_forked_child_leaves_the_device_and_its_memory_to_the_parent(verbs, environment):
+    told = output_of([sys.executable, "-c", PRELUDE + FORK, verbs], environment)
+    assert told == "the queue pair is closed\n"
+
+
+@pytest.mark.slow
+def test_a_device_closes_under_load(verbs, environment):
+    assert output_of([sys.executable, "-c", PRELUDE + CLOSE_UNDER_LOAD, verbs], environment) == ""
