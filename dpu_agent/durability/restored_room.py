@@ -28,7 +28,8 @@ class _RoomLimit(NamedTuple):
 
 
 def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
-    """Choose all needed blocks or raise, then those of conversations, then the newest others."""
+    """Choose all needed blocks or raise. Those of conversations, and then the newest others, get
+    only room that is free."""
     lowest, files = parts.tiers.ports[0].stores[-1], parts.files
     if files is not None and not files.log.takes_appends():
         raise StorageError("the files take no blocks; see `kvlane storage status`")
@@ -38,25 +39,31 @@ def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mas
             f"the backup has a block of {entries['length'][is_needed].max()} bytes, and the limit "
             f"is {lowest.block_bytes}; raise store.block_bytes"
         )
-    own = _kept_entries(parts)
+    present = TierReader(parts).entries()
+    own = _kept_entries(parts, present)
     is_chosen: Mask = np.isin(keys_in(entries), keys_in(own))
     order = np.lexsort((-np.arange(len(entries)), ~is_listed, ~is_needed))
     order = order[(is_short & ~is_chosen)[order]]
     needed = int(is_needed[order].sum())
-    limits = _limits(parts, np.concatenate([own, entries[order]]))
+    limits = _limits(parts, np.concatenate([own, entries[order[:needed]]]))
     # A burst may have filled the spare room of the backup's agent. Once that room is used, the
     # next stores evict. So it is left alone if the agent must keep blocks beyond the backup's.
     uses_spare = len(own) == int((is_chosen & is_needed).sum())
     for limit in reversed(limits):  # the error names the files, which are smaller than their index
         most = limit.usable + (limit.spare if uses_spare else 0)
-        taken = int(limit.rooms[: len(own) + needed].sum())
+        taken = int(limit.rooms.sum())
         if needed and taken > most:
             raise CapacityError(
                 f"the persistent and held blocks of backup and agent need {taken} {limit.unit}, "
                 f"and the agent has room for {most}; raise its capacity, or restore single tenants"
             )
+    is_chosen[order[:needed]] = True
+    is_present = np.isin(keys_in(entries), keys_in(present))
+    is_chosen |= is_present & is_short
+    order = order[~is_present[order]]
+    limits = _limits(parts, np.concatenate([present, entries[order]]))
     count = min(fitting_count(each.rooms, int(_FILLED * each.usable)) for each in limits)
-    is_chosen[order[: max(count - len(own), needed)]] = True
+    is_chosen[order[: max(count - len(present), 0)]] = True
     return is_chosen
 
 
@@ -72,10 +79,9 @@ def _limits(parts: AgentParts, entries: Entries) -> list[_RoomLimit]:
     return limits
 
 
-def _kept_entries(parts: AgentParts) -> Entries:
-    """Return the agent's persistent and held blocks, from all tiers."""
+def _kept_entries(parts: AgentParts, entries: Entries) -> Entries:
+    """Return the persistent and held ones of the agent's blocks."""
     held = parts.in_ledger(_held_keys, parts.keeper.ledger)
-    entries = TierReader(parts).entries()
     keys = keys_in(entries)
     return entries[are_persistent(entries) | np.isin(keys, np.array(held, keys.dtype))]
 

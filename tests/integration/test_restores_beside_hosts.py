@@ -64,6 +64,19 @@ def test_ordinary_blocks_give_their_slots_to_restored_ones(saved, tmp_path):
         assert found(agent, SAVED + OWN) == SAVED + OWN[:10]
 
 
+def test_ordinary_blocks_of_a_backup_evict_nothing(tmp_path):
+    with running(*disks(tmp_path / "former"), target_in(tmp_path / "target")) as agent:
+        store(agent, SAVED + CACHED, persistent=False)
+        run(agent, "backup create")
+    options = *small_files(tmp_path), target_in(tmp_path / "target")
+    with running(*options, memory="1MiB") as agent, host(agent) as dpu:
+        chat = dpu.conversation("a")
+        said = say(chat, 0, 2000)
+        store(agent, OWN, persistent=False)
+        assert 0 < run(agent, "backup restore")["blocks"] < len(SAVED + CACHED)
+        assert (found(agent, OWN), heard(chat)) == (OWN, said)
+
+
 @pytest.mark.parametrize("mean_bytes", ["4KiB", "48KiB"], ids=["files fill", "index fills"])
 def test_persistent_blocks_that_come_during_a_restore_stay(saved, tmp_path, mean_bytes):
     options = *small_files(tmp_path), f"--set=nvme.mean_block_bytes={mean_bytes}"
