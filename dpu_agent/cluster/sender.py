@@ -30,7 +30,14 @@ from kvlane.limits import KEY_BYTES
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import AccessFlags, WcStatus
-from kvlane.verbs.protocols import Device, MemoryRegion, QpEndpoint, QpOptions, QueuePair
+from kvlane.verbs.protocols import (
+    Device,
+    MemoryRegion,
+    QpEndpoint,
+    QpOptions,
+    QueuePair,
+    register_payload,
+)
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 MOST_SESSIONS = 256
@@ -92,7 +99,7 @@ class Sender:
         self._promote, self._record["has_tiers"] = promote, 1
 
     def _register_slots(self) -> MemoryRegion:
-        return self._device.register(self._arena, AccessFlags.REMOTE_READ)
+        return register_payload(self._device, self._arena, AccessFlags.REMOTE_READ)
 
     def open(self, number: int) -> tuple[QpEndpoint, RemoteRegion]:
         """Make the queue pair of a session, and the region in which its peer reads slots."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import mmap
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
+
+from kvlane.system.anonymous_pages import anonymous_memory
 
 SEEN = 0
 """The ``Arena.copier`` of memory that the processor can address directly."""
@@ -32,4 +33,4 @@ class Arena:
 
 def plain_arena(nbytes: int) -> Arena:
     """Map zeroed, unregistered pages; raise ``OSError`` if there are too few."""
-    return Arena(np.frombuffer(mmap.mmap(-1, nbytes), np.uint8))
+    return Arena(anonymous_memory(nbytes))

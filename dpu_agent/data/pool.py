@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dpu_agent.data.arena import Arena
 from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device
+from kvlane.verbs.protocols import Device, register_payload
 
 
 class PayloadPool:
@@ -16,7 +16,7 @@ class PayloadPool:
     def __init__(self, device: Device, arena: Arena) -> None:
         self.device = device
         self.arena = arena
-        self._region = device.register(arena.buffer, AccessFlags.LOCAL_WRITE)
+        self._region = register_payload(device, arena.buffer, AccessFlags.LOCAL_WRITE)
         self.addr, self.lkey = self._region.addr, self._region.lkey
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ from dpu_agent.nvmeof_config import PortAddress
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.listening import Listener, RdmaCaller
-from kvlane.verbs.protocols import QpOptions
+from kvlane.verbs.protocols import QpOptions, register_payload
 from kvlane.verbs.pump import Pump
 
 _POSTED = 32
@@ -142,7 +142,7 @@ class RdmaLink:
     ) -> Promise[None]:
         if buffer.region is None:
             device = self._port.listener.device
-            buffer.region = device.register(buffer.memory, AccessFlags.LOCAL_WRITE)
+            buffer.region = register_payload(device, buffer.memory, AccessFlags.LOCAL_WRITE)
         address, descriptor = exchange.command.address, exchange.command.descriptor
         remote = address - (address >> 63 << 64), descriptor >> 24 & 0xFFFF_FFFF
         return self._post(opcode, buffer.address, buffer.region.lkey, nbytes, remote)

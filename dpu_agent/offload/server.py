@@ -33,7 +33,7 @@ from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.errors import KvlaneError
 from kvlane.system.processors import keep_apart
 from kvlane.verbs.enums import AccessFlags, WrOpcode
-from kvlane.verbs.protocols import Device
+from kvlane.verbs.protocols import Device, register_payload
 from kvlane.verbs.records import SEND_WR
 
 _SLACK_BYTES = 1 << 20
@@ -54,7 +54,7 @@ class _Workspace:
             memory = np.zeros(max(nbytes, BATCH_BYTES) + _SLACK_BYTES, np.uint8)  # in huge pages
             # memmove is several times slower between addresses of different alignment.
             memory = memory[-memory.ctypes.data % LINE_BYTES :]
-            region = device.register(memory, AccessFlags.LOCAL_WRITE)
+            region = register_payload(device, memory, AccessFlags.LOCAL_WRITE)
             self.close()
             self.memory, self.close = memory, region.close
             self.addr, self.lkey = region.addr, region.lkey

@@ -12,7 +12,7 @@ from host_driver.regions.staging import Staging
 from host_driver.regions.table import REMOTE_ACCESS, Region
 from kvlane.control.choices import require_protection
 from kvlane.verbs.backends import open_device, protection_of
-from kvlane.verbs.protocols import QpEndpoint, QpOptions
+from kvlane.verbs.protocols import QpEndpoint, QpOptions, register_payload
 
 
 class DataPath:
@@ -29,7 +29,8 @@ class DataPath:
             self._completion_queue = self.device.create_cq(2 * depth)
             undo.callback(self._completion_queue.close)
             memory = self.device.alloc(config.staging_bytes)
-            region = Region(self.device.register(memory, REMOTE_ACCESS), memory, announced=True)
+            registered = register_payload(self.device, memory, REMOTE_ACCESS)
+            region = Region(registered, memory, announced=True)
             undo.callback(region.memory_region.close)
             self.staging = Staging(region)
             self._send_ring = CapsuleRing(self.device, depth)

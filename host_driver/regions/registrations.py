@@ -20,7 +20,7 @@ from host_driver.operations.buffers import BlockList, view_of
 from host_driver.regions.table import CALLER_REGIONS, REMOTE_ACCESS, HostRegions, Located, Region
 from kvlane.errors import CapacityError, ConfigError, KvlaneError
 from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, MemoryRegion
+from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
 
 Announce = Callable[[Sequence[MemoryRegion]], None]
 """Tells the agent of regions; raises ``KvlaneError``."""
@@ -77,7 +77,7 @@ class Registrations:
                     f"{CALLER_REGIONS} regions are registered, or are being freed; wait for "
                     f"what is freed, or register a few large buffers and pass views of them"
                 )
-            self._table.add(Region(self._device.register(view, REMOTE_ACCESS), view))
+            self._table.add(Region(register_payload(self._device, view, REMOTE_ACCESS), view))
             self._held += 1
             self.snapshot = self._table.snapshot()
 
@@ -88,7 +88,7 @@ class Registrations:
         regions: list[Region] = []
         with ExitStack() as undo:
             for index in indices:
-                memory = self._device.register(blocks.octets(int(index)), access)
+                memory = register_payload(self._device, blocks.octets(int(index)), access)
                 undo.callback(memory.close)
                 regions.append(Region(memory, blocks.owners))
             undo.pop_all()

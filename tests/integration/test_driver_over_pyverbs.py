@@ -10,6 +10,7 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
 import numpy as np
 import pytest
@@ -22,6 +23,9 @@ from emulator.pyverbs.loader import installed
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient
 from kvlane.errors import DeadlineError, TransferError, VerbsError
+from kvlane.hardware.device import HardwareDevice
+from kvlane.limits import MAX_CAPSULE_BYTES
+from kvlane.verbs.enums import AccessFlags
 from tests.support.driver_calls import BLOCK, chain, payload, start_agent
 from tests.support.pyverbs_agent import (
     ForeignAgent,
@@ -113,6 +117,26 @@ def test_a_caller_without_a_loop_is_served(control: str) -> None:
         into = np.zeros_like(blocks)
         assert dpu.retrieve(keys, into).ok.all()
         assert np.array_equal(into, blocks)
+
+
+def test_blocks_ask_for_relaxed_ordering_and_capsules_do_not(
+    devices: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    relaxed: dict[bool, set[int]] = {True: set(), False: set()}
+    register = HardwareDevice.register
+
+    def noting(device: HardwareDevice, buffer: Any, access: AccessFlags) -> Any:
+        relaxed[AccessFlags.RELAXED_ORDERING in access].add(buffer.nbytes)
+        return register(device, buffer, access)
+
+    monkeypatch.setattr(HardwareDevice, "register", noting)
+    with (
+        agent_here(AGENT_DEVICE, StoreConfig(capacity_bytes=8 << 20)) as address,
+        host_driver.connect_sync(address, config=DRIVER) as dpu,
+    ):
+        dpu.alloc(12345)
+    assert relaxed[True] == {8 << 20, DRIVER.staging_bytes, 12345}
+    assert DRIVER.queue_depth * MAX_CAPSULE_BYTES in relaxed[False]
 
 
 def test_the_agent_names_its_device(foreign_agent: ForeignAgent) -> None:

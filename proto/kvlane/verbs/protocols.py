@@ -218,3 +218,13 @@ def require_registrable(buffer: NDArray[np.uint8], access: AccessFlags) -> None:
         raise VerbsError("only contiguous memory can be registered")
     if access & _WRITES and not buffer.flags.writeable:
         raise VerbsError("read-only memory cannot be registered for writing")
+
+
+def register_payload(
+    device: Device, buffer: NDArray[np.uint8], access: AccessFlags
+) -> MemoryRegion:
+    """Register memory for blocks, in which PCIe may reorder the NIC's writes.
+
+    kvlane reads such memory only after a completion, which follows them all (``ibv_reg_mr(3)``).
+    """
+    return device.register(buffer, access | AccessFlags.RELAXED_ORDERING)
