@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -38,6 +39,7 @@ from dpu_agent.lane import Lane
 from dpu_agent.load_meter import LoadMeter
 from dpu_agent.metrics.figures import AgentFigures, StoreFigures
 from dpu_agent.metrics.tenants import TenantRows, traffic_of
+from dpu_agent.nic_ports import NicPorts, Readings
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
@@ -48,17 +50,25 @@ from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray
 from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError
+from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
+from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device, QpEndpoint
 
 _QUIET_S = 0.05
+_PORTS_EVERY_S = 0.5
 _log = logging.getLogger(__name__)
 
 
 async def _admit_at_once() -> None:
     """The gate of an agent outside a cluster."""
+
+
+def _names_of(devices: Sequence[Device]) -> str:
+    """Name each port of RDMA devices once. The first lane of a software NIC stands for all."""
+    names = {each.port_name: each.name for each in devices if isinstance(each, WatchedDevice)}
+    return "; ".join(names.values()) or devices[0].name
 
 
 class Agent:
@@ -91,7 +101,7 @@ class Agent:
         self._store, self._stores = ports[0].store, ports[0].stores
         self._limits = limits
         self.boot_id = boot_id
-        self.device_name = ports[0].pool.device.name
+        self.device_name = _names_of([blocks.pool.device for blocks in ports])
         self.max_queue_depth = limits.max_queue_depth
         self.max_block_bytes = self._store.block_bytes
         self._clock = clock
@@ -103,6 +113,7 @@ class Agent:
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._lane_of: dict[int, Lane] = {}
+        self._gid_of: dict[int, bytes] = {}
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
         self._without_descriptors, files = 0, lower.nvme if lower else None
         self.conditions = Conditions(files.health if files else None)
@@ -121,6 +132,8 @@ class Agent:
         self._lanes: list[Lane] = []
         self._start_parts(ports, spin_us)
         self._nvme_lane: Lane | None = None
+        self.nic_ports = NicPorts(self._lanes)
+        self.conditions.sources.append(self.nic_ports.causes)
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
 
     def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
@@ -185,27 +198,23 @@ class Agent:
         self._require_descriptors()
         self.conditions.require_memory()
         depth = min(queue_depth, self.max_queue_depth)
+        lanes = self._lanes_for(applicant, endpoint.gid)
         session_id = self._table.attach(client_name, namespace).session_id
-        lane = self._take_lane(session_id, applicant)
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
         owner = self._owner_of(namespace)
 
-        def open_in_lane() -> QpEndpoint:
+        def open_in(lane: Lane) -> QpEndpoint:
             assert lane.offload is not None
             lane.offload.pipelines[session_id] = steps
             facts = tenant, owner, steps.frame_bound if steps.text else None, terms
             return lane.server.open(session_id, endpoint, regions, depth, *facts)
 
         try:
-            local = await lane.run(open_in_lane)
+            local = await self._open_in_first(lanes, session_id, endpoint.gid, open_in)
         except BaseException:
             self._table.abandon(session_id)
             self.guard.sessions.pop(session_id, None)
-            if session_id in self._lane_of:
-                self._leave_lane(session_id)
-            # After a cancellation the open may still run; this close runs after it.
-            lane.worker.call(lambda: lane.server.close(session_id))
             raise
         self._unmatched.note(namespace.name)
         if not applicant.is_nvme_host:
@@ -220,6 +229,48 @@ class Agent:
             depth,
         )
         return OpenedSession(session_id, local, depth, steps.text)
+
+    def _lanes_for(self, who: Applicant, gid: bytes) -> list[Lane]:
+        if who.is_nvme_host:
+            assert self._nvme_lane is not None
+            return [self._nvme_lane]
+        if lanes := self.nic_ports.lanes_for(gid, self._clock()):
+            return lanes
+        raise CapacityError("the agent's NIC has failed; see its status, and restart it")
+
+    async def _open_in_first(
+        self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], QpEndpoint]
+    ) -> QpEndpoint:
+        """Open a session in the first of these lanes whose port reaches the host."""
+        lane, *others = lanes
+        lane.sessions += 1
+        self._lane_of[session_id], self._gid_of[session_id] = lane, gid
+        try:
+            return await lane.run(partial(open_in, lane))
+        except BaseException as error:
+            is_wanted = session_id in self._lane_of  # else it was closed meanwhile
+            if is_wanted:
+                self._leave_lane(session_id, has_failed=True)
+            # After a cancellation the open may still run; this close runs after it.
+            lane.worker.call(lambda: lane.server.close(session_id))
+            if not (others and is_wanted and isinstance(error, VerbsError)):
+                raise
+            _log.warning("sessions/%d tries another port: %s", session_id, error)
+        return await self._open_in_first(others, session_id, gid, open_in)
+
+    async def watch_ports(self) -> None:
+        """End the sessions of failed ports, so that their hosts connect through another."""
+        while True:
+            if self.nic_ports.devices:
+                with suppress(MemoryError, RuntimeError):  # Linux has refused memory or a thread
+                    await self._vacate(await asyncio.to_thread(self.nic_ports.read))
+            await asyncio.sleep(_PORTS_EVERY_S)
+
+    async def _vacate(self, readings: Readings) -> None:
+        reasons = self.nic_ports.take(readings)
+        for session_id, lane in list(self._lane_of.items()):
+            if lane in reasons:
+                await self._close_if_open(session_id, reasons[lane])
 
     def is_draining(self) -> bool:
         """Return whether new sessions are refused."""
@@ -282,7 +333,7 @@ class Agent:
     async def nic_counters(self) -> Counter[str]:
         """Return the sums of all ports' counters."""
         counters: Counter[str] = Counter()
-        for lane in self._lanes:
+        for lane in parts.one_for_each_port(self._lanes):
             counters.update(await lane.run(lane.device.counters))
         return counters
 
@@ -290,8 +341,9 @@ class Agent:
         """End a session; see ``AgentCore.close_session``."""
         session = self._table.remove(session_id)
         self._end_grace(session_id)
+        gid, lane = self._gid_of[session_id], self._leave_lane(session_id)
         # The closing must finish even if the caller is cancelled.
-        await self._spawn(self._finish_closing(session, reason))
+        await self._spawn(self._finish_closing(session, lane, gid, reason))
 
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions; see ``AgentCore.register_memory``."""
@@ -332,11 +384,9 @@ class Agent:
     async def stats(self) -> AgentStats:
         """Return the statistics; the store's counters in them are consistent."""
         commands: Counter[str] = Counter()
-        counters: Counter[str] = Counter()
         for lane in self._lanes:
-            executed, counted = await lane.run(partial(parts.counts_of, lane))
-            commands.update(executed)
-            counters.update(counted)
+            commands.update(await lane.run(partial(parts.executed_by, lane)))
+        counters = await self.nic_counters()
         if self._lower is not None:
             counters.update(await asyncio.to_thread(self._lower.counters))
         offloaded = parts.offload_counts(self._lanes, self._offload.counts)
@@ -443,18 +493,12 @@ class Agent:
                     await asyncio.to_thread(self._lower.write_out)
                 await asyncio.to_thread(self._lower.close)
 
-    def _take_lane(self, session_id: int, who: Applicant) -> Lane:
-        """Assign a session to the lane of its kind with the fewest sessions."""
-        lanes = (lane for lane in self._lanes if (lane is self._nvme_lane) == who.is_nvme_host)
-        lane = min(lanes, key=lambda lane: lane.sessions)
-        lane.sessions += 1
-        self._lane_of[session_id] = lane
-        return lane
-
-    def _leave_lane(self, session_id: int) -> Lane:
+    def _leave_lane(self, session_id: int, *, has_failed: bool = False) -> Lane:
         """Remove a session's assignment, and return its lane."""
-        lane = self._lane_of.pop(session_id)
+        lane, gid = self._lane_of.pop(session_id), self._gid_of.pop(session_id)
         lane.sessions -= 1
+        if has_failed:
+            self.nic_ports.avoid(gid, lane, self._clock())
         return lane
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
@@ -464,9 +508,12 @@ class Agent:
         task.add_done_callback(self._background.discard)
         return asyncio.shield(task)
 
-    async def _finish_closing(self, session: HostSession, reason: str) -> None:
-        lane = self._leave_lane(session.session_id)
-        await lane.run(lambda: lane.server.close(session.session_id))
+    async def _finish_closing(
+        self, session: HostSession, lane: Lane, gid: bytes, reason: str
+    ) -> None:
+        # A path that drops all packets shows only in this: the host leaves, and no command came.
+        if not await lane.run(lambda: lane.server.close(session.session_id)):
+            self.nic_ports.avoid(gid, lane, self._clock())
         self.guard.note_end(session.session_id, reason)
         _log.info("sessions/%d closed: %s", session.session_id, reason)
         session.tell(SessionNews.CLOSED, reason)
@@ -494,7 +541,7 @@ class Agent:
     def _session_failed(self, session_id: int, reason: str) -> None:
         self._end_grace(session_id)
         if session_id in self._table:
-            self._leave_lane(session_id)
+            self._leave_lane(session_id, has_failed=True)
             self.guard.note_end(session_id, reason)
             self._table.remove(session_id).tell(SessionNews.CLOSED, reason)
 

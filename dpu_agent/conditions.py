@@ -26,6 +26,9 @@ REMEDIES = {
     "and scrub again",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
+    "nic_port_down": "check the cable, the switch and the interface's address",
+    "nic_failed": "see `dmesg`, and restart the agent",
+    "nic_error": "see `dmesg`, the log and the NIC's counters",
     "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "certificate_expires": "renew it, because no new host or member connects after its end",
@@ -62,7 +65,7 @@ REMEDIES = {
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20
 SLOW_IO_NS = JUMP_NS = 2_000_000_000
-_LINGERS_NS = dict.fromkeys(("disk_slow", "clock_jumped"), 30_000_000_000)
+_LINGERS_NS = dict.fromkeys(("disk_slow", "clock_jumped", "nic_error"), 30_000_000_000)
 """An event stays a condition for so long that a scrape sees it."""
 _BY_ERROR = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "disk_full"),

@@ -15,6 +15,7 @@ from dpu_agent.metrics.tenants import TenantRows, traffic_of
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
 from kvlane.namespace import Namespace
+from kvlane.verbs.health import WatchedDevice
 
 
 def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
@@ -23,6 +24,7 @@ def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
     nic_counters: Counter[str] = Counter()
     for lane in lanes:
         commands.update(lane.server.executed)
+    for lane in one_for_each_port(lanes):
         nic_counters.update(lane.nic_counters())
     return DataFigures(
         commands=commands,
@@ -35,9 +37,18 @@ def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
     )
 
 
-def counts_of(lane: Lane) -> tuple[dict[str, int], dict[str, int]]:
-    """Commands by opcode and counters of the port; call this in the lane's worker."""
-    return lane.server.executed, lane.device.counters()
+def one_for_each_port(lanes: Sequence[Lane]) -> list[Lane]:
+    """The lanes whose counters add up: those on one port of an RDMA device all read the same."""
+    by_port = {
+        lane.device.port_name if isinstance(lane.device, WatchedDevice) else lane: lane
+        for lane in lanes
+    }
+    return list(by_port.values())
+
+
+def executed_by(lane: Lane) -> dict[str, int]:
+    """Commands by opcode; call this in the lane's worker."""
+    return lane.server.executed
 
 
 def offload_counts(lanes: Sequence[Lane], own: Mapping[str, int]) -> Counter[str]:

@@ -125,6 +125,8 @@ class ClusterMember:
     def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
         blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions
         self._sending_nic, protects = resources.sending, self._config.security.requires_psp()
+        agent.nic_ports.add(resources.sending)
+        agent.nic_ports.add(resources.fetching)
         self._sender = sender = Sender(resources.sending, blocks, protects=protects)
         self._lane = Lane(
             fetched_into(blocks, resources.fetching),

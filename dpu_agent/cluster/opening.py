@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from dpu_agent.data.pool import PayloadPool
 from dpu_agent.security.guard import prepare_protection
 from kvlane.errors import ConfigError
 from kvlane.settings.key_file import read_keys
-from kvlane.verbs.backends import open_ports
+from kvlane.verbs.backends import HARDWARE_BACKENDS, open_device, open_ports
 from kvlane.verbs.protocols import Device
 
 
@@ -45,11 +45,9 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
     if options.get("link") != "pcie":
         options.setdefault("traffic_class", config.device.options.get("traffic_class", 0))
     try:
-        devices = open_ports(config.device.verbs, options, 2)
+        devices = _open_two(config.device.verbs, options, undo)
     except ConfigError as error:
         raise ConfigError(f"the NIC between agents (cluster.device_options): {error}") from error
-    for device in devices:
-        undo.callback(device.close)
     if len(devices) < 2:
         raise ConfigError(
             "cluster.device_options allow one port, and a member needs two; use neither the raw "
@@ -58,6 +56,13 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
     for device in devices:
         prepare_protection(device, config.security)
     return Resources(sockets, secrets, devices[0], devices[1], time.time_ns() // 1_000_000)
+
+
+def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:
+    """Of several RDMA ports, members use the first usable one for both directions."""
+    if verbs in HARDWARE_BACKENDS:
+        return [undo.enter_context(closing(open_device(verbs, options))) for _ in range(2)]
+    return [undo.enter_context(closing(device)) for device in open_ports(verbs, options, 2)]
 
 
 def fetched_into(blocks: Blocks, device: Device) -> Blocks:

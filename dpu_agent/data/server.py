@@ -230,15 +230,18 @@ class CapsuleServer:
         fairness.watch(self._blocks)
         self._terms.fairness = fairness
 
-    def close(self, session_id: int) -> None:
-        """End a session and its transfers; an unknown session is ignored."""
-        connection = self._by_id.pop(session_id, None)
+    def close(self, session_id: int) -> int:
+        """End a session and its transfers, and return the number of commands that it has sent. An
+        unknown session is ignored."""
+        connection, commands = self._by_id.pop(session_id, None), 0
         if connection is not None:
+            commands = int(self._connections["begun"][connection.index])
             del self._by_index[connection.index]
             self._terms.forget(connection.index)
             connection.close(self._serving)
         if self._offloader is not None:
             self._offloader.end_session(session_id)
+        return commands
 
     def close_all(self) -> None:
         """End every session, and the completion queue with them."""

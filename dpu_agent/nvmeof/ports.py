@@ -15,6 +15,7 @@ from dpu_agent.nvmeof.tcp import TcpLink
 from dpu_agent.nvmeof_config import RDMA, PortAddress
 from kvlane.errors import ConfigError
 from kvlane.verbs.backends import open_listener
+from kvlane.verbs.protocols import Device
 
 _TICK_NS = 250_000_000
 _READS_A_TURN = 4
@@ -52,6 +53,11 @@ class Ports:
                 opened = self._open_rdma(port, nic, undo) if port.transport == RDMA else None
                 subsystem.ports.append(opened or self._open_tcp(port, undo))
             self._resources = undo.pop_all()
+
+    @property
+    def device(self) -> Device | None:
+        """The NIC of the RDMA port, if there is one."""
+        return self._rdma.listener.device if self._rdma else None
 
     def _open_rdma(self, port: PortAddress, nic: DeviceConfig, undo: ExitStack) -> PortAddress:
         listener = open_listener(nic.verbs, nic.options, port.host, port.port)

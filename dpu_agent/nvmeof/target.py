@@ -78,6 +78,7 @@ class NvmeTarget:
         self._bridge = NvmeBridge(top.pool.arena, self._step, self._sleep)
         self._lane = agent.add_lane(self._bridge, top)
         agent.count_nvmeof = self.figures
+        agent.nic_ports.add(self._ports.device)
         if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
             _log.warning("NVMe hosts need not prove their names; set nvmeof.keys_file")
 

@@ -322,6 +322,7 @@ def _begin_upkeep(
         descriptors.watch(),
         agent.conditions.watch(),
         agent.load.watch(),
+        agent.watch_ports(),
         follow_policy(agent.guard, agent.apply_policy),
         follow_certificate(agent.guard),
         follow_rejections(agent.guard, agent.nic_counters),

@@ -9,8 +9,11 @@ from ctypes.util import find_library
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
+from typing import Any
 
+from kvlane.settings.config import load_mapping
 from kvlane.system.processors import text_of
+from kvlane.verbs.backends import options_type
 from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
 _FULL_MTU_BYTES = 4200
@@ -18,27 +21,30 @@ _FULL_MTU_BYTES = 4200
 
 
 def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
-    """Check the port that the agent would open."""
+    """Check the ports that the agent would open."""
     needed = PROBLEM if machine.uses_hardware else NOTE
-    options = machine.config.device.options if machine.uses_hardware else {}
-    devices = sorted(machine.root.glob("sys/class/infiniband/*"))
-    named = [each for each in devices if options.get("device") in (None, "", each.name)]
-    ports = [each / "ports" / str(options.get("port", 1)) for each in named]
+    given = machine.config.device.options if machine.uses_hardware else {}
+    options: Any = load_mapping(options_type("ibverbs"), given, "device.options")
+    folders = {each.name: each for each in sorted(machine.root.glob("sys/class/infiniband/*"))}
+    named = options.each_port()
     remedy = "load the NIC's driver, and name a listed device in device.options.device"
     if not machine.uses_hardware:
         remedy = "the emulated NIC needs none"
-    found = ", ".join(each.name for each in devices) or "none"
-    yield judged(ports, needed, "RDMA devices", found, remedy)
+    are_there = bool(folders) and all(each.device in folders for each in named)
+    yield judged(are_there, needed, "RDMA devices", ", ".join(folders) or "none", remedy)
     if machine.uses_hardware:
         has = bool(find_library("ibverbs"))
         has |= machine.config.device.verbs == "pyverbs" and find_spec("pyverbs") is not None
         remedy = "apt install libibverbs1 ibverbs-providers, or dnf install libibverbs"
         yield judged(has, PROBLEM, "libibverbs", "installed" if has else "missing", remedy)
-    if ports:
-        port = max(ports, key=_is_active)
+    if not are_there:
+        return
+    unnamed = (folder / "ports" / str(options.port) for folder in folders.values())
+    ports = [folders[each.device] / "ports" / str(each.port) for each in named]
+    for port in ports or [max(unnamed, key=_is_active)]:
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
         yield judged(_is_active(port), needed, "port", found, "check the cable and `ip link`")
-        yield from _check_gids(machine, port, str(options.get("gid_index")), needed)
+        yield from _check_gids(machine, port, str(options.gid_index), needed)
 
 
 def _is_active(port: Path) -> bool:

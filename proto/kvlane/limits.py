@@ -20,6 +20,8 @@ CREDIT_SLACK = 8
 
 MAX_SESSIONS = 256
 MAX_WORKERS = 64
+MAX_NAMED_PORTS = 16
+"""Ports of RDMA devices in the option ``device``."""
 MAX_DEVICE_QUEUES = 1 << 16
 """Completion queues and queue pairs of one opened RDMA device; a power of two."""
 MAX_CHANNELS = 16

@@ -23,7 +23,7 @@ from dpu_agent.config import SessionsConfig, StoreConfig
 from dpu_agent.control.server import serve
 from dpu_agent.open_tiers import open_blocks
 from kvlane.capsule import BOOT_ID_BYTES
-from kvlane.verbs.backends import open_device
+from kvlane.verbs.backends import open_ports
 from tests.support.repository import SOURCE_ROOTS
 
 LIMIT_S = 300.0
@@ -62,35 +62,46 @@ while True:
 @contextmanager
 def agent_here(device_name: str, store: StoreConfig) -> Iterator[str]:
     """An agent in a thread of this process; where its control plane listens."""
-    device = open_device("pyverbs", {"device": device_name})
-    ready, address = threading.Event(), [""]
+    with serving(device_name, store) as (_, address):
+        yield address
+
+
+@contextmanager
+def serving(names: str, store: StoreConfig, lanes: int = 1) -> Iterator[tuple[Agent, str]]:
+    """The same on one or more ports, with the agent itself."""
+    devices = open_ports("pyverbs", {"device": names}, lanes)
+    ready, started = threading.Event(), []
     loop = asyncio.new_event_loop()
     stop = loop.create_future()
 
     async def live() -> None:
-        ports = open_blocks([device], store, 1)
+        ports = open_blocks(devices, store, 1)
         boot_id = secrets.token_bytes(BOOT_ID_BYTES)
         agent = Agent(ports, SessionsConfig(), boot_id=boot_id, clock=time.monotonic_ns)
+        watches = [*map(asyncio.create_task, (agent.watch_ports(), agent.conditions.watch()))]
         try:
             control = await serve(agent, "127.0.0.1:0")
-            address[0] = control.address
+            started.append((agent, control.address))
             ready.set()
             await stop
             await control.drain()
             await control.stop(0)
         finally:
+            for watch in watches:
+                watch.cancel()
             await agent.stop()
 
     thread = threading.Thread(target=loop.run_until_complete, args=(live(),))
     thread.start()
     try:
         assert ready.wait(LIMIT_S), "the agent did not start"
-        yield address[0]
+        yield started[0]
     finally:
         loop.call_soon_threadsafe(stop.set_result, None)
         thread.join(LIMIT_S)
         loop.close()
-        device.close()
+        for device in devices:
+            device.close()
 
 
 @dataclass(frozen=True)

@@ -9,12 +9,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.errors import VerbsError
+from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware import forking, pointers
 from kvlane.hardware.binding import Binding
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
+from kvlane.hardware.events import AsyncEvents
 from kvlane.hardware.failures import CREATING, DESTROYING, REGISTERING, errno_of, failing
 from kvlane.hardware.options import HardwareOptions
 from kvlane.hardware.queue_pair import HardwareQp
@@ -23,6 +24,7 @@ from kvlane.hardware.sysfs import port_folder, read_counters
 from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs import protocols
 from kvlane.verbs.enums import AccessFlags
+from kvlane.verbs.health import PortHealth
 from kvlane.verbs.protocols import QpOptions
 
 _REMOTE_CHANGES = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
@@ -80,8 +82,10 @@ class HardwareRegion:
 class HardwareDevice:
     """One port, with one protection domain."""
 
-    def __init__(self, binding: Binding, options: HardwareOptions) -> None:
-        self._port = port = choose_port(binding, options)
+    def __init__(
+        self, binding: Binding, options: HardwareOptions, *, may_be_down: bool = False
+    ) -> None:
+        self._port = port = choose_port(binding, options, may_be_down=may_be_down)
         self._core = DeviceCore(binding)
         with failing(binding, f"setting up {port.name}", CREATING), ExitStack() as undo:
             undo.callback(port.context.close)
@@ -89,14 +93,16 @@ class HardwareDevice:
             self._limits: Any = port.context.query_device()
             self._pd = binding.pd.PD(port.context)
             undo.callback(self._pd.close)
-            _, context = pointers.context_of(port.context)
+            pointer, context = pointers.context_of(port.context)
+            self._events = AsyncEvents(pointer, context.async_fd, port.number, binding.function)
             self._verbs = CompiledVerbs(context, binding.function, port.max_message_bytes)
             undo.pop_all()
         self._is_open = True
         self.calls = self._verbs.calls
         self.max_message_bytes = port.max_message_bytes
         self.moves_alone = True
-        self.name = f"{port.name} port {port.number}, GID {port.gid}, MTU {port.mtu_bytes}"
+        self.name, self.port_name = str(port), f"{port.name} port {port.number}"
+        self.address, self.options = port.gid.address, port.options
         forking.protect_objects(self)
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
@@ -158,6 +164,19 @@ class HardwareDevice:
     def take_fault(self) -> BaseException | None:
         """Return and clear the error of a failed function in ``calls``."""
         return self._verbs.take_fault()
+
+    def health(self) -> PortHealth:
+        """Take the asynchronous events, and query the port."""
+        with self._core.lock:
+            if not self._is_open:
+                return PortHealth()
+            events = self._events.take(), self._events.failure
+            incident, failure = (text and f"{self.port_name} {text}" for text in events)
+            try:
+                port_now(self._core.binding, self._port)
+            except (ConfigError, VerbsError) as error:
+                return PortHealth(str(error).partition(";")[0], failure)
+            return PortHealth("", failure, incident)
 
     def counters(self) -> dict[str, int]:
         """Return the port's counters from sysfs, if there are any."""

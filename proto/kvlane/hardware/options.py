@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_NAMED_PORTS
 from kvlane.settings.config import setting
 from kvlane.verbs.backends import traffic_class_setting
 from kvlane.verbs.enums import Mtu
@@ -15,18 +17,25 @@ AUTO_MTU = 0
 MAX_PORT_NUMBER = 255
 MAX_GID_INDEX = 255
 """Both are one byte in an address handle (``ibv_ah_attr``)."""
+_NAMED_PORT = re.compile(r"(?P<name>[^\s:]+)(:(?P<port>[0-9]{1,3}))?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HardwareOptions:
-    """One port of an RDMA device."""
+    """The ports of RDMA devices."""
 
     device: str = setting(
         "",
         "Name of the RDMA device, such as mlx5_0 (`rdma link` lists them); empty takes the only "
-        "device, or the first one with an active port.",
+        "device, or the first one with an active port. Several are written mlx5_0,mlx5_1, and a "
+        "port as mlx5_0:2. An agent serves all of them, and a host takes the first usable one.",
     )
-    port: int = setting(1, "Number of the port on that device.", minimum=1, maximum=MAX_PORT_NUMBER)
+    port: int = setting(
+        1,
+        "Number of the port on a device that is named without one.",
+        minimum=1,
+        maximum=MAX_PORT_NUMBER,
+    )
     gid_index: int = setting(
         AUTO_GID_INDEX,
         "Row of the port's GID table that is this end's address; it must be of type RoCE v2. "
@@ -46,8 +55,27 @@ class HardwareOptions:
     )
     traffic_class: int = traffic_class_setting()
 
+    def each_port(self) -> list[HardwareOptions]:
+        """Return these options once for each port that ``device`` names."""
+        ports: list[HardwareOptions] = []
+        for text in self.device.split(",") if self.device else ():
+            named = _NAMED_PORT.fullmatch(text.strip())
+            number = int(named["port"] or self.port) if named else 0
+            if not named or not 1 <= number <= MAX_PORT_NUMBER:
+                raise ConfigError(
+                    f"device: {text!r} names no port; write NAME, or NAME:PORT with a port from 1 "
+                    f"to {MAX_PORT_NUMBER}, and commas between several"
+                )
+            if (port := replace(self, device=named["name"], port=number)) in ports:
+                raise ConfigError(f"device: {port.device} port {number} is named twice; remove one")
+            ports.append(port)
+            if len(ports) > MAX_NAMED_PORTS:
+                raise ConfigError(f"device: the limit is {MAX_NAMED_PORTS} ports; name fewer")
+        return ports
+
     def validate(self) -> None:
-        """Raise ``ConfigError`` for an invalid MTU."""
+        """Raise ``ConfigError`` for an invalid list of ports or an invalid MTU."""
+        self.each_port()
         if self.mtu_bytes == AUTO_MTU:
             return
         try:

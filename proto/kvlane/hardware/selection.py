@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from ipaddress import IPv6Address
 from typing import Any
 
 from kvlane.errors import ConfigError, VerbsError
@@ -16,6 +17,8 @@ from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
 from kvlane.verbs.enums import Mtu
 
 _USABLE = (PortState.ACTIVE, PortState.ACTIVE_DEFER)
+_NO_GID = Gid(AUTO_GID_INDEX, IPv6Address(0), is_roce_v2=False)
+"""Stands for the address of a port that was down when it was opened."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,20 +33,46 @@ class ChosenPort:
     max_message_bytes: int
     options: HardwareOptions
 
+    def __str__(self) -> str:
+        facts = "down" if self.gid is _NO_GID else f"GID {self.gid}, MTU {self.mtu_bytes}"
+        return f"{self.name} port {self.number}, {facts}"
 
-def choose_port(binding: Binding, options: HardwareOptions) -> ChosenPort:
-    """Open the device that the options mean; ``ConfigError`` or ``VerbsError`` when none fits."""
-    context = _open_chosen(binding, options)
+
+def choose_port(
+    binding: Binding, options: HardwareOptions, *, may_be_down: bool = False
+) -> ChosenPort:
+    """Open the first usable port that the options mean; ``ConfigError`` or ``VerbsError`` when none
+    fits. With ``may_be_down`` the port need not be up, nor have an address."""
+    candidates = _candidates(binding, options)
+    if len(candidates) == 1:
+        return _opened(binding, candidates[0], may_be_down)
+    reasons: list[str] = []
+    for candidate in candidates:
+        try:
+            return _opened(binding, candidate, may_be_down)
+        except (ConfigError, VerbsError) as error:
+            reasons.append(str(error))
+    names = ", ".join(candidate.device for candidate in candidates)
+    raise VerbsError(f"none of {names} can be used: {'; '.join(reasons)}")
+
+
+def _opened(binding: Binding, options: HardwareOptions, may_be_down: bool) -> ChosenPort:
+    with failing(binding, f"opening {options.device}", OPENING):
+        context = binding.device.Context(name=options.device)
     try:
-        attributes = _usable_port(binding, context, options.port)
-        with failing(binding, f"reading the GID table of {context.name}", WORKING):
-            gid = choose_gid(binding, context, options.port, options.gid_index)
+        attributes = _ethernet_port(binding, context, options.port)
+        gid, mtu_bytes = _NO_GID, options.mtu_bytes or Mtu.MTU_4096.nbytes
+        if attributes.state in _USABLE or not may_be_down:
+            _require_up(context.name, options.port, attributes.state)
+            with failing(binding, f"reading the GID table of {context.name}", WORKING):
+                gid = choose_gid(binding, context, options.port, options.gid_index)
+            mtu_bytes = _mtu_bytes(context.name, int(attributes.active_mtu), options.mtu_bytes)
         return ChosenPort(
             context=context,
             name=context.name,
             number=options.port,
             gid=gid,
-            mtu_bytes=_mtu_bytes(context.name, int(attributes.active_mtu), options.mtu_bytes),
+            mtu_bytes=mtu_bytes,
             max_message_bytes=int(attributes.max_msg_sz),
             options=options,
         )
@@ -54,16 +83,27 @@ def choose_port(binding: Binding, options: HardwareOptions) -> ChosenPort:
 
 def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
     """Read a port's GID and MTU again, for a new queue pair; ``VerbsError`` if it is unusable."""
-    active = Mtu(int(_usable_port(binding, port.context, port.number).active_mtu))
+    attributes = _ethernet_port(binding, port.context, port.number)
+    _require_up(port.name, port.number, attributes.state)
+    active = Mtu(int(attributes.active_mtu))
     mtu_bytes = min(port.options.mtu_bytes or active.nbytes, active.nbytes)
     gid: Gid | None
     try:
-        gid = row_now(binding, port)
+        gid = _first_gid(binding, port) if port.gid is _NO_GID else row_now(binding, port)
     except VerbsError:
         gid = _successor(binding, port)
         if gid is None:
             raise
     return replace(port, gid=gid, mtu_bytes=mtu_bytes)
+
+
+def _first_gid(binding: Binding, port: ChosenPort) -> Gid:
+    """Choose the address of a port that was down when it was opened."""
+    try:
+        with failing(binding, f"reading the GID table of {port.name}", WORKING):
+            return choose_gid(binding, port.context, port.number, port.options.gid_index)
+    except ConfigError as error:
+        raise VerbsError(str(error)) from error
 
 
 def row_now(binding: Binding, port: ChosenPort) -> Gid:
@@ -96,7 +136,8 @@ def device_names(binding: Binding) -> list[str]:
         return []
 
 
-def _open_chosen(binding: Binding, options: HardwareOptions) -> Any:
+def _candidates(binding: Binding, options: HardwareOptions) -> list[HardwareOptions]:
+    """Return the options of each port that may be taken, the preferred one first."""
     names = device_names(binding)
     if not names and (known := sysfs.device_names()):
         raise ConfigError(
@@ -110,43 +151,17 @@ def _open_chosen(binding: Binding, options: HardwareOptions) -> Any:
             "(mlx5_ib for ConnectX and BlueField; soft-RoCE is made by `rdma link add rxe0 type "
             "rxe netdev IFACE`), in a container pass /dev/infiniband, or set verbs: emulator"
         )
-    if options.device:
-        if options.device not in names:
+    candidates = options.each_port() or [replace(options, device=name) for name in names]
+    for candidate in candidates:
+        if candidate.device not in names:
             raise ConfigError(
-                f"device: there is no {options.device!r}; this host has {', '.join(names)}"
+                f"device: there is no {candidate.device!r}; this host has {', '.join(names)}"
             )
-        return _open(binding, options.device)
-    if len(names) == 1:
-        return _open(binding, names[0])
-    return _first_active(binding, names, options.port)
+    return candidates
 
 
-def _open(binding: Binding, name: str) -> Any:
-    with failing(binding, f"opening {name}", OPENING):
-        return binding.device.Context(name=name)
-
-
-def _first_active(binding: Binding, names: list[str], port: int) -> Any:
-    """The first device whose port could be used; the others are closed again."""
-    reasons: list[str] = []
-    for name in names:
-        try:
-            context = _open(binding, name)
-        except VerbsError as error:
-            reasons.append(str(error))
-            continue
-        try:
-            _usable_port(binding, context, port)
-        except (ConfigError, VerbsError) as error:
-            context.close()
-            reasons.append(str(error))
-        else:
-            return context
-    raise VerbsError(f"none of {', '.join(names)} can be used: {'; '.join(reasons)}")
-
-
-def _usable_port(binding: Binding, context: Any, port: int) -> Any:
-    """The attributes of a port that exists, is Ethernet and is up."""
+def _ethernet_port(binding: Binding, context: Any, port: int) -> Any:
+    """The attributes of a port that exists and is Ethernet."""
     with failing(binding, f"querying {context.name}", WORKING):
         count = int(context.query_device().phys_port_cnt)
         if port > count:
@@ -157,12 +172,15 @@ def _usable_port(binding: Binding, context: Any, port: int) -> Any:
             f"{context.name} port {port} is InfiniBand, and kvlane speaks RoCE v2; choose another "
             f"device, or make the port Ethernet (mlxconfig set LINK_TYPE_P{port}=2, then a reset)"
         )
-    if attributes.state not in _USABLE:
-        raise VerbsError(
-            f"{context.name} port {port} is {_state_name(attributes.state)}, not ACTIVE; bring its "
-            f"network interface up (`ip link set IFACE up`) and check the cable and the peer"
-        )
     return attributes
+
+
+def _require_up(name: str, port: int, state: int) -> None:
+    if state not in _USABLE:
+        raise VerbsError(
+            f"{name} port {port} is {_state_name(state)}, not ACTIVE; bring its network interface "
+            f"up (`ip link set IFACE up`) and check the cable and the peer"
+        )
 
 
 def _state_name(state: int) -> str:

@@ -33,7 +33,8 @@ class Backend(Protocol):
         """Open the NIC that ``options`` describe; ``ConfigError`` names what is wrong in them."""
 
     def open_ports(self, options: Mapping[str, object], count: int) -> Sequence[Device]:
-        """Open ``count`` equivalent devices, one per thread; at least one if fewer exist."""
+        """Open ``count`` devices, one per thread: fewer if fewer exist, and more if the options
+        name more ports."""
 
     def open_listener(self, options: Mapping[str, object], host: str, port: int) -> Listener:
         """Open a device and listen at an IP address; port 0 takes a free one."""

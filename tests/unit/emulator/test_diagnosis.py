@@ -54,6 +54,15 @@ def finding_of(check: str, root: Path, **options: object) -> Finding:
     return next(each for each in examine(machine) if each.check == check)
 
 
+def test_each_named_port_is_checked(tmp_path: Path) -> None:
+    name = PORT.split("/")[3]
+    root = lay_out(tmp_path, {"sys/class/infiniband/other/ports/2/state": "1: DOWN"})
+    config = AgentConfig(device=DeviceConfig("ibverbs", {"device": f"{name},other:2"}))
+    findings = examine(ExaminedMachine(config, root, lambda *_: ""))
+    assert [each.level for each in findings if each.check == "port"] == ["ok", "problem"]
+    assert finding_of("RDMA devices", root, device=f"{name},absent").level == "problem"
+
+
 @pytest.mark.parametrize(
     ("check", "file", "text", "level", "remedy"),
     [

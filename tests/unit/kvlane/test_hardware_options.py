@@ -42,3 +42,22 @@ def test_an_mtu_is_one_of_the_five_or_that_of_the_port(mtu_bytes: int) -> None:
 def test_what_cannot_be_used_is_named(options: dict[str, Any], told: str) -> None:
     with pytest.raises(ConfigError, match=told):
         load_mapping(HardwareOptions, options)
+
+
+def test_a_list_names_each_port() -> None:
+    ports = HardwareOptions(device="mlx5_0, mlx5_1:3", port=2, traffic_class=104).each_port()
+    named = [(each.device, each.port, each.traffic_class) for each in ports]
+    assert named == [("mlx5_0", 2, 104), ("mlx5_1", 3, 104)]
+
+
+@pytest.mark.parametrize(
+    ("device", "told"),
+    [
+        *((text, "names no port") for text in ("a,", "a b", "a:0", "a:256", "a:x", ":1", "a:1:1")),
+        ("a,a:1", "a port 1 is named twice"),
+        (",".join(f"a{number}" for number in range(17)), "the limit is 16 ports"),
+    ],
+)
+def test_a_bad_list_of_ports_is_refused(device: str, told: str) -> None:
+    with pytest.raises(ConfigError, match=told):
+        load_mapping(HardwareOptions, {"device": device})
