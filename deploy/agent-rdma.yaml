@@ -7,13 +7,16 @@ control:
   listen: "127.0.0.1:50057"
 
 device:
-  # Needs pyverbs: apt install python3-pyverbs
+  # Needs only the system's libibverbs. With pyverbs, that library sets the device up.
   verbs: pyverbs
   options:
     # Empty takes the only device, or the first whose port is active; `rdma link` lists them. On a
     # BlueField it is the scalable function or port whose network interface has the address.
+    # To serve both ports of a card, name both: mlx5_2,mlx5_3.
     device: ""
     port: 1
+    # Of several devices, cpu prefers those on the NUMA node of the agent's processors.
+    near: ""
     # auto takes the port's IPv4 address of type RoCE v2, else an IPv6 one.
     gid_index: auto
     # auto takes the active MTU of the port.

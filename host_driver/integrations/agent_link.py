@@ -28,6 +28,7 @@ from host_driver.integrations.engine_pipeline import (
     require_quantisable,
     require_same_quantiser,
 )
+from host_driver.integrations.nearest_nic import with_nearest_nic
 from host_driver.sync import Begun, SyncDpu
 from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
 from kvlane.codecs.steps import needs_tables
@@ -89,10 +90,9 @@ class AgentLink:
         deadline_ms: int = DEFAULT_DEADLINE_MS,
     ) -> None:
         """Connect, or keep trying in the background. Only setup errors are raised."""
-        self._asked, self._deadline_ms = (
-            read_arguments(target, namespace, salt, config),
-            deadline_ms,
-        )
+        asked = read_arguments(target, namespace, salt, config)
+        self._asked = asked._replace(config=with_nearest_nic(asked.config))
+        self._deadline_ms = deadline_ms
         self.pipeline = self._asked.config.pipeline
         """The steps that stored blocks pass, with those that the last agent has added."""
         require_quantisable(namespace, self.pipeline)

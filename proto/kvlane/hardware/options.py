@@ -17,6 +17,8 @@ AUTO_MTU = 0
 MAX_PORT_NUMBER = 255
 MAX_GID_INDEX = 255
 """Both are one byte in an address handle (``ibv_ah_attr``)."""
+NEAR_CPU = "cpu"
+_PCI_ADDRESS = re.compile(r"[0-9a-f]{4,8}(:[0-9a-f]{2}){2}\.[0-7]", re.IGNORECASE)
 _NAMED_PORT = re.compile(r"(?P<name>[^\s:]+)(:(?P<port>[0-9]{1,3}))?")
 
 
@@ -35,6 +37,11 @@ class HardwareOptions:
         "Number of the port on a device that is named without one.",
         minimum=1,
         maximum=MAX_PORT_NUMBER,
+    )
+    near: str = setting(
+        "",
+        "Of several devices, prefer the one nearest to this: a GPU's PCI address, or cpu for the "
+        "NUMA node of this thread's processors. Engines set it for each rank.",
     )
     gid_index: int = setting(
         AUTO_GID_INDEX,
@@ -74,8 +81,13 @@ class HardwareOptions:
         return ports
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` for an invalid list of ports or an invalid MTU."""
+        """Raise ``ConfigError`` for an invalid list of ports, place or MTU."""
         self.each_port()
+        if self.near not in ("", NEAR_CPU) and not _PCI_ADDRESS.fullmatch(self.near):
+            raise ConfigError(
+                f"near: {self.near!r} is no place; write {NEAR_CPU}, or a PCI address such as "
+                f"0000:3b:00.0"
+            )
         if self.mtu_bytes == AUTO_MTU:
             return
         try:

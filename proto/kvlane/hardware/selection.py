@@ -13,6 +13,7 @@ from kvlane.hardware.abi import LinkLayer, PortState
 from kvlane.hardware.binding import Binding
 from kvlane.hardware.failures import OPENING, WORKING, failing
 from kvlane.hardware.gids import Gid, address_text, choose_gid, find_gid
+from kvlane.hardware.nearest import nearest_first
 from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
 from kvlane.verbs.enums import Mtu
 
@@ -157,6 +158,9 @@ def _candidates(binding: Binding, options: HardwareOptions) -> list[HardwareOpti
             raise ConfigError(
                 f"device: there is no {candidate.device!r}; this host has {', '.join(names)}"
             )
+    if options.near:
+        order = nearest_first([*dict.fromkeys(each.device for each in candidates)], options.near)
+        candidates.sort(key=lambda each: order.index(each.device))
     return candidates
 
 

@@ -1,0 +1,35 @@
+"""Each rank of an engine asks for the RDMA device that is nearest to it."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from dataclasses import replace
+
+from host_driver.config import DriverConfig
+from kvlane.verbs.backends import HARDWARE_BACKENDS
+
+_CUDA = "libcuda.so.1"
+_ADDRESS_BYTES = 32
+
+
+def with_nearest_nic(config: DriverConfig) -> DriverConfig:
+    """Set the option ``near``, unless it is given. Call this in the rank's own thread: the current
+    GPU belongs to a thread, and later sessions are opened by another."""
+    if config.verbs not in HARDWARE_BACKENDS or "near" in config.device_options:
+        return config
+    return replace(config, device_options={**config.device_options, "near": _gpu() or "cpu"})
+
+
+def _gpu() -> str:
+    """Return the PCI address of this thread's GPU, or an empty text. This never starts CUDA."""
+    try:
+        cuda = ctypes.CDLL(_CUDA, mode=os.RTLD_NOLOAD)
+    except OSError:
+        return ""
+    device, address = ctypes.c_int(), ctypes.create_string_buffer(_ADDRESS_BYTES)
+    if cuda.cuCtxGetDevice(ctypes.byref(device)):
+        return ""
+    if cuda.cuDeviceGetPCIBusId(address, _ADDRESS_BYTES, device):
+        return ""
+    return address.value.decode()

@@ -1,0 +1,56 @@
+"""An engine's link tells the hardware backend where its rank is."""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+
+import pytest
+
+from host_driver import DriverConfig, Namespace
+from host_driver.fallback import supervisor
+from host_driver.integrations import nearest_nic
+from host_driver.integrations.agent_link import AgentLink
+from kvlane.errors import ConfigError
+from tests.support.verbs_checks import require_headers
+
+CUDA = """
+#include <stdio.h>
+int current = -1;
+int cuCtxGetDevice(int *device) { *device = current; return current < 0 ? 201 : 0; }
+int cuDeviceGetPCIBusId(char *text, int most, int device)
+{ return snprintf(text, most, "0000:%02X:00.0", 0x3a + device) < 0; }
+"""
+"""Stands in for the two functions of NVIDIA's driver; 201 is CUDA_ERROR_INVALID_CONTEXT."""
+
+
+@pytest.fixture
+def options_of(monkeypatch):
+    def refuse(_target, _namespace, config):
+        raise ConfigError(dict(config.device_options))
+
+    def opened_with(**settings):
+        with pytest.raises(ConfigError) as refusal:
+            AgentLink("127.0.0.1:9", Namespace(name="a"), config=DriverConfig(**settings))
+        return refusal.value.args[0]
+
+    monkeypatch.setattr(supervisor, "open_session", refuse)
+    return opened_with
+
+
+def test_a_rank_is_near_its_gpu_once_it_has_one(options_of, tmp_path, monkeypatch):
+    require_headers()
+    library = str(tmp_path / "cuda.so")
+    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library]
+    subprocess.run(command, input=CUDA, text=True, check=True)
+    monkeypatch.setattr(nearest_nic, "_CUDA", library)
+    assert options_of(verbs="ibverbs") == {"near": "cpu"}
+    current = ctypes.c_int.in_dll(ctypes.CDLL(library), "current")
+    assert options_of(verbs="ibverbs") == {"near": "cpu"}
+    current.value = 1
+    assert options_of(verbs="pyverbs") == {"near": "0000:3B:00.0"}
+
+
+def test_a_given_place_and_an_emulated_nic_stay_as_they_are(options_of):
+    assert options_of(verbs="ibverbs", device_options={"near": ""}) == {"near": ""}
+    assert options_of() == {}
