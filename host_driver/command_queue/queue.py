@@ -25,6 +25,7 @@ from host_driver.operations.base import Operation, same_error
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
 from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.enums import QpState
+from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import CompletionQueue, Device, QueuePair
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
@@ -66,6 +67,8 @@ class CommandQueue:
         self._direct: SingleJob | None = None
         """The job of the last direct call."""
         self._next_look_ns = 0
+        self._asks_state = not isinstance(device, WatchedDevice)
+        """An RDMA device flushes the posted receives anyway, and a query waits for its firmware."""
         self._failure: KvlaneError | None = None
         self._closed = False
         """The queue pair is closed."""
@@ -168,7 +171,7 @@ class CommandQueue:
         if self._failure is None and now_ns >= self._next_look_ns:
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
-            if self._queue_pair.state is QpState.ERR:
+            if self._asks_state and self._queue_pair.state is QpState.ERR:
                 self.fail(TransferError("the queue pair to the agent broke; connect anew"))
         return worked
 

@@ -99,9 +99,13 @@ class _Resource:
 
     def close(self) -> None:
         """Destroy the object, once."""
-        if self.c_address:
-            _do(self._destroy, self.c_address)
-            self.c_address = 0
+        address, self.c_address = self.c_address, 0  # first, so that Ctrl-C cannot free it twice
+        try:
+            if address:
+                _do(self._destroy, address)
+        except OSError:
+            self.c_address = address
+            raise
 
 
 class Context(_Resource):
