@@ -33,6 +33,7 @@ from kvlane_tools.bench import (
     security,
     trace,
 )
+from kvlane_tools.bench.ceiling import study as ceiling
 from kvlane_tools.bench.report import Printable, Report
 from kvlane_tools.bench.rounds import Progress
 
@@ -76,5 +77,6 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     charts.NAME: charts.run,
     breakdown.BREAKDOWN: breakdown.run,
     first_start.NAME: first_start.run,
+    ceiling.NAME: ceiling.run,
 }
 """Measurements without a goal, which ``all`` leaves out."""

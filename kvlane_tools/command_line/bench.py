@@ -13,6 +13,7 @@ from kvlane.settings.config import load_file
 from kvlane_tools.bench import conversations, fabric, packing, policy
 from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
+from kvlane_tools.bench.ceiling.study import Ceilings
 from kvlane_tools.bench.charts import Curves
 from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
@@ -63,9 +64,10 @@ def bench(  # noqa: PLR0913 - one for each option
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
-    Missing peers are reported; make bench-peers installs them. "all" leaves out four studies:
+    Missing peers are reported; make bench-peers installs them. "all" leaves out five studies:
     charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes),
-    first-start (from an empty cache to the first block) and gains (the claims made for a tier).
+    first-start (from an empty cache to the first block), ceiling (the serial work that limits an
+    agent with many cores) and gains (the claims made for a tier).
     """
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
@@ -85,6 +87,8 @@ def bench(  # noqa: PLR0913 - one for each option
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
             _say(f"written: {path}")
         show(study, form)
+        if isinstance(study, Ceilings) and study.failed:
+            raise click.exceptions.Exit(1)
         return
     report, trace = Report(), traces[-1] if traces else None
     for each in BENCHES if name == ALL else [name]:

@@ -1,0 +1,173 @@
+"""One process of the benchmark: the real agent, one session, and the rounds of its two rows.
+
+It reads a ``Scene`` as JSON from its argument, and prints a list of ``Row`` as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import asdict, dataclass, field
+from typing import Any
+from unittest import mock
+
+import numpy as np
+
+import host_driver
+from dpu_agent.config import AgentConfig
+from dpu_agent.open_tiers import OpenedTiers, open_tiers
+from dpu_agent.runtime import process
+from kvlane.limits import KEY_BYTES
+from kvlane.settings.config import load_mapping
+from kvlane_tools.bench.ceiling.instruments import Feed, Meters
+
+RETRIEVE, STORE = "RETRIEVE", "STORE"
+GIL = "GIL"
+_DEPTH = 8
+_SINGLE_THREADS = {
+    "MainThread": "event loop",
+    "kvlane-tiers": "tier thread",
+    "kvlane-compaction": "compaction thread",
+}
+"""An agent has one of each, however many cores it has."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """An agent's settings, and the commands that it gets."""
+
+    settings: dict[str, Any]
+    block_bytes: int
+    command_blocks: int
+    retrieved_bytes: int
+    """RETRIEVEs pass through so many stored bytes, again and again."""
+    rounds: int
+    round_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """The cost of one command, as the mean of a round."""
+
+    takes: float
+    processor_ns: float
+    serial_ns: dict[str, float]
+    """The time in each part that only one thread can use at a time."""
+
+
+@dataclass(slots=True)
+class Row:
+    """The rounds of one kind of command."""
+
+    command: str
+    rounds: list[Round] = field(default_factory=list)
+    failed: int = 0
+    """Commands that failed, or whose keys did not all succeed."""
+
+
+class _Runner:
+    """Measures an agent of this process through one session."""
+
+    def __init__(self, scene: Scene, dpu: host_driver.SyncDpu, tiers: OpenedTiers) -> None:
+        self._scene, self._dpu = scene, dpu
+        self._feed, self._meters = Feed(), Meters()
+        self._gates = [store.arrays.gate for store in tiers.ports[0].stores]
+        count = scene.command_blocks
+        # Blocks that are no neighbours in the host's memory need a request each.
+        self._blocks = list(dpu.alloc(2 * count * scene.block_bytes).reshape(count, 2, -1)[:, 0])
+        self._idle: dict[str, float] = {}
+        self._command_bytes = count * scene.block_bytes
+        self._keys = np.random.default_rng(1).integers(0, 256, (count, KEY_BYTES), np.uint8)
+
+    def rows(self) -> list[Row]:
+        scene, feed, dpu = self._scene, self._feed, self._dpu
+        commands = scene.retrieved_bytes // self._command_bytes
+        stored = commands * scene.command_blocks
+        self._idle = self._idle_rates()
+        dpu.store(self._keys, self._blocks, persistent="nvme" in scene.settings)
+        feed.begin(_DEPTH, 0, commands=commands)
+        feed.await_answers(commands)
+        unstored = feed.end()
+
+        dpu.retrieve(self._keys, self._blocks)
+        feed.begin(_DEPTH, 0, key_span=stored)
+        retrieves = self._row(RETRIEVE, commands)
+        retrieves.failed += unstored
+
+        dpu.store(self._keys, self._blocks)
+        feed.begin(_DEPTH, stored)
+        memory_bytes = scene.settings["store"]["capacity_bytes"]
+        return [retrieves, self._row(STORE, memory_bytes // self._command_bytes)]
+
+    def _row(self, command: str, warm_up: int) -> Row:
+        self._feed.await_answers(warm_up)
+        rounds = [self._round() for _ in range(self._scene.rounds)]
+        return Row(command, rounds, self._feed.end())
+
+    def _idle_rates(self) -> dict[str, float]:
+        """Return what timers cost in each ns. That does not grow with the commands."""
+        began_ns, before = time.monotonic_ns(), self._reading()
+        time.sleep(self._scene.rounds * self._scene.round_ns / 1e9)
+        elapsed_ns = time.monotonic_ns() - began_ns
+        return {name: (now - before[name]) / elapsed_ns for name, now in self._reading().items()}
+
+    def _round(self) -> Round:
+        began_ns, before = time.monotonic_ns(), self._reading()
+        shares = self._meters.held_shares(self._gates, self._scene.round_ns)
+        self._feed.await_answers(before["commands"] + _DEPTH)
+        after, elapsed_ns = self._reading(), time.monotonic_ns() - began_ns
+        spent = {
+            name: max(after[name] - before[name] - idle * elapsed_ns, 0)
+            for name, idle in self._idle.items()
+        }
+        spent["store's lock"] = max(shares) * elapsed_ns
+        commands = spent.pop("commands")
+        each = {name: amount / commands for name, amount in spent.items()}
+        return Round(each.pop("takes"), each.pop("processor"), each)
+
+    def _reading(self) -> dict[str, int]:
+        takes, held_ns = self._meters.gil()
+        reading = {"commands": self._feed.state.answered, "takes": takes, GIL: held_ns}
+        reading["processor"] = time.process_time_ns() - time.thread_time_ns()
+        for thread in threading.enumerate():
+            if thread.name in _SINGLE_THREADS and thread.ident is not None:
+                clock = time.pthread_getcpuclockid(thread.ident)
+                reading[_SINGLE_THREADS[thread.name]] = time.clock_gettime_ns(clock)
+        return reading
+
+
+def _measure(scene: Scene, control: str, tiers: OpenedTiers) -> list[Row]:
+    try:
+        config = host_driver.DriverConfig(verbs="ibverbs", control_timeout_ms=60_000)
+        with host_driver.connect_sync(control, config=config) as dpu:
+            return _Runner(scene, dpu, tiers).rows()
+    finally:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def run(scene: Scene) -> list[Row]:
+    """Run the agent in this thread, and measure it from another."""
+    opened: list[OpenedTiers] = []
+    measured: list[Future[list[Row]]] = []
+
+    def noting_tiers(*arguments: Any) -> OpenedTiers:
+        opened.append(open_tiers(*arguments))
+        return opened[0]
+
+    with ThreadPoolExecutor(1) as pool, mock.patch.object(process, "open_tiers", noting_tiers):
+
+        def begin(ready: process.Ready) -> None:
+            measured.append(pool.submit(_measure, scene, ready.control, opened[0]))
+
+        config = load_mapping(AgentConfig, scene.settings)
+        process.run_agent(config, announce=begin, stop_at_stdin_eof=True)
+        return measured[0].result()
+
+
+if __name__ == "__main__":
+    print(json.dumps([*map(asdict, run(Scene(**json.loads(sys.argv[1]))))]))

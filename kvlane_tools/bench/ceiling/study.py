@@ -1,0 +1,202 @@
+"""The rows of ``kvlane bench ceiling``: bytes divided by the longest serial time of a command."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from rich.table import Table
+
+from emulator.ibverbs.libraries import loader_variables
+from kvlane.errors import KvlaneError
+from kvlane.jit.folder import child_environment
+from kvlane.report.terminal import cell, terminal_columns, terminal_text
+from kvlane.system.interpreter import module_arguments
+from kvlane_tools.bench.ceiling import instruments
+from kvlane_tools.bench.ceiling.scene import GIL, RETRIEVE, STORE, Scene
+from kvlane_tools.bench.report import FailedBench, markdown_table
+from kvlane_tools.bench.rounds import Progress
+
+NAME = "ceiling"
+MEMORY, SSD, ENCRYPTED = PATHS = "memory", "SSD", "encrypted"
+COMMAND_BLOCKS = {64 << 10: 16, 2 << 20: 4}
+"""The blocks of one command, by their size."""
+_MIB = 1 << 20
+_HEADS = (
+    "path",
+    "command",
+    "block",
+    "GIL takes",
+    "processor us",
+    "GIL us",
+    "serial us",
+    "limit",
+    "GB/s",
+)
+_CAVEAT = (
+    "Takes and times are for one command. GB/s is an upper bound for any number of these cores, "
+    "and no measurement of a card."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The size of a run."""
+
+    untouched_bytes: int = 16 << 30
+    """Memory of the plain path, as on a DPU, so that the index misses the processor's caches. No
+    byte of it is written, so it costs nothing."""
+    memory_bytes: int = 256 * _MIB
+    round_ns: int = 400_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Ceiling:
+    """One row; each figure is the median of the rounds, for one command."""
+
+    path: str
+    command: str
+    block_bytes: int
+    takes: float
+    processor_us: float
+    serial_us: dict[str, float]
+    limit: str
+    gb_per_s: float
+
+    def cells(self) -> tuple[str, ...]:
+        """Return the row as text."""
+        block = f"{COMMAND_BLOCKS[self.block_bytes]} x {_size_text(self.block_bytes)}"
+        times = self.processor_us, self.serial_us[GIL], self.serial_us[self.limit]
+        figures = f"{self.takes:.2f}", *(f"{each:,.1f}" for each in times)
+        return self.path, self.command, block, *figures, self.limit, f"{self.gb_per_s:,.2f}"
+
+
+@dataclass(slots=True)
+class Ceilings:
+    """All rows. A row with a failed command has no figures."""
+
+    rows: list[Ceiling] = field(default_factory=list)
+    failed: list[FailedBench] = field(default_factory=list)
+
+    def as_json(self) -> str:
+        """Format as one JSON object."""
+        return json.dumps(asdict(self))
+
+    def as_text(self) -> str:
+        """Format for a terminal."""
+        table = Table(*_HEADS, box=None, pad_edge=False)
+        for row in self.rows:
+            table.add_row(*map(cell, row.cells()))
+        return terminal_text(table, *map(cell, self._remarks()), width=terminal_columns())
+
+    def as_markdown(self) -> str:
+        """Format as a Markdown table."""
+        return "\n".join(
+            (markdown_table(_HEADS, [*map(Ceiling.cells, self.rows)]), *self._remarks())
+        )
+
+    def _remarks(self) -> list[str]:
+        return [*(f"{each.name} failed: {each.reason}" for each in self.failed), _CAVEAT]
+
+
+def _size_text(nbytes: int) -> str:
+    return f"{nbytes >> 20} MiB" if nbytes >= _MIB else f"{nbytes >> 10} KiB"
+
+
+def _scene(path: str, block_bytes: int, rounds: int, size: Size, folder: Path) -> Scene:
+    # Linux refuses to map more than the machine has, even if it is never touched.
+    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    untouched_bytes = min(size.untouched_bytes, machine_bytes * 3 // 4)
+    memory_bytes = untouched_bytes if path == MEMORY else size.memory_bytes
+    settings: dict[str, Any] = {
+        "control": {"listen": "127.0.0.1:0"},
+        "device": {"verbs": "ibverbs"},
+        "data": {"workers": 1, "spin_us": 0},
+        "store": {"capacity_bytes": memory_bytes},
+    }
+    retrieved_bytes = memory_bytes * 3 // 4
+    if path == SSD:
+        settings["nvme"] = {"directories": str(folder), "capacity_bytes": 16 * memory_bytes}
+        retrieved_bytes = 2 * memory_bytes
+    if path == ENCRYPTED:
+        settings["offload"] = {"pipeline": "aes-256-gcm", **_new_keys(folder)}
+    blocks = COMMAND_BLOCKS[block_bytes]
+    return Scene(settings, block_bytes, blocks, retrieved_bytes, rounds, size.round_ns)
+
+
+def _new_keys(folder: Path) -> dict[str, str]:
+    places = {"key_directory": str(folder / "keys"), "master_key_file": str(folder / "master")}
+    options = [f"--{name.replace('_', '-')}={place}" for name, place in places.items()]
+    _output_of("kvlane_tools.command_line.main", ["keys", "init", *options], child_environment())
+    return places
+
+
+def _output_of(module: str, arguments: list[str], environment: dict[str, str]) -> str:
+    """Run a module whose standard input stays open while this process lives."""
+    command = [sys.executable, *module_arguments(module), *arguments]
+    reader, writer = os.pipe()
+    with open(reader, "rb") as stdin, open(writer, "wb"):
+        done = subprocess.run(
+            command, stdin=stdin, env=environment, capture_output=True, text=True, check=False
+        )
+    if done.returncode:
+        raise KvlaneError((done.stderr.strip() or f"exit code {done.returncode}").splitlines()[-1])
+    return done.stdout
+
+
+def _ceiling(path: str, block_bytes: int, row: dict[str, Any]) -> Ceiling:
+    rounds = row["rounds"]
+    serial_us = {
+        name: median(each["serial_ns"][name] for each in rounds) / 1000
+        for name in rounds[0]["serial_ns"]
+    }
+    limit = max(serial_us, key=serial_us.__getitem__)
+    return Ceiling(
+        path,
+        row["command"],
+        block_bytes,
+        takes=median(each["takes"] for each in rounds),
+        processor_us=median(each["processor_ns"] for each in rounds) / 1000,
+        serial_us=serial_us,
+        limit=limit,
+        gb_per_s=COMMAND_BLOCKS[block_bytes] * block_bytes / serial_us[limit] / 1000,
+    )
+
+
+def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
+    """Measure RETRIEVE and STORE on one path, in a process of their own."""
+    environment = child_environment()
+    environment |= loader_variables([instruments.library_path()], environment)
+    names = {each: f"{path} {each} {_size_text(block_bytes)}" for each in (RETRIEVE, STORE)}
+    found = Ceilings()
+    with tempfile.TemporaryDirectory(prefix="kvlane-bench-ceiling-") as folder:
+        try:
+            scene = _scene(path, block_bytes, rounds, size, Path(folder))
+            told = _output_of(Scene.__module__, [json.dumps(asdict(scene))], environment)
+        except KvlaneError as error:
+            return Ceilings(failed=[FailedBench(name, str(error)) for name in names.values()])
+    for row in json.loads(told):
+        if row["failed"]:
+            found.failed.append(FailedBench(names[row["command"]], f"{row['failed']} commands"))
+        else:
+            found.rows.append(_ceiling(path, block_bytes, row))
+    return found
+
+
+def run(rounds: int, progress: Progress) -> Ceilings:
+    """Measure every path with both sizes of blocks."""
+    found = Ceilings()
+    for path in PATHS:
+        for block_bytes in COMMAND_BLOCKS:
+            progress(f"{path}, {_size_text(block_bytes)}")
+            more = measure(path, block_bytes, rounds, Size())
+            found.rows += more.rows
+            found.failed += more.failed
+    return found
