@@ -33,6 +33,7 @@ from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")
 PATIENT = {"control_timeout_ms": 60_000, "verify_checksums": True}
+CONTRACT = "tests/unit/kvlane/test_verbs_contract.py"
 KEYS = keys_of(1, 64)
 NUMBERS = np.random.default_rng(1).normal(size=(len(KEYS), 16384)).astype(np.float16)
 STEPS = [Step(name) for name in ("zstd", "lz4", "deflate", "crc32c", "sha256")]
@@ -123,6 +124,13 @@ def test_a_policy_evicts(name: str) -> None:
         slots, _ = blocks.reserve(KEYS[now : now + 1], np.array([64]))
         blocks.publish(slots, np.zeros(1, np.uint32), now)
     assert (blocks.stats().evicted, blocks.stats().policy_faults) == (len(KEYS) - 8, 0)
+
+
+def test_the_hardware_backend_keeps_the_contract_of_the_verbs(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}"]
+    with DeviceServer(FabricConfig(devices=1)) as devices:
+        environment = devices.environment(os.environ) | {"KVLANE_TEST_VERBS": "ibverbs"}
+        subprocess.run([*command, CONTRACT], env=environment, check=True)
 
 
 def test_a_c_program_runs_on_emulated_devices() -> None:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.interop import network
-from tests.interop.cases import connections, datagrams, kv, nvme, reliable, trouble
+from tests.interop.cases import connections, datagrams, hardware, kv, nvme, reliable, trouble
 from tests.interop.ends import ENDPOINT, Ends
 from tests.interop.guest import initramfs, packages
 from tests.interop.guest.packages import GuestError
@@ -36,6 +36,7 @@ PARTS: dict[str, Callable[[Ends, Report], None]] = {
     "trouble": trouble.run,
     "connections": connections.run,
     "kv": kv.run,
+    "hardware": hardware.run,
     "nvme": nvme.run,
     "nvme-pyverbs": nvme.run_on_pyverbs,
     "mooncake": nvme.run_mooncake,
@@ -44,7 +45,7 @@ PARTS: dict[str, Callable[[Ends, Report], None]] = {
 KERNEL_SUITES = {"nvme-keys": packages.NEWER_SUITE}
 
 CELLS = {"reliable": 448, "datagrams": 28, "trouble": 88, "connections": 4, "kv": 84}
-CELLS |= {"nvme": 12, "nvme-pyverbs": 1, "mooncake": 1, "nvme-keys": 7}
+CELLS |= {"hardware": 6, "nvme": 12, "nvme-pyverbs": 1, "mooncake": 1, "nvme-keys": 7}
 """How many there must be, so that none is lost by a mistake."""
 
 

@@ -30,7 +30,7 @@ CONTROL_PORT = 7600
 START_TIMEOUT_S = 400.0
 TESTS_TIMEOUT_S = 280.0
 _POLL_S = 0.1
-_ON_THE_WIRE = {"link": "raw", "interface": TAP}
+ON_THE_WIRE = {"link": "raw", "interface": TAP}
 _PYVERBS = "usr/lib/python3/dist-packages/pyverbs"
 
 IsRunning = Callable[[], bool]
@@ -80,9 +80,9 @@ def _results_of(ends: Ends, set_up: SetUp) -> Results:
     with agent_at(ends, set_up.agent) as control:
         driver = {"operation_timeout_ms": 60_000, "control_timeout_ms": 30_000}
         if set_up.driver == RXE:
-            settings = {**driver, "verbs": "pyverbs"}
+            settings = {**driver, "verbs": "ibverbs"}
             return _tests_in_guest(ends, _variables(control, settings))
-        settings = {**driver, "verbs": "emulator", "device_options": _ON_THE_WIRE}
+        settings = {**driver, "verbs": "emulator", "device_options": ON_THE_WIRE}
         return _tests_outside(ends, _variables(control, settings))
 
 
@@ -97,7 +97,7 @@ def _variables(control: str, driver: Mapping[str, object]) -> dict[str, str]:
 def agent_at(ends: Ends, end: str, **sections: object) -> Iterator[str]:
     """An agent at that end; where its control plane is."""
     host = GUEST_IPV4 if end == RXE else HOST_IPV4
-    device = {"verbs": "pyverbs"} if end == RXE else {"options": _ON_THE_WIRE}
+    device = {"verbs": "pyverbs"} if end == RXE else {"options": ON_THE_WIRE}
     config = {
         "control": {"listen": f"{host}:{CONTROL_PORT}"},
         "device": device,
@@ -123,7 +123,7 @@ def _await_listener(host: str, is_running: IsRunning, log: Path) -> None:
     raise RemoteError(f"the agent at {host} did not start: {said[-1500:]}")
 
 
-_COMMAND = str(Path(sys.executable).with_name("kvlane"))
+COMMAND = str(Path(sys.executable).with_name("kvlane"))
 """The guest sees it under the same name."""
 
 
@@ -131,7 +131,7 @@ _COMMAND = str(Path(sys.executable).with_name("kvlane"))
 def _agent_outside(ends: Ends) -> Iterator[IsRunning]:
     with (ends.exchange / "agent.log").open("wb") as log:
         agent = subprocess.Popen(
-            [_COMMAND, "agent", "--config", str(ends.exchange / "agent.yaml")],
+            [COMMAND, "agent", "--config", str(ends.exchange / "agent.yaml")],
             cwd=ROOT,
             env={**os.environ, **_compiler_settings(ends)},
             stdin=subprocess.DEVNULL,
@@ -147,7 +147,7 @@ def _agent_outside(ends: Ends) -> Iterator[IsRunning]:
 
 @contextmanager
 def _agent_in_guest(ends: Ends) -> Iterator[IsRunning]:
-    words = [_COMMAND, "agent", "--config", "/exchange/agent.yaml"]
+    words = [COMMAND, "agent", "--config", "/exchange/agent.yaml"]
     agent = _start_in_guest(ends, words, {}, "agent.log")
     try:
         yield lambda: ends.rxe.call("is_running", program=agent)
@@ -187,12 +187,7 @@ def _tests_in_guest(ends: Ends, variables: Mapping[str, str]) -> Results:
     results = ends.exchange / "results.xml"
     results.unlink(missing_ok=True)
     words = [sys.executable, *_pytest("/exchange/results.xml")]
-    program = _start_in_guest(ends, words, variables, "tests.log")
-    deadline = time.monotonic() + TESTS_TIMEOUT_S
-    while ends.rxe.call("is_running", program=program) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
-    ends.rxe.call("finish", program=program, within_s=0.0)
-    return _read(results, (ends.exchange / "tests.log").read_text(errors="replace"))
+    return _read(results, run_in_guest(ends, words, variables)[1])
 
 
 def _read(results: Path, output: str) -> Results:
@@ -210,10 +205,23 @@ def _read(results: Path, output: str) -> Results:
 # The guest's interpreter
 
 
+def run_in_guest(
+    ends: Ends, words: list[str], variables: Mapping[str, str], limit_s: float = TESTS_TIMEOUT_S
+) -> tuple[int, str]:
+    """Run a program of this project in the guest; return its status and its output."""
+    program = _start_in_guest(ends, words, variables, "program.log")
+    deadline = time.monotonic() + limit_s
+    while ends.rxe.call("is_running", program=program) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    status = ends.rxe.call("finish", program=program, within_s=0.0)["status"]
+    return status, (ends.exchange / "program.log").read_text(errors="replace")
+
+
 def _start_in_guest(ends: Ends, words: list[str], variables: Mapping[str, str], log: str) -> int:
     """Start this project's interpreter, which the guest sees too, with Debian's pyverbs."""
     site = ends.exchange / "site"
     if not site.exists():
+        _compile_outside(ends)
         site.mkdir()
         (site / "pyverbs").symlink_to(f"/{_PYVERBS}")
     settings = {
@@ -227,6 +235,13 @@ def _start_in_guest(ends: Ends, words: list[str], variables: Mapping[str, str], 
     command = ["sh", "-c", shell, "sh", "env", *assignments, *words]
     number: int = ends.rxe.call("start", words=command)
     return number
+
+
+def _compile_outside(ends: Ends) -> None:
+    """The guest's emulated processor would take many minutes for these."""
+    variables = os.environ | _compiler_settings(ends) | {"KVLANE_LAZY_KERNELS": "0"}
+    sets = "nic-hardware", "agent", "driver", "policy-lru"
+    subprocess.run([COMMAND, "compile", *sets], env=variables, check=True)
 
 
 def _compiler_settings(ends: Ends) -> dict[str, str]:
