@@ -7,7 +7,7 @@ control:
   listen: "127.0.0.1:50057"
 
 device:
-  # Needs only the system's libibverbs. With pyverbs, that library sets the device up.
+  # Needs the system's libibverbs. pyverbs sets the device up if it is installed; ibverbs never uses it.
   verbs: pyverbs
   options:
     # Empty takes the only device, or the first whose port is active; `rdma link` lists them. On a

@@ -1,1 +1,1 @@
-"""Locking, sleeping, forking and error codes for devices that have no thread of their own."""
+"""Forking and error codes for devices that have no thread of their own."""
