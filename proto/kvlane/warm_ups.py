@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from kvlane.verbs.backends import HARDWARE_BACKENDS
-
 DRIVER = "driver"
 AGENT = "agent"
 TIERS = "tiers"
@@ -26,10 +24,8 @@ VIRTUAL_REPLAY = "virtual-replay"
 
 def device_sets(verbs: str, options: Mapping[str, object]) -> list[str]:
     """Return the kernel sets that a NIC needs."""
-    if verbs in HARDWARE_BACKENDS:
-        return [HARDWARE]
     if verbs != "emulator":
-        return []
+        return [HARDWARE]
     return ["nic-pcie" if options.get("link") == "pcie" else "nic-udp"]
 
 

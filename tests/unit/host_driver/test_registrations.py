@@ -151,7 +151,8 @@ def test_blocks_registered_for_one_call_are_found_by_no_other(
     blocks = block_list([b"read-only", bytearray(50)], name="blocks", writable=False)
     (region,) = memory.register_blocks(blocks, np.array([0]), AccessFlags.REMOTE_READ)
     assert region.length == 9
-    assert device.regions[region.rkey].access == AccessFlags.REMOTE_READ
+    access = device.regions[region.rkey].access
+    assert access == AccessFlags.REMOTE_READ | AccessFlags.RELAXED_ORDERING
     assert memory.locate(blocks).rkeys.tolist() == [-1, -1]
 
 

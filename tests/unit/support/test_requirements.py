@@ -115,6 +115,8 @@ OTHER_REASONS = {
     "tests/engines/sglang/test_sglang_ranks.py": "each release has its own cases",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
     "tests/engines/unpacked.py": "only --newest has a second release of vLLM",
+    "tests/support/hardware_backend.py": "the system's pyverbs fits one version of Python",
+    "tests/unit/kvlane_tools/bench/test_bench_ceiling.py": "plain Python always holds the GIL",
     "tests/deployment/file_checks.py": "DPF's schema cannot be installed",
 }
 """Where else tests may be skipped, and why nothing is lacking there."""
