@@ -110,8 +110,9 @@ def _ticket(qp: Any, direction: int, index: int, wr_id: int) -> int:
 
 
 @kernel
-def _link(request: Any, at: int, is_last: bool, local_addr: int, length: int, lkey: int) -> None:
+def _link(at: int, is_last: bool, local_addr: int, length: int, lkey: int) -> None:
     """Give the C request at ``at`` its successor and its one element."""
+    request = _c_receive_at(at, 0)  # a send request begins with the same members
     request.next = 0 if is_last else at + REQUEST_BYTES
     request.sg_list, request.num_sge = at + _ELEMENT_AT, 1
     element = _c_element_at(at + _ELEMENT_AT, 0)
@@ -163,7 +164,7 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
         request.opcode, request.send_flags = send.opcode, send.send_flags & _LOW
         request.imm_data = _swapped(send.imm)
         request.remote_addr, request.rkey = send.remote_addr, send.rkey & _LOW
-        _link(request, at, index + 1 == count, send.local_addr, send.length, send.lkey)
+        _link(at, index + 1 == count, send.local_addr, send.length, send.lkey)
     return _hand_over(device, qp, SENDS, count)
 
 
@@ -178,9 +179,8 @@ def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
         if receive.length < 0 or receive.length > device.max_message_bytes:
             return _fail(device, DataFault.BAD_LENGTH.value, receive.length, handle)
         at = device.requests + index * REQUEST_BYTES
-        request = _c_receive_at(at, 0)
-        request.wr_id = _ticket(qp, RECEIVES, index, receive.wr_id)
-        _link(request, at, index + 1 == count, receive.local_addr, receive.length, receive.lkey)
+        _c_receive_at(at, 0).wr_id = _ticket(qp, RECEIVES, index, receive.wr_id)
+        _link(at, index + 1 == count, receive.local_addr, receive.length, receive.lkey)
     return _hand_over(device, qp, RECEIVES, count)
 
 
