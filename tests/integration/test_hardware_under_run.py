@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import logging
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from kvlane.settings.config import parse_endpoint
+from kvlane.system.ports import reserved_port
 from kvlane.verbs.backends import HARDWARE_BACKENDS
+from kvlane_tools.nvme_host import NvmeHost
 from tests.support.hardware_backend import under_run
 from tests.support.repository import ROOT
 from tests.support.waiting import wait_until
@@ -25,6 +28,19 @@ from kvlane.verbs.backends import open_device
 from kvlane.verbs.enums import WrOpcode
 from tests.support.verbs_backends import Pair
 verbs = sys.argv[1]
+"""
+FOREIGN_ADDRESS = """
+from kvlane.errors import ConfigError
+from kvlane.verbs.backends import open_listener
+try:
+    open_listener(verbs, {"device": "kvlane1"}, "127.0.0.1", 0)
+except ConfigError as error:
+    print(error)
+"""
+IMPORTS = """
+import logging
+open_device(verbs, {}).close()
+print("pyverbs.cq" in sys.modules, logging.root.handlers, logging.root.level)
 """
 FORK = """
 device = open_device(verbs, {})
@@ -106,10 +122,9 @@ def test_the_contract_of_the_verbs_holds(verbs, environment, tmp_path):
     assert "skipped" not in summary
 
 
-def test_only_the_backend_of_that_name_imports_pyverbs(verbs, environment):
-    program = f"{PRELUDE}open_device(verbs, {{}}).close(); print('pyverbs.cq' in sys.modules)"
-    told = output_of([sys.executable, "-c", program, verbs], environment)
-    assert told == f"{verbs == 'pyverbs'}\n"
+def test_only_its_backend_imports_pyverbs_and_logging_stays_as_it_was(verbs, environment):
+    told = output_of([sys.executable, "-c", PRELUDE + IMPORTS, verbs], environment)
+    assert told == f"{verbs == 'pyverbs'} [] {logging.WARNING}\n"
 
 
 def is_serving(agent, address):
@@ -119,17 +134,40 @@ def is_serving(agent, address):
     return False
 
 
-def test_a_replay_verifies_every_byte(verbs, environment, address):
-    settings = f"device.verbs={verbs}", "store.capacity_bytes=64MiB", "data.workers=1"
+@contextmanager
+def agent_at(address, environment, *settings):
+    settings += "store.capacity_bytes=64MiB", "data.workers=1"
     start = [*KVLANE, "agent", f"--listen={address}", *(f"--set={each}" for each in settings)]
-    replay = [*KVLANE, "replay", f"--target={address}", "--rdma-device=kvlane1", "--json"]
     with subprocess.Popen(start, env=environment) as agent:
         try:
             wait_until(lambda: is_serving(agent, address), 120)
-            told = output_of([*replay, "--requests=30", "--block-bytes=16384"], environment)
+            yield
         finally:
             agent.terminate()
     assert agent.returncode == 0
+
+
+@pytest.mark.slow
+def test_nvme_hosts_reach_the_device_that_has_the_address(verbs, environment, address):
+    """Both emulated devices are on 127.0.0.1, which librdmacm gives to the first."""
+    with reserved_port() as port:
+        listen = f"rdma://127.0.0.1:{port}"
+        device = f"device.verbs={verbs}", "device.options.device=kvlane1,kvlane0"
+        agent = agent_at(address, environment, *device, f"nvmeof.listen={listen}")
+        with agent, NvmeHost(listen) as host:
+            host.store(b"key", value := bytes(range(256)) * 300)
+            assert host.retrieve(b"key") == (value, len(value))
+
+
+def test_a_listener_at_the_address_of_an_unnamed_device_is_refused(verbs, environment):
+    told = output_of([sys.executable, "-c", PRELUDE + FOREIGN_ADDRESS, verbs], environment)
+    assert told.startswith("127.0.0.1 is an address of kvlane0; name that device")
+
+
+def test_a_replay_verifies_every_byte(verbs, environment, address):
+    replay = [*KVLANE, "replay", f"--target={address}", "--rdma-device=kvlane1", "--json"]
+    with agent_at(address, environment, f"device.verbs={verbs}"):
+        told = output_of([*replay, "--requests=30", "--block-bytes=16384"], environment)
     report = json.loads(told.splitlines()[-1])
     assert (report["requests"], report["verification_errors"]) == (30, 0)
 

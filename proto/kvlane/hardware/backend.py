@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 
 from kvlane.hardware.binding import Binding, load_binding
 from kvlane.hardware.device import HardwareDevice
-from kvlane.hardware.gids import address_text
-from kvlane.hardware.listener import HardwareListener
+from kvlane.hardware.listener import ForeignAddressError, HardwareListener
 from kvlane.hardware.options import HardwareOptions
 from kvlane.settings.config import load_mapping
 
@@ -29,12 +29,15 @@ def open_device(options: Mapping[str, object], load: Load = load_binding) -> Har
 def open_listener(
     options: Mapping[str, object], host: str, port: int, load: Load = load_binding
 ) -> HardwareListener:
-    """Open the port that has this address, and listen there through librdmacm."""
-    first, *others = open_ports(options, 1, load)
-    device = next((each for each in others if address_text(each.address) == host), first)
-    for unused in {first, *others} - {device}:
-        unused.close()
-    return HardwareListener(device, host, port)
+    """Open the device that has this address, and listen there through librdmacm."""
+    chosen = _checked(options)
+    try:
+        return HardwareListener(HardwareDevice(load(), chosen), host, port)
+    except ForeignAddressError as error:
+        allowed = chosen.each_port() or [replace(chosen, device=error.owner)]
+        if not (owners := [each for each in allowed if each.device == error.owner]):
+            raise
+    return HardwareListener(HardwareDevice(load(), owners[0]), host, port)
 
 
 def open_ports(

@@ -6,7 +6,8 @@ import ctypes
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -64,11 +65,22 @@ def load_library() -> Binding:
     return Binding(addr=own, cq=own, device=own, mr=own, pd=own, qp=own, wr=None, error=OSError)
 
 
+@contextmanager
+def _logging_kept() -> Iterator[None]:
+    """The import of pyverbs calls ``logging.basicConfig``, which does nothing beside a handler."""
+    logging.root.addHandler(handler := logging.NullHandler())
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(handler)
+
+
 def load_binding() -> Binding:
     """Import pyverbs, or load libibverbs alone if this Python has none."""
     try:
-        from pyverbs import addr, cq, device, mr, pd, qp, wr
-        from pyverbs.pyverbs_error import PyverbsError
+        with _logging_kept():
+            from pyverbs import addr, cq, device, mr, pd, qp, wr
+            from pyverbs.pyverbs_error import PyverbsError
     except ImportError as error:
         if isinstance(error, ModuleNotFoundError) and error.name == "pyverbs":
             _log.info("pyverbs is not installed, so libibverbs is called directly")

@@ -102,7 +102,7 @@ class HardwareDevice:
         self.max_message_bytes = port.max_message_bytes
         self.moves_alone = True
         self.name, self.port_name = str(port), f"{port.name} port {port.number}"
-        self.address, self.options = port.gid.address, port.options
+        self.options = port.options
         forking.protect_objects(self)
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:

@@ -12,7 +12,6 @@ import struct
 from collections.abc import Callable
 from contextlib import ExitStack
 from ctypes import POINTER, byref, c_char_p, c_int, c_uint8, c_uint32, c_void_p
-from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
 
@@ -22,11 +21,16 @@ from kvlane.hardware.queue_pair import HardwareQp
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import Mtu, QpState
 from kvlane.verbs.protocols import QpEndpoint
+from kvlane.verbs.structs import IbvContext, IbvDevice, IbvQpAttr
 
 _TCP_SPACE, _BACKLOG, _READS, _RETRIES = 0x0106, 128, 16, 7
 _CONNECT_REQUEST, _ESTABLISHED = 4, 9
-_ATTRIBUTES = struct.Struct("=8xI8xIII24x16s184x")
-"""Path MTU, both PSNs, the peer's queue pair and its GID in ``struct ibv_qp_attr``."""
+
+
+class ForeignAddressError(ConfigError):
+    """The listener's address belongs to another RDMA device, which ``owner`` names."""
+
+    owner = ""
 
 
 class _Terms(ctypes.Structure):
@@ -82,17 +86,19 @@ class HardwareCaller:
         self.reads, self._answered_reads = int(terms.initiator_depth), terms.responder_resources
         self.on_leave: Callable[[], None] = lambda: None
 
-    def _attributes(self, state: QpState) -> tuple[Any, ...]:
-        attributes, mask = ctypes.create_string_buffer(_ATTRIBUTES.size), c_int()
-        struct.pack_into("=I", attributes, 0, state)
-        _require(self._library.rdma_init_qp_attr(self._id, attributes, byref(mask)), "connecting")
-        return _ATTRIBUTES.unpack(attributes.raw)
+    def _attributes(self, state: QpState) -> IbvQpAttr:
+        attributes, mask = IbvQpAttr(qp_state=state), c_int()
+        result = self._library.rdma_init_qp_attr(self._id, byref(attributes), byref(mask))
+        _require(result, "connecting")
+        return attributes
 
     def accept(self, qp: HardwareQp, private_data: bytes) -> None:
         """Connect the queue pair by the negotiated attributes, and answer the peer."""
-        mtu, psn, _, qp_num, gid = self._attributes(QpState.RTR)
-        qp.endpoint = replace(qp.endpoint, psn=self._attributes(QpState.RTS)[2])
-        qp.connect(QpEndpoint(gid, ROCE_V2_UDP_PORT, qp_num, psn, Mtu(mtu).nbytes))
+        path = self._attributes(QpState.RTR)
+        route, mtu_bytes = path.ah_attr.grh, Mtu(path.path_mtu).nbytes
+        qp.answer_from(route.sgid_index, self._attributes(QpState.RTS).sq_psn)
+        peer = bytes(route.dgid), ROCE_V2_UDP_PORT, path.dest_qp_num, path.rq_psn, mtu_bytes
+        qp.connect(QpEndpoint(*peer))
         reads = min(self._answered_reads, self.reads, _READS), min(self.reads, _READS)
         data = ctypes.cast(c_char_p(private_data), c_void_p), len(private_data)
         terms = _Terms(*data, *reads, 1, 0, _RETRIES, 0, qp.endpoint.qp_num)
@@ -109,7 +115,7 @@ class HardwareCaller:
 
 
 class HardwareListener:
-    """Implements ``Listener``; the address must be that of the device's GID."""
+    """Implements ``Listener``; the address must be one of the device's."""
 
     def __init__(self, device: HardwareDevice, host: str, port: int) -> None:
         """Listen, or close the device and raise ``ConfigError``."""
@@ -137,8 +143,22 @@ class HardwareListener:
         _require(library.rdma_create_id(channel, byref(own), None, _TCP_SPACE), "creating an ID")
         undo.callback(library.rdma_destroy_id, own)
         _require(library.rdma_bind_addr(own, _socket_address(host, port)), "binding")
+        self._require_own(own, host)
         _require(library.rdma_listen(own, _BACKLOG), "listening")
         self.port = socket.ntohs(library.rdma_get_src_port(own))
+
+    def _require_own(self, bound: c_void_p, host: str) -> None:
+        """An ``rdma_cm_id`` begins with its device's context, or with null for a wildcard."""
+        if not (context := ctypes.cast(bound, POINTER(c_void_p))[0]):
+            return
+        owner = IbvDevice.from_address(IbvContext.from_address(context).device).name.decode()
+        if owner != self.device.options.device:
+            error = ForeignAddressError(
+                f"{host} is an address of {owner}; name that device in device.options.device, or "
+                f"listen at an address of {self.device.options.device}"
+            )
+            error.owner = owner
+            raise error
 
     def next_caller(self) -> HardwareCaller | None:
         """Handle events until one is a new request."""

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import secrets
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from ipaddress import IPv6Address
 from typing import Any
 
-from kvlane.errors import VerbsError
+from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware import pointers
 from kvlane.hardware.abi import QP_STATE_MASK
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
 from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, WORKING, failing
-from kvlane.hardware.gids import address_text
+from kvlane.hardware.gids import address_text, choose_gid
 from kvlane.hardware.selection import ChosenPort, row_now
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
@@ -83,6 +84,17 @@ class HardwareQp:
             with failing(self._core.binding, "querying a queue pair", WORKING):
                 attributes, _ = self._qp.query(QP_STATE_MASK)
             return QpState(int(attributes.qp_state))
+
+    def answer_from(self, gid_index: int, psn: int) -> None:
+        """Take the address and the first PSN that the connection manager has agreed on."""
+        binding, port = self._core.binding, self._port
+        with self._core.lock, failing(binding, f"reading the GID table of {port.name}", WORKING):
+            try:
+                gid = choose_gid(binding, port.context, port.number, gid_index)
+            except ConfigError as error:
+                raise VerbsError(str(error)) from error
+        self._port = replace(port, gid=gid)
+        self.endpoint = replace(self.endpoint, gid=gid.address.packed, psn=psn)
 
     def connect(self, remote: QpEndpoint) -> None:
         """Move the queue pair from INIT to RTS."""
