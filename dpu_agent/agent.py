@@ -246,7 +246,7 @@ class Agent:
         lane.sessions += 1
         self._lane_of[session_id], self._gid_of[session_id] = lane, gid
         try:
-            return await lane.run(partial(open_in, lane))
+            local = await lane.run(partial(open_in, lane))
         except BaseException as error:
             is_wanted = session_id in self._lane_of  # else it was closed meanwhile
             if is_wanted:
@@ -256,7 +256,10 @@ class Agent:
             if not (others and is_wanted and isinstance(error, VerbsError)):
                 raise
             _log.warning("sessions/%d tries another port: %s", session_id, error)
-        return await self._open_in_first(others, session_id, gid, open_in)
+            return await self._open_in_first(others, session_id, gid, open_in)
+        if isinstance(lane.device, WatchedDevice):
+            _log.info("sessions/%d uses %s", session_id, lane.device.port_name)
+        return local
 
     async def watch_ports(self) -> None:
         """End the sessions of failed ports, so that their hosts connect through another."""

@@ -43,7 +43,8 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
     ports = [folders[each.device] / "ports" / str(each.port) for each in named]
     for port in ports or [max(unnamed, key=_is_active)]:
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
-        yield judged(_is_active(port), needed, "port", found, "check the cable and `ip link`")
+        remedy = "check the cable and `ip link`" if port.exists() else "name a port of `rdma link`"
+        yield judged(_is_active(port), needed, "port", found, remedy)
         yield from _check_gids(machine, port, str(options.gid_index), needed)
 
 

@@ -40,9 +40,12 @@ _HEADS = (
     "limit",
     "GB/s",
 )
-_CAVEAT = (
-    "Takes and times are for one command. GB/s is an upper bound for any number of these cores, "
-    "and no measurement of a card."
+_LEGEND = (
+    "Each figure is for one command: how often the GIL is taken, the processor time, the time "
+    "under the GIL, and the time in the limit, which is the slowest part that only one thread can "
+    "use. The encrypted rows use memory.",
+    "GB/s is the command's bytes divided by that time. The NIC moves no payload, so it is an upper "
+    "bound for any number of these cores, and no measurement of a card.",
 )
 
 
@@ -103,7 +106,7 @@ class Ceilings:
         )
 
     def _remarks(self) -> list[str]:
-        return [*(f"{each.name} failed: {each.reason}" for each in self.failed), _CAVEAT]
+        return [*(f"{each.name} failed: {each.reason}" for each in self.failed), *_LEGEND]
 
 
 def _size_text(nbytes: int) -> str:

@@ -5,6 +5,7 @@ Traffic that crosses the link between sockets has several times the latency.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,8 @@ from pathlib import Path
 from kvlane.hardware import sysfs
 from kvlane.hardware.options import NEAR_CPU
 from kvlane.system.processors import text_of
+
+_log = logging.getLogger(__name__)
 
 
 def nearest_first(names: Sequence[str], near: str) -> list[str]:
@@ -21,6 +24,8 @@ def nearest_first(names: Sequence[str], near: str) -> list[str]:
     """
     system = sysfs.ROOT.parents[1]
     gpu = None if near == NEAR_CPU else (system / "bus/pci/devices" / near.lower()).resolve()
+    if gpu is not None and not gpu.exists():
+        _log.warning("near: there is no PCI device %s, so the first usable NIC is taken", near)
     nodes = _own_nodes(system) if gpu is None else {_node_of(gpu)} - {""}
 
     def distance(name: str) -> tuple[int, bool]:
