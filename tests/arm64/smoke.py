@@ -28,6 +28,7 @@ from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks
 from tests.support.clusters import keys_of
 from tests.support.codec_tables import as_floats, blocks_of, coded, read, tables_in, tables_of
+from tests.support.compiled_ahead import LAZY_VARIABLE
 from tests.support.secured_agent import SecuredAgent
 from tests.support.waiting import wait_until
 
@@ -37,7 +38,7 @@ CONTRACT = "tests/unit/kvlane/test_verbs_contract.py"
 KEYS = keys_of(1, 64)
 NUMBERS = np.random.default_rng(1).normal(size=(len(KEYS), 16384)).astype(np.float16)
 STEPS = [Step(name) for name in ("zstd", "lz4", "deflate", "crc32c", "sha256")]
-STEPS += [Step(name) for name in ("fp8-e4m3", "fp8-e5m2", "int8", "int4")]
+STEPS += [Step(name, dtype="float16") for name in ("fp8-e4m3", "fp8-e5m2", "int8", "int4")]
 STEPS += [Step("aes-256-gcm", key=bytes(32), nonce=bytes(12))]
 
 
@@ -129,8 +130,9 @@ def test_a_policy_evicts(name: str) -> None:
 def test_the_hardware_backend_keeps_the_contract_of_the_verbs(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}"]
     with DeviceServer(FabricConfig(devices=1)) as devices:
-        environment = devices.environment(os.environ) | {"KVLANE_TEST_VERBS": "ibverbs"}
-        subprocess.run([*command, CONTRACT], env=environment, check=True)
+        # Under qemu, compiling the kernels of all tests would take many minutes.
+        told = {"KVLANE_TEST_VERBS": "ibverbs", LAZY_VARIABLE: "1"}
+        subprocess.run([*command, CONTRACT], env=devices.environment(os.environ) | told, check=True)
 
 
 def test_a_c_program_runs_on_emulated_devices() -> None:
