@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import subprocess
 import time
 from collections.abc import Sequence
@@ -27,7 +26,7 @@ def library_path() -> Path:
 
     def build(folder: Path) -> None:
         folder.mkdir()
-        command = [os.environ.get("CC", "cc"), *_FLAGS, f"-Wl,-soname,{SONAME}", *map(str, SOURCES)]
+        command = ["cc", *_FLAGS, f"-Wl,-soname,{SONAME}", *map(str, SOURCES)]
         try:
             subprocess.run([*command, "-ldl", "-o", folder / SONAME], check=True)
         except (OSError, subprocess.CalledProcessError) as error:

@@ -170,4 +170,5 @@ def run(scene: Scene) -> list[Row]:
 
 
 if __name__ == "__main__":
-    print(json.dumps([*map(asdict, run(Scene(**json.loads(sys.argv[1]))))]))
+    given = Scene(**json.loads(sys.argv[1]))
+    json.dump([*map(asdict, run(given))], sys.stdout)
