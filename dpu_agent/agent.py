@@ -514,7 +514,7 @@ class Agent:
     async def _finish_closing(
         self, session: HostSession, lane: Lane, gid: bytes, reason: str
     ) -> None:
-        # A path that drops all packets shows only in this: the host leaves, and no command came.
+        # A session that ends without any command may have had a path that drops all packets.
         if not await lane.run(lambda: lane.server.close(session.session_id)):
             self.nic_ports.avoid(gid, lane, self._clock())
         self.guard.note_end(session.session_id, reason)

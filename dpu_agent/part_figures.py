@@ -38,7 +38,7 @@ def figures_of_lanes(lanes: Sequence[Lane]) -> DataFigures:
 
 
 def one_for_each_port(lanes: Sequence[Lane]) -> list[Lane]:
-    """The lanes whose counters add up: those on one port of an RDMA device all read the same."""
+    """Return one lane for each RDMA port, since its lanes all read the same counters."""
     by_port = {
         lane.device.port_name if isinstance(lane.device, WatchedDevice) else lane: lane
         for lane in lanes

@@ -59,7 +59,7 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
 
 
 def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:
-    """Of several RDMA ports, members use the first usable one for both directions."""
+    """Open a member's two NICs. On RDMA devices, both take the first usable port."""
     if verbs in HARDWARE_BACKENDS:
         return [undo.enter_context(closing(open_device(verbs, options))) for _ in range(2)]
     return [undo.enter_context(closing(device)) for device in open_ports(verbs, options, 2)]

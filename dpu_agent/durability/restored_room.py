@@ -28,8 +28,8 @@ class _RoomLimit(NamedTuple):
 
 
 def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
-    """Choose all needed blocks or raise. Those of conversations, and then the newest others, get
-    only room that is free."""
+    """Choose all needed blocks, or raise. The room that is still free goes to the blocks of
+    conversations, and then to the newest others."""
     lowest, files = parts.tiers.ports[0].stores[-1], parts.files
     if files is not None and not files.log.takes_appends():
         raise StorageError("the files take no blocks; see `kvlane storage status`")

@@ -148,7 +148,8 @@ class HardwareListener:
         self.port = socket.ntohs(library.rdma_get_src_port(own))
 
     def _require_own(self, bound: c_void_p, host: str) -> None:
-        """An ``rdma_cm_id`` begins with its device's context, or with null for a wildcard."""
+        """Raise ``ForeignAddressError`` if the ID is bound to another device."""
+        # An rdma_cm_id begins with its device's context, or with null for a wildcard.
         if not (context := ctypes.cast(bound, POINTER(c_void_p))[0]):
             return
         owner = IbvDevice.from_address(IbvContext.from_address(context).device).name.decode()

@@ -8,15 +8,15 @@ from dataclasses import replace
 from ipaddress import IPv6Address
 from typing import Any
 
-from kvlane.errors import ConfigError, VerbsError
+from kvlane.errors import VerbsError
 from kvlane.hardware import pointers
 from kvlane.hardware.abi import QP_STATE_MASK
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
 from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, WORKING, failing
-from kvlane.hardware.gids import address_text, choose_gid
-from kvlane.hardware.selection import ChosenPort, row_now
+from kvlane.hardware.gids import address_text
+from kvlane.hardware.selection import ChosenPort, gid_at, row_now
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_same_protection
@@ -87,13 +87,9 @@ class HardwareQp:
 
     def answer_from(self, gid_index: int, psn: int) -> None:
         """Take the address and the first PSN that the connection manager has agreed on."""
-        binding, port = self._core.binding, self._port
-        with self._core.lock, failing(binding, f"reading the GID table of {port.name}", WORKING):
-            try:
-                gid = choose_gid(binding, port.context, port.number, gid_index)
-            except ConfigError as error:
-                raise VerbsError(str(error)) from error
-        self._port = replace(port, gid=gid)
+        with self._core.lock:
+            gid = gid_at(self._core.binding, self._port, gid_index)
+        self._port = replace(self._port, gid=gid)
         self.endpoint = replace(self.endpoint, gid=gid.address.packed, psn=psn)
 
     def connect(self, remote: QpEndpoint) -> None:

@@ -90,7 +90,10 @@ def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
     mtu_bytes = min(port.options.mtu_bytes or active.nbytes, active.nbytes)
     gid: Gid | None
     try:
-        gid = _first_gid(binding, port) if port.gid is _NO_GID else row_now(binding, port)
+        if port.gid is _NO_GID:
+            gid = gid_at(binding, port, port.options.gid_index)
+        else:
+            gid = row_now(binding, port)
     except VerbsError:
         gid = _successor(binding, port)
         if gid is None:
@@ -98,11 +101,11 @@ def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
     return replace(port, gid=gid, mtu_bytes=mtu_bytes)
 
 
-def _first_gid(binding: Binding, port: ChosenPort) -> Gid:
-    """Choose the address of a port that was down when it was opened."""
+def gid_at(binding: Binding, port: ChosenPort, index: int) -> Gid:
+    """Return an open port's row of that index, or its best row, or raise ``VerbsError``."""
     try:
         with failing(binding, f"reading the GID table of {port.name}", WORKING):
-            return choose_gid(binding, port.context, port.number, port.options.gid_index)
+            return choose_gid(binding, port.context, port.number, index)
     except ConfigError as error:
         raise VerbsError(str(error)) from error
 
