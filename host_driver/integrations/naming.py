@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
@@ -17,6 +18,9 @@ _DIGEST_BYTES = 4
 _SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
 _SAMPLES = 1024
 _SAMPLE_BYTES = 512
+_CACHE_SCALES = ("k_scale", "v_scale", "k_proj.output_scale", "v_proj.output_scale")
+_LENGTH_BYTES = 8
+"""A safetensors file begins with the length of its header."""
 
 
 def named_by_content(engine: str, described: Namespace) -> Namespace:
@@ -64,4 +68,21 @@ def files_digest(folder: Path) -> str:
             for index in range(_SAMPLES):
                 file.seek(index * max(size - _SAMPLE_BYTES, 0) // (_SAMPLES - 1))
                 hasher.update(file.read(_SAMPLE_BYTES))
+    return hasher.hexdigest()
+
+
+def scales_digest(folder: Path) -> str:
+    """Hash the scales of a quantised KV cache in a folder's safetensors, which samples miss."""
+    hasher = blake2b(digest_size=16)
+    for path in sorted(folder.glob("*.safetensors")):
+        with path.open("rb") as file:
+            header_bytes = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+            try:
+                header = json.loads(file.read(min(header_bytes, path.stat().st_size)))
+            except ValueError as error:
+                raise ConfigError(f"{path} is no safetensors file; copy it again") from error
+            for name in sorted(name for name in header if name.endswith(_CACHE_SCALES)):
+                start, end = header[name]["data_offsets"]
+                file.seek(_LENGTH_BYTES + header_bytes + start)
+                hasher.update(name.encode() + file.read(end - start))
     return hasher.hexdigest()

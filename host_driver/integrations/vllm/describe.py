@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from host_driver.integrations.engine_pipeline import quantiser_of
-from host_driver.integrations.naming import files_digest, named_by_content
+from host_driver.integrations.naming import named_by_content
+from host_driver.integrations.vllm import layer_forms
 from host_driver.integrations.vllm.groups import STATE, CacheGroups, groups_of, spec_of
+from host_driver.integrations.vllm.model_identity import (
+    configuration_of,
+    departures_of,
+    digest_of,
+    name_of,
+    weights_of,
+)
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-
-_IGNORED_FIELDS = ("_name_or_path", "transformers_version")
-"""Configuration fields that do not identify the model."""
-_BY_LONGEST_PROMPT = '"longrope"'
-"""A position encoding whose factors vLLM selects by ``--max-model-len``."""
 
 
 def describe_rank(  # noqa: PLR0913 - each is known in another place
@@ -33,17 +36,30 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
     block_bytes: int,
     pipeline_rank: int,
     tensor_rank: int,
+    tensors: Mapping[str, Any] | None = None,
 ) -> Namespace:
-    """Describe a rank from vLLM's configuration, its cache configuration and attention kernel."""
+    """Describe a rank from vLLM's configuration, its cache configuration and attention kernel.
+
+    ``tensors`` are the layers' caches, which show the size of the kernel's blocks.
+    """
     groups, model, parallel = groups_of(engine, cache), engine.model_config, engine.parallel_config
-    pairs = zip(groups.each, cache.kv_cache_groups, strict=True)
-    attention = [spec_of(group) for each, group in pairs if each.kind != STATE]
-    if len(attention) < len(groups.each) and (step := quantiser_of(settings.driver.pipeline)):
-        raise ConfigError(f"{step} cannot quantise recurrent states; remove it from pipeline")
+    attention = layer_forms.attention_specs(groups, cache)
+    layer_forms.require_causal(attention)
+    if step := quantiser_of(settings.driver.pipeline):
+        if any(group.kind == STATE for group in groups.each):
+            raise ConfigError(f"{step} cannot quantise recurrent states; remove it from pipeline")
+        layer_forms.require_equal_heads(attention, step)
     spec = attention[0] if attention else SimpleNamespace(dtype="", num_kv_heads=0, head_size=0)
+    weights = weights_of(model, settings.weights_version, settings.OPTION)
+    departures = {
+        **departures_of(engine, settings.weights_version, settings.OPTION),
+        **layer_forms.unequal_layers(engine, groups, cache),
+        **layer_forms.cache_scales(engine, cache),
+        **layer_forms.kernel_blocks(tensors or {}, cache, splits_heads=settings.split_heads),
+    }
     described = Namespace(
-        model=Path(model.model).name if Path(model.model).exists() else model.model,
-        weights_version=weights_of(model, settings.weights_version),
+        model=name_of(model, settings.weights_version),
+        weights_version=f"{weights}/{digest_of(configuration_of(model), departures)}",
         kv_dtype=f"{str(spec.dtype).removeprefix('torch.')} of {model.dtype}",
         quantization=f"{engine.cache_config.cache_dtype}/{model.quantization or ''}",
         layout=f"{cache.kv_cache_layout}/{kernel}",
@@ -72,37 +88,18 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
     return named_by_content("vllm", described)
 
 
-def weights_of(model: Any, named: str) -> str:
-    """Return a version that covers the weights and all settings that change the blocks."""
-    configuration = {k: v for k, v in model.hf_config.to_dict().items() if k not in _IGNORED_FIELDS}
-    # vLLM's image hash covers the request's processor options, but not the engine's.
-    images = getattr(getattr(model, "multimodal_config", None), "mm_processor_kwargs", None)
-    told = json.dumps([configuration, images], sort_keys=True, default=str)
-    if _BY_LONGEST_PROMPT in told:
-        told += str(model.max_model_len)
-    form = blake2b(told.encode(), digest_size=8)
-    # A hub model is identified by its commit, because its name may later mean other weights.
-    commit = getattr(model.hf_config, "_commit_hash", None)
-    weights = named or files_digest(Path(model.model)) or commit
-    if not weights:
-        raise ConfigError(
-            f"cannot determine the version of the weights of {model.model}; give one as "
-            f'"weights_version" in kv_connector_extra_config'
-        )
-    return f"{weights}/{form.hexdigest()}"
-
-
 def heads_of(engine: Any, cache: Any, tensor_rank: int) -> range:
     """Return a rank's KV heads, or raise ``ConfigError`` if its blocks cannot be split by them."""
     model, ranks = engine.model_config, engine.parallel_config.tensor_parallel_size
     total = 1 if model.use_mla else model.get_total_num_kv_heads()
     count, first = max(total // ranks, 1), tensor_rank * total // ranks
     for group in cache.kv_cache_groups:
-        if getattr(spec := spec_of(group), "num_kv_heads", None) != count:
-            raise ConfigError(
-                f"split_heads needs {count} KV heads in each layer of a rank, but "
-                f"{group.layer_names[0]} has a {type(spec).__name__} without them; turn it off"
-            )
+        for name, spec in layer_forms.specs_by_layer(group).items():
+            if getattr(spec, "num_kv_heads", None) != count:
+                raise ConfigError(
+                    f"split_heads needs {count} KV heads in each layer of a rank, but "
+                    f"{name} has a {type(spec).__name__} without them; turn it off"
+                )
     return range(first, first + count)
 
 

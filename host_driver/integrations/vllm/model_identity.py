@@ -1,0 +1,102 @@
+"""Names the model of a vLLM engine and its weights, for the connector and the tier."""
+
+from __future__ import annotations
+
+import json
+import re
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+from host_driver.integrations.naming import files_digest
+from host_driver.integrations.vllm.keyed_settings import (
+    KEYED_OF_DRAFT,
+    unusual_loading,
+    unusual_settings,
+)
+from kvlane.errors import ConfigError
+
+_IGNORED_FIELDS = ("_name_or_path", "transformers_version")
+"""Configuration fields that do not identify the model."""
+_BY_LONGEST_PROMPT = '"longrope"'
+"""A position encoding whose factors vLLM selects by ``--max-model-len``."""
+_SNAPSHOT = re.compile(r"/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/?$")
+"""A download of the hub. With ``HF_HUB_OFFLINE``, vLLM puts its path in place of the name."""
+
+
+def name_of(model: Any, named: str = "") -> str:
+    """Return the name of a ``ModelConfig``'s model, which is the same on all hosts.
+
+    Where the weights are ``named``, a download keeps its folder's name, which is its commit.
+    """
+    if not named and (snapshot := _SNAPSHOT.search(model.model)):
+        return snapshot["name"].replace("--", "/")
+    return Path(model.model).name if Path(model.model).exists() else str(model.model)
+
+
+def weights_of(model: Any, named: str, option: str) -> str:
+    """Return ``named``, or else a version of the weights; ``option`` is where users name one."""
+    if weights := named or _version_of(model):
+        return weights
+    raise ConfigError(
+        f"cannot determine the version of the weights of {model.model}; give one as "
+        f'"weights_version" in {option}'
+    )
+
+
+def configuration_of(model: Any) -> str:
+    """Return the model's configuration, with its overrides, as a text."""
+    configuration = {k: v for k, v in model.hf_config.to_dict().items() if k not in _IGNORED_FIELDS}
+    # vLLM's image hash covers the request's processor options, but not the engine's.
+    images = getattr(getattr(model, "multimodal_config", None), "mm_processor_kwargs", None)
+    told = json.dumps([configuration, images], sort_keys=True, default=str)
+    return told + str(model.max_model_len) if depends_on_length(told) else told
+
+
+def depends_on_length(configuration: str) -> bool:
+    """Whether the positions of a model with this configuration follow ``--max-model-len``."""
+    return _BY_LONGEST_PROMPT in configuration
+
+
+def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
+    """Return all in which an engine departs from its model as the files describe it."""
+    model, departures = engine.model_config, unusual_settings(engine)
+    revision = getattr(model, "revision", None)
+    # vLLM makes the default revision a text too, and keeps the requested one beside it.
+    if named and getattr(revision, "initial", revision):
+        departures["revision"] = commit_of(model) or revision
+    speculation = getattr(engine, "speculative_config", None)
+    draft = getattr(speculation, "draft_model_config", None)
+    # Methods without a model, such as ngram, have the target's configuration as their draft's.
+    if speculation is not None and draft is not None and draft is not model:
+        departures["draft"] = [
+            name_of(draft),
+            _version_of(draft) or weights_of(draft, named, option),
+            configuration_of(draft),
+            [draft.dtype, draft.quantization, getattr(draft, "code_revision", None)],
+            [getattr(speculation, name, None) for name in KEYED_OF_DRAFT],
+            unusual_loading(getattr(speculation, "draft_load_config", None), draft),
+        ]
+    return departures
+
+
+def digest_of(text: str, departures: dict[str, Any]) -> str:
+    """Hash a description. Without departures the digest is that of the text alone."""
+    if departures:
+        text += json.dumps(departures, sort_keys=True, default=repr)
+    return blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def commit_of(model: Any) -> str:
+    """Return the commit of a hub model, whose name may later mean other weights; or ""."""
+    if snapshot := _SNAPSHOT.search(model.model):
+        return snapshot["commit"]
+    # Only older releases of transformers put the commit into the configuration.
+    resolved = getattr(getattr(model, "revision", None), "resolved", None)
+    return resolved or getattr(model.hf_config, "_commit_hash", None) or ""
+
+
+def _version_of(model: Any) -> str:
+    if _SNAPSHOT.search(model.model):
+        return commit_of(model)
+    return files_digest(Path(model.model)) or commit_of(model)
