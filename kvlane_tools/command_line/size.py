@@ -13,12 +13,16 @@ from kvlane.report.terminal import pairs_table, terminal_text
 from kvlane.report.units import bytes_text
 from kvlane.text.byte_sizes import parse_bytes
 from kvlane_tools.command_line import options
-from kvlane_tools.model_size.blocks import BLOCK_TOKENS, CacheSize, EngineSetup, size_of
+from kvlane_tools.model_size.blocks import CacheSize, size_of
 from kvlane_tools.model_size.config_file import read_config
+from kvlane_tools.model_size.groups import STATE
+from kvlane_tools.model_size.heads import KvHeads
 from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers, layers_of
+from kvlane_tools.model_size.serving import BLOCK_TOKENS, PROMPT_TOKENS, EngineSetup
 
 MAX_RANKS = 1024
 MAX_BLOCK_TOKENS = 1 << 20
+MAX_PROMPT_TOKENS = 1 << 30
 MAX_CAPACITY_BYTES = 1 << 60
 
 
@@ -41,30 +45,45 @@ MAX_CAPACITY_BYTES = 1 << 60
     "--block-tokens",
     type=click.IntRange(1, MAX_BLOCK_TOKENS),
     help="Tokens per block, chunk or page.  "
-    f"[default: {', '.join(f'{name} {tokens}' for name, tokens in BLOCK_TOKENS.items())}]",
+    f"[default: {', '.join(f'{name} {tokens}' for name, tokens in BLOCK_TOKENS.items())}, "
+    "or what the model needs]",
+)
+@click.option(
+    "--prompt-tokens",
+    type=click.IntRange(1, MAX_PROMPT_TOKENS),
+    default=PROMPT_TOKENS,
+    help="The new tokens of a typical prompt. A recurrent model stores one state for each prompt.",
 )
 @click.option("--pipeline", metavar="STEPS", help="The blocks' steps, such as int8,aes-256-gcm.")
 @options.as_json
-def size(
+def size(  # noqa: PLR0913 - one for each option
     model: str,
     engine: str,
     ranks: int,
     capacity: str,
     kv_dtype: str | None,
     block_tokens: int | None,
+    prompt_tokens: int,
     pipeline: str | None,
     as_json: bool,
 ) -> None:
     """Print the bytes of MODEL's tokens and blocks, and the settings to use.
 
     MODEL is a config.json, a model's folder, or a name such as Qwen/Qwen3-8B. A name is looked up
-    in the Hugging Face cache; otherwise only its config.json is fetched. HF_HOME, HF_HUB_CACHE,
+    in the Hugging Face cache; otherwise only its configuration is fetched. HF_HOME, HF_HUB_CACHE,
     HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE apply.
     """
     if (capacity_bytes := parse_bytes(capacity)) > MAX_CAPACITY_BYTES:
         raise ConfigError(f"--capacity is too large; give at most {bytes_text(MAX_CAPACITY_BYTES)}")
-    tokens = block_tokens or BLOCK_TOKENS[engine]
-    setup = EngineSetup(engine, ranks, capacity_bytes, tokens, kv_dtype or "", pipeline or "")
+    setup = EngineSetup(
+        engine,
+        ranks,
+        capacity_bytes,
+        block_tokens or 0,
+        kv_dtype or "",
+        pipeline or "",
+        prompt_tokens,
+    )
     try:
         layers = layers_of(read_config(model, os.environ))
     except ConfigError as error:
@@ -88,12 +107,16 @@ def size(
 
 def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tuple[str, str]]:
     kinds = {
-        "full": layers.full,
+        "full": layers.full - sum(layers.compressed.values()),
+        **{f"compressed by {ratio}": count for ratio, count in layers.compressed.items()},
+        "with an indexer": layers.indexed,
         f"with a window of {layers.window_tokens:,}": layers.windowed,
         "recurrent": layers.recurrent,
         "shared": layers.shared,
     }
-    heads = "a latent vector" if layers.is_latent else f"{layers.kv_heads} KV heads"
+    heads = {"attention": layers.full_heads}
+    if layers.windowed and layers.window_heads != layers.full_heads:
+        heads["  with a window"] = layers.window_heads
     sizes = {
         "a token on each rank": cache.token_bytes,
         "  in windowed layers": cache.windowed_token_bytes,
@@ -101,17 +124,28 @@ def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tup
     }
     rows = [
         ("layers", ", ".join(f"{count} {kind}" for kind, count in kinds.items() if count)),
-        ("attention", f"{heads} of {layers.head_dim} in {cache.kv_dtype}"),
+        *((name, f"{_heads_text(each)} in {cache.kv_dtype}") for name, each in heads.items()),
         *((name, _exact(nbytes)) for name, nbytes in sizes.items() if nbytes),
     ]
     if stored := cache.stored:
+        sizes_of_blocks = {group.block_bytes for group in stored.groups if group.kind != STATE}
         rows += [
-            ("a block", _exact(stored.block_bytes)),
+            (
+                "a block" if len(sizes_of_blocks) == 1 else "the longest block",
+                _exact(stored.block_bytes),
+            ),
             ("its room in the agent", _exact(stored.slot_bytes)),
             (f"blocks for {stored.block_tokens:,} tokens", f"{stored.blocks:,}"),
             (f"tokens in {bytes_text(setup.capacity_bytes)}", f"{stored.capacity_tokens:,}"),
         ]
     return rows
+
+
+def _heads_text(heads: KvHeads) -> str:
+    if not heads.value_dim:
+        return f"a latent vector of {heads.key_dim}"
+    values = f" (values of {heads.value_dim})" if heads.value_dim != heads.key_dim else ""
+    return f"{heads.count} KV heads of {heads.key_dim}{values}"
 
 
 def _exact(nbytes: int) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import math
 from dataclasses import dataclass, replace
 
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
@@ -22,26 +22,24 @@ from kvlane.codecs.steps import (
 )
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane.report.units import bytes_text
 from kvlane.text.byte_sizes import format_bytes
-from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers
+from kvlane_tools.model_size import families
+from kvlane_tools.model_size.groups import (
+    FULL,
+    STATE,
+    WINDOW,
+    BlockGroup,
+    groups_of,
+    vllm_block_tokens,
+)
+from kvlane_tools.model_size.layers import ModelLayers
+from kvlane_tools.model_size.rank_cache import RankCache, is_packed, rank_cache_of
+from kvlane_tools.model_size.serving import BLOCK_TOKENS, EngineSetup, settings_of
 
-BLOCK_TOKENS = {"vllm": 16, "lmcache": 256, "sglang": 64, "transformers": 16}
-"""Each engine's tokens per block in docs/engines.md."""
 _PAGE_BYTES = 4096
 _DEFAULT_GROUP = 128
 """The elements that share a scale in a namespace without ``head_dim``."""
-
-
-@dataclass(frozen=True, slots=True)
-class EngineSetup:
-    """How a model is served. ``ranks`` are tensor-parallel, and "" is the engine's own type."""
-
-    engine: str
-    ranks: int
-    capacity_bytes: int
-    block_tokens: int
-    kv_dtype: str = ""
-    pipeline: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +48,18 @@ class StoredBlocks:
 
     block_tokens: int
     block_bytes: int
+    """The longest block of keys and values."""
     blocks: int
     """The blocks that hold ``block_tokens`` tokens, over all ranks."""
     slot_bytes: int
-    """The room that a block takes."""
+    """The room that this block takes."""
     capacity_tokens: int
     settings: dict[str, str]
     notes: list[str]
+    groups: list[BlockGroup]
+    """One rank's blocks."""
+    prompt_tokens: int
+    """``capacity_tokens`` counts one state for so many tokens; 0 if there are no states."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,59 +78,32 @@ class CacheSize:
 def size_of(model: ModelLayers, setup: EngineSetup) -> CacheSize:
     """Size a model's cache; raise ``ConfigError`` if the model cannot be served that way."""
     parse_pipeline(setup.pipeline)
-    dtype = _element_type(model, setup)
-    vectors = 1 if model.is_latent else 2 * _kv_heads_of_rank(model, setup)
-    if model.heads % setup.ranks:
-        raise ConfigError(f"--ranks must divide the model's {model.heads} attention heads")
+    engine = "vllm" if model.model_type in families.ONLY_IN_VLLM else setup.engine
+    cache = rank_cache_of(model, engine, setup.ranks, setup.kv_dtype)
     if setup.engine == "transformers" and setup.ranks > 1:
         raise ConfigError("the transformers integration has one rank; omit --ranks")
-    layer_bytes = vectors * model.head_dim * ELEMENT_BYTES[dtype]
-    token_bytes = layer_bytes * (model.full + model.windowed)
-    states, obstacle = _state_parts(model, setup, dtype), _obstacle(model, setup.engine, dtype)
-    stored = None if obstacle else _stored(model, setup, dtype, layer_bytes, states)
-    return CacheSize(
-        dtype, token_bytes, layer_bytes * model.windowed, sum(states), stored, obstacle
+    usual = families.VLLM_BLOCK_TOKENS.get(model.model_type, BLOCK_TOKENS[engine])
+    # vLLM's groups have the layers of every model, so they give a token's bytes for all engines.
+    groups = groups_of(model, cache, "vllm", usual)
+    full, windowed = _token_bytes(groups, FULL), _token_bytes(groups, WINDOW)
+    setup = replace(setup, block_tokens=setup.block_tokens or usual)
+    obstacle = _obstacle(model, setup.engine, cache.dtype)
+    stored = None if obstacle else _stored(model, setup, cache)
+    state_bytes = sum(cache.state_parts)
+    return CacheSize(cache.dtype, full + windowed, windowed, state_bytes, stored, obstacle)
+
+
+def _token_bytes(groups: list[BlockGroup], kind: str) -> int:
+    """Compressed layers have fractions of a byte, which count as a whole one."""
+    return sum(
+        -(-group.block_bytes // group.block_tokens) for group in groups if group.kind == kind
     )
-
-
-def _element_type(model: ModelLayers, setup: EngineSetup) -> str:
-    if setup.kv_dtype:
-        return setup.kv_dtype
-    if setup.engine == "transformers":
-        return model.dtype or "float32"
-    if model.names_kv_dtype:
-        raise ConfigError(
-            "the field 'quantization_config' quantises the cache, which not every engine follows; "
-            "give --kv-dtype"
-        )
-    return model.dtype if model.dtype in DTYPES else DTYPES[0]  # these engines halve float32
-
-
-def _kv_heads_of_rank(model: ModelLayers, setup: EngineSetup) -> int:
-    """Ranks divide the KV heads; more ranks than heads hold copies."""
-    if model.kv_heads % setup.ranks and setup.ranks % model.kv_heads:
-        raise ConfigError(
-            f"--ranks must be a divisor or a multiple of the model's {model.kv_heads} KV heads"
-        )
-    return max(model.kv_heads // setup.ranks, 1)
-
-
-def _state_parts(model: ModelLayers, setup: EngineSetup, dtype: str) -> list[int]:
-    """Return the bytes of one rank's rows and convolution inputs, over all recurrent layers."""
-    if (state := model.state) is None:
-        return []
-    ranks, own = setup.ranks, DTYPES[0] if dtype == "fp8" else dtype
-    if state.channels % ranks or (state.groups % ranks and ranks % state.groups):
-        raise ConfigError(f"{ranks} ranks cannot divide the recurrent layers; change --ranks")
-    channels, groups = state.channels // ranks, -(-state.groups // ranks)
-    row_type = state.dtype or ("float32" if setup.engine == "sglang" else own)
-    rows = channels * state.width * ELEMENT_BYTES[row_type]
-    inputs = (channels + 2 * groups * state.width) * (state.kernel - 1) * ELEMENT_BYTES[own]
-    return [model.recurrent * part for part in (rows, inputs) if part]
 
 
 def _obstacle(model: ModelLayers, engine: str, dtype: str) -> str:
     """Return why an integration's blocks have no size, or ""."""
+    if engine != "vllm" and model.model_type in families.ONLY_IN_VLLM:
+        return f"kvlane does not know which blocks {engine} makes; the sizes are those in vLLM."
     refused = {
         "latent layers": model.is_latent,
         "layers that share a cache": model.shared,
@@ -145,61 +121,99 @@ def _obstacle(model: ModelLayers, engine: str, dtype: str) -> str:
     return ""
 
 
-def _stored(
-    model: ModelLayers, setup: EngineSetup, dtype: str, layer_bytes: int, states: list[int]
-) -> StoredBlocks:
+def _stored(model: ModelLayers, setup: EngineSetup, cache: RankCache) -> StoredBlocks:
     engine, steps = setup.engine, parse_pipeline(setup.pipeline)
-    token_bytes, snapshot = layer_bytes * (model.full + model.windowed), sum(states)
-    if engine == "transformers":  # which stores a window only at the end of a prompt
-        token_bytes = layer_bytes * model.full
-        snapshot += layer_bytes * model.windowed * (model.window_tokens - 1)
-    if engine == "vllm" and states:  # which enlarges a block until a layer's part holds a state
-        times = -(-snapshot // (model.recurrent * layer_bytes * setup.block_tokens))
-        setup = replace(setup, block_tokens=times * setup.block_tokens)
+    if engine == "vllm":
+        setup = replace(setup, block_tokens=vllm_block_tokens(model, cache, setup.block_tokens))
+    groups = groups_of(model, cache, engine, setup.block_tokens)
+    attention = [group for group in groups if group.kind != STATE]
+    states = [group.block_bytes for group in groups if group.kind == STATE]
     if QUANTISE in steps:
-        what = "recurrent states" if states else "windows" if snapshot else dtype
-        _require_fitting(steps[QUANTISE], what, model, setup)
-    parts = 2 if engine == "sglang" and not model.is_latent else 1
-    if engine == "vllm" and (size := min(model.full, model.windowed)):
-        parts = -(-model.full // size) - (-model.windowed // size)  # vLLM's groups of layers
-    # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
-    blocks = parts * (1 if model.is_latent and engine != "vllm" else setup.ranks)
-    block_bytes = token_bytes * setup.block_tokens // parts
+        _require_fitting(steps[QUANTISE], _content(model, cache, bool(states)), model, setup)
     has_heads = engine != "lmcache" and not (engine == "sglang" and model.is_latent)
-    group = model.head_dim if has_heads else _DEFAULT_GROUP
-    longest = _frame_bytes(
-        max([block_bytes, *(states if engine == "sglang" else ())]), steps, group
-    )
-    slot_bytes, limit = (
-        _frame_bytes(block_bytes, steps, group, is_typical=True),
-        longest_block_bytes(setup.capacity_bytes),
-    )
-    # The limit is stated where the agent's own would refuse the blocks, or waste room on them.
-    is_small = slot_bytes < StoreShape.of_tier(setup.capacity_bytes, limit or 1).least_bytes
-    stated = longest if longest > limit or is_small else 0
-    slot_bytes = StoreShape.of_tier(setup.capacity_bytes, stated or limit, stated).room_of(
-        slot_bytes
-    )
-    tokens = setup.capacity_bytes // slot_bytes // blocks * setup.block_tokens
-    if not tokens or longest > setup.capacity_bytes:
-        least = format_bytes(max(slot_bytes * blocks, longest))
-        raise ConfigError(f"{setup.block_tokens} tokens take {least}; raise --capacity")
-    notes = []
-    if engine == "vllm" and setup.block_tokens == BLOCK_TOKENS[engine]:
-        notes.append("On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.")
-    if snapshot:
-        taken = format_bytes(snapshot * setup.ranks)
-        notes.append(f"Each saved state takes {taken} from the tokens above.")
-    if states and engine == "sglang":
-        notes.append("kvlane is not tested with a running model of this kind in SGLang.")
-    if needs_tables(setup.pipeline):
-        notes.append("The size is that of ordinary text. The agent needs `kvlane codec calibrate`.")
-    if ENCRYPT in steps:
-        notes.append("The agent also needs keys: see `kvlane keys init --help`.")
-    settings = _settings(model, setup, dtype, stated)
+    scaled = model.head_dim if has_heads else _DEFAULT_GROUP
+    block_bytes = max(group.block_bytes for group in attention)
+    # The transformers integration cuts a state into blocks that fit.
+    longest = _frame_bytes(max([block_bytes, *states * (engine != "transformers")]), steps, scaled)
+    if longest > MAX_BLOCK_BYTES:
+        raise ConfigError(
+            f"a block has {longest} bytes, and an agent takes {format_bytes(MAX_BLOCK_BYTES)}; "
+            f"lower --block-tokens, or raise --ranks"
+        )
+    shape = _shape(setup.capacity_bytes, longest, _frame_bytes(block_bytes, steps, scaled, True))
+
+    def room_of(nbytes: int) -> int:
+        return shape.room_of(_frame_bytes(nbytes, steps, scaled, is_typical=True))
+
+    # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
+    ranks = 1 if model.is_latent and engine != "vllm" else setup.ranks
+    tokens = math.lcm(*(group.block_tokens for group in attention))
+    blocks = [(ranks * tokens // group.block_tokens, group.block_bytes) for group in attention]
+    blocks_room = sum(count * room_of(nbytes) for count, nbytes in blocks)
+    state_room = ranks * sum(map(room_of, states))
+    if (least := max(blocks_room + state_room, longest)) > setup.capacity_bytes:
+        raise ConfigError(f"{tokens} tokens take {format_bytes(least)}; raise --capacity")
+    per_prompt = -(-setup.prompt_tokens // tokens)
+    prompts, rest = divmod(setup.capacity_bytes, per_prompt * blocks_room + state_room)
+    fitting = prompts * per_prompt + max(rest - state_room, 0) // blocks_room
     return StoredBlocks(
-        setup.block_tokens, block_bytes, blocks, slot_bytes, tokens, settings, notes
+        block_tokens=tokens,
+        block_bytes=block_bytes,
+        blocks=sum(count for count, _ in blocks),
+        slot_bytes=room_of(block_bytes),
+        capacity_tokens=fitting * tokens,
+        settings=settings_of(model, setup, cache.dtype, shape.stated_bytes),
+        notes=_notes(model, setup, cache, per_prompt * tokens, state_room),
+        groups=groups,
+        prompt_tokens=per_prompt * tokens if states else 0,
     )
+
+
+def _shape(capacity_bytes: int, longest: int, typical: int) -> StoreShape:
+    """The limit is stated where the agent's own would refuse the blocks, or waste room on them."""
+    limit = longest_block_bytes(capacity_bytes)
+    is_small = typical < StoreShape.of_tier(capacity_bytes, limit or 1).least_bytes
+    stated = longest if longest > limit or is_small else 0
+    return StoreShape.of_tier(capacity_bytes, stated or limit, stated)
+
+
+def _notes(
+    model: ModelLayers, setup: EngineSetup, cache: RankCache, prompt_tokens: int, state_room: int
+) -> list[str]:
+    engine = setup.engine
+    notes = {
+        "On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.": (
+            engine == "vllm" and setup.block_tokens == BLOCK_TOKENS[engine]
+        ),
+        f"The tokens above leave room for one saved state of {bytes_text(state_room)} in each "
+        f"{prompt_tokens:,} tokens: see --prompt-tokens.": state_room,
+        "The checkpoint names a cache of fp8. --kv-dtype sizes another.": (
+            model.names_fp8 and cache.dtype == "fp8" and not setup.kv_dtype
+        ),
+        "The sizes are those of fp8_ds_mla. Kernels that take plain fp8 store less.": (
+            is_packed(model, cache.dtype)
+        ),
+        "kvlane is not tested with a running model of this kind in SGLang.": (
+            cache.state_parts and engine == "sglang"
+        ),
+        "The size is that of ordinary text. The agent needs `kvlane codec calibrate`.": (
+            needs_tables(setup.pipeline)
+        ),
+        "The agent also needs keys: see `kvlane keys init --help`.": (
+            ENCRYPT in parse_pipeline(setup.pipeline)
+        ),
+    }
+    return [note for note, holds in notes.items() if holds]
+
+
+def _content(model: ModelLayers, cache: RankCache, has_states: bool) -> str:
+    """Name what keeps blocks from being quantised, or else their element type."""
+    if has_states:
+        return "recurrent states" if model.recurrent else "windows"
+    if model.indexed:
+        return "an indexer's cache"
+    widths = {model.head_dim, model.value_dim or model.head_dim, model.window_heads.key_dim}
+    return "heads of several sizes" if len(widths) > 1 else cache.dtype
 
 
 def _require_fitting(step: str, content: str, model: ModelLayers, setup: EngineSetup) -> None:
@@ -230,40 +244,4 @@ def _frame_bytes(nbytes: int, steps: dict[str, str], group: int, is_typical: boo
         nbytes = output_bound([Step(steps[QUANTISE], group=group)], nbytes) or nbytes
     if steps:
         nbytes += Recipe(**steps, dtype=DTYPES[0], group=group).added_bytes
-    if nbytes > MAX_BLOCK_BYTES:
-        raise ConfigError(
-            f"a block has {nbytes} bytes, and an agent takes {format_bytes(MAX_BLOCK_BYTES)}; "
-            f"lower --block-tokens, or raise --ranks"
-        )
     return nbytes + -nbytes % _PAGE_BYTES
-
-
-def _settings(
-    model: ModelLayers, setup: EngineSetup, dtype: str, stated_bytes: int
-) -> dict[str, str]:
-    """Return the options that the sizes assume, by the program or mapping that takes them."""
-    engine, tokens, steps = setup.engine, setup.block_tokens, parse_pipeline(setup.pipeline)
-    limit = f" --block-bytes {format_bytes(stated_bytes)}" if stated_bytes else ""
-    settings = {"kvlane emulate": f"--capacity {format_bytes(setup.capacity_bytes)}{limit}"}
-    extra = {"pipeline": ",".join(steps.values())} if steps else {}
-    if engine == "transformers":
-        named = "".join(f', {name}="{value}"' for name, value in extra.items())
-        loading = f'dtype="{dtype}"'
-        return settings | {
-            "from_pretrained": loading,
-            "PromptCache": f"block_tokens={tokens}{named}",
-        }
-    is_mixed = model.windowed and model.full and engine == "lmcache"
-    flags = "--kv-cache-dtype fp8_e4m3" if dtype == "fp8" else f"--dtype {dtype}"
-    if engine == "sglang":
-        flags += f" --tp-size {setup.ranks} --page-size {tokens} --hicache-mem-layout page_first"
-        settings["sglang"] = flags + (" --disable-hybrid-swa-memory" if model.windowed else "")
-    else:
-        flags += f" --tensor-parallel-size {setup.ranks}"
-        flags += f" --block-size {tokens}" if engine == "vllm" else ""
-        settings["vllm"] = flags + (" --disable-hybrid-kv-cache-manager" if is_mixed else "")
-    if engine == "lmcache":
-        settings["lmcache server"] = f"--chunk-size {tokens}"
-        extra |= {"kv_dtype": dtype} if QUANTISE in steps else {}
-    place = {"vllm": "kv_connector_extra_config", "lmcache": "adapter_params"}
-    return settings | ({place.get(engine, "extra config"): json.dumps(extra)} if extra else {})

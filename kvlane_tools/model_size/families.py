@@ -7,15 +7,42 @@ from __future__ import annotations
 
 from typing import Any
 
-LATENT = ("deepseek_v2", "deepseek_v3", "kimi_k2", "glm4_moe_lite", "minicpm3")
+FULL, WINDOWED, STATE, BOTH, NONE = "full", "windowed", "state", "both", "none"
+INDEXED = "indexed"
+"""Full attention, beside the keys of an indexer that picks the tokens to attend to."""
+COMPRESSED = {"compressed by 4": 4, "compressed by 128": 128}
+"""A window, beside one vector for so many tokens. The first kind has an indexer too."""
+BY_4, BY_128 = COMPRESSED
+
+SPARSE_LATENT = ("deepseek_v32", "glm_moe_dsa")
+COMPRESSING = ("deepseek_v4",)
+KIMI_LINEAR = ("kimi_linear",)
+LLAMA_4 = ("llama4_text",)
+GEMMA_4 = ("gemma4_text", "gemma4_unified_text")
+MINIMAX_3 = ("minimax_m3", "minimax_m3_vl", "minimax_m3_vl_text")
+MIMO_2 = ("mimo_v2_flash", "mimo_v2")
+STEP = ("step3p5", "step3p7")
+_DENSE_LATENT = ("deepseek_v2", "deepseek_v3", "kimi_k2", "glm4_moe_lite", "minicpm3")
+LATENT = (*_DENSE_LATENT, *SPARSE_LATENT, *KIMI_LINEAR)
 DELTA_NET = ("qwen3_next", "qwen3_5_text", "qwen3_5_moe_text")
 CONVOLUTION = ("lfm2", "lfm2_moe")
-RECURRENT = ("jamba", "nemotron_h", "falcon_h1", "granitemoehybrid", *DELTA_NET, *CONVOLUTION)
+_MAMBA = ("jamba", "nemotron_h", "falcon_h1", "granitemoehybrid")
+RECURRENT = (*_MAMBA, *DELTA_NET, *CONVOLUTION, *KIMI_LINEAR)
+ONLY_IN_VLLM = (*SPARSE_LATENT, *COMPRESSING, *KIMI_LINEAR, *LLAMA_4, *GEMMA_4, *MINIMAX_3, *MIMO_2)
+"""Types whose cache each engine lays out in its own way, of which kvlane knows vLLM's."""
+
+VLLM_BLOCK_TOKENS = {
+    **dict.fromkeys(SPARSE_LATENT, 64),
+    **dict.fromkeys((*MINIMAX_3, *KIMI_LINEAR), 128),
+    **dict.fromkeys(COMPRESSING, 256),
+}
+"""vLLM's block is a multiple of this on NVIDIA's GPUs."""
 
 # A null head_dim is hidden_size / heads, and null KV heads are as many as the heads.
 _GROUPED: dict[str, Any] = {"head_dim": None}
 _UNGROUPED = _GROUPED | {"num_key_value_heads": None}
 _GEMMA = {"head_dim": 256, "num_attention_heads": 8, "num_key_value_heads": 4}
+_GEMMA_4 = {"head_dim": 256, "global_head_dim": 512, "sliding_window_pattern": 6}
 
 
 def _each(names: str, defaults: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -31,10 +58,13 @@ DEFAULTS: dict[str, dict[str, Any]] = {
         _GROUPED | {"use_sliding_window": False},
     ),
     **_each("glm glm4 glm4_moe minimax_m2 seed_oss qwen3_vl_text qwen3_vl_moe_text", {}),
-    **_each("ministral3 nemotron_h", {}),
-    **{name: {} for name in LATENT},
+    **{name: {} for name in ("ministral3", *LATENT, *COMPRESSING, *MINIMAX_3, *MIMO_2, *STEP)},
+    **dict.fromkeys(LLAMA_4, _GROUPED),
+    **{name: {"index_topk_freq": 1, "index_skip_topk_offset": 2} for name in SPARSE_LATENT},
+    **{name: {"mamba_ssm_dtype": "float32"} for name in ("nemotron_h", *KIMI_LINEAR)},
     **{name: {"full_attention_interval": 4} for name in DELTA_NET},
     "qwen3": {"head_dim": 128, "use_sliding_window": False},
+    "mimo": _GROUPED | {"use_sliding_window": False},
     "mistral": _GROUPED | {"sliding_window": 4096},
     "gemma": {"head_dim": 256},
     "gemma2": _GEMMA | {"sliding_window": 4096, "sliding_window_pattern": 2},
@@ -44,6 +74,8 @@ DEFAULTS: dict[str, dict[str, Any]] = {
         "sliding_window_pattern": 5,
         "num_kv_shared_layers": 15,
     },
+    "gemma4_text": _GEMMA_4 | {"sliding_window": 512},
+    "gemma4_unified_text": _GEMMA_4 | {"sliding_window": 1024},
     "cohere2": _GROUPED | {"sliding_window": 4096, "sliding_window_pattern": 4},
     "olmo3": _UNGROUPED | {"sliding_window": 4096, "sliding_window_pattern": 4},
     "gpt_oss": {"sliding_window": 128, "sliding_window_pattern": 2},
@@ -54,6 +86,11 @@ OTHER_NAMES = {
     "num_attention_heads": ("n_head",),
     "hidden_size": ("n_embd", "n_embed"),
     "head_dim": ("attention_head_dim",),
+    "num_key_value_heads": ("num_attention_groups",),
+    "index_head_dim": ("sparse_attention_config.sparse_index_dim",),
+    "linear_num_heads": ("linear_attn_config.num_heads",),
+    "linear_head_dim": ("linear_attn_config.head_dim",),
+    "linear_conv_kernel_dim": ("linear_attn_config.short_conv_kernel_size",),
     "dtype": ("torch_dtype",),
     "layer_types": ("layers_block_type", "hybrid_override_pattern"),
     "sliding_window_pattern": ("_sliding_window_pattern",),
@@ -65,4 +102,61 @@ OTHER_NAMES = {
     "mamba_d_conv": ("conv_kernel",),
     "mamba_ssm_dtype": ("mamba_ssm_cache_dtype",),
 }
-"""The names that some types use for a field."""
+"""The names that some types use for a field. A dot leads into a nested object."""
+
+_ATTENTION = {"full_attention": FULL, "sliding_attention": WINDOWED}
+_HYBRID = {
+    **_ATTENTION,
+    **dict.fromkeys(("attention", "*"), FULL),
+    **dict.fromkeys(("linear_attention", "mamba", "conv", "M"), STATE),
+    **dict.fromkeys(("mlp", "moe", "-", "E"), NONE),
+    "hybrid": BOTH,
+}
+_INDEXERS = {"full": INDEXED, "F": INDEXED, "shared": FULL, "S": FULL}
+_MINIMAX_LAYERS = {
+    "full_attention": FULL,
+    **dict.fromkeys(("minimax_m3_sparse", "indexed_attention"), INDEXED),
+}
+_COMPRESSING_LAYERS = {
+    "sliding_attention": WINDOWED,
+    "compressed_sparse_attention": BY_4,
+    "heavily_compressed_attention": BY_128,
+}
+_LISTS: dict[tuple[str, ...], dict[str, dict[Any, str]]] = {
+    tuple(DEFAULTS): {"layer_types": _ATTENTION},
+    RECURRENT: {"layer_types": _HYBRID},
+    SPARSE_LATENT: {"indexer_types": _INDEXERS, "index_topk_pattern": _INDEXERS},
+    COMPRESSING: {
+        "layer_types": _COMPRESSING_LAYERS,
+        "compress_ratios": {0: WINDOWED, 4: BY_4, 128: BY_128},
+    },
+    MINIMAX_3: {
+        "layer_types": _MINIMAX_LAYERS,
+        "sparse_attention_config.sparse_attention_freq": {0: FULL, 1: INDEXED},
+    },
+    MIMO_2: {"hybrid_layer_pattern": {0: FULL, 1: WINDOWED}, "layer_types": _ATTENTION},
+    # vLLM keeps a layer of chunked attention as it keeps full attention.
+    LLAMA_4: {"layer_types": {"full_attention": FULL, "chunked_attention": FULL}},
+}
+LAYER_LISTS = {name: lists for names, lists in _LISTS.items() for name in names}
+"""The fields that can list a type's layers, and the kind that each entry means."""
+
+CACHE_FIELDS = {
+    r"kv_lora_rank": LATENT,
+    r"v_head_dim": (*LATENT, *MIMO_2),
+    r"mamba_|ssm_|linear_(conv|key|num|value|attn)|attn_layer_|conv_": RECURRENT,
+    r"index_(head_dim|n_heads|topk)": (*SPARSE_LATENT, *COMPRESSING, *MINIMAX_3),
+    r"index_(skip_topk_offset|share_for_mtp)|indexer_types": SPARSE_LATENT,
+    r"index_(block_size|local_blocks)|sparse_attention_config": MINIMAX_3,
+    r"compress_rat": COMPRESSING,
+    r"swa_": MIMO_2,
+    r"attention_chunk_size": (*LLAMA_4, *MIMO_2),
+    r"(num_)?global_(head|key)": GEMMA_4,
+    r"per_layer_config": (*GEMMA_4, *STEP),
+    r"index_|dsa_config|cross_attention|block_configs|multi_query|kv_channels": (),
+    r"num_kv_heads|num_key_value_heads_": (),
+}
+"""The beginnings of fields that change a cache, and the types that may have them.
+
+The first pattern that matches decides.
+"""

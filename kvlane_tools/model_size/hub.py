@@ -1,4 +1,4 @@
-"""Gets a named model's ``config.json`` from the Hugging Face cache or hub. It writes nothing."""
+"""Gets a named model's configuration from the Hugging Face cache or hub. It writes nothing."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Mapping
+from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,13 @@ from kvlane.errors import ConfigError
 TIMEOUT_S = 15.0
 """The longest silence of the hub, and the longest time for the file's body."""
 _NAME = re.compile(r"(\w[\w.-]{0,95}/)?\w[\w.-]{0,95}", re.ASCII)
+_ABSENT = (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)
+"""Some mirrors answer 403 for a file that they lack."""
 _REMEDY = "give the model's folder or its config.json"
+
+
+class AbsentFileError(ConfigError):
+    """The hub has no such model, or the model no such file."""
 
 
 def is_name(text: str) -> bool:
@@ -35,8 +42,8 @@ def cached_config(name: str, variables: Mapping[str, str]) -> Path | None:
     return path if commit.isalnum() and path.is_file() else None
 
 
-def fetch_config(name: str, variables: Mapping[str, str], most_bytes: int) -> bytes:
-    """Download up to ``most_bytes`` of the file, or raise ``ConfigError``."""
+def fetch_file(name: str, file: str, variables: Mapping[str, str], most_bytes: int) -> bytes:
+    """Download up to ``most_bytes`` of a model's file, or raise ``ConfigError``."""
     if variables.get("HF_HUB_OFFLINE", "").lower() in ("1", "on", "true", "yes"):
         raise ConfigError(f"no such file or cached model, and HF_HUB_OFFLINE is set; {_REMEDY}")
     endpoint = (variables.get("HF_ENDPOINT") or "https://huggingface.co").rstrip("/")
@@ -47,7 +54,7 @@ def fetch_config(name: str, variables: Mapping[str, str], most_bytes: int) -> by
     if not (token.isascii() and token.isprintable()):  # http.client's error would show the token
         raise ConfigError("the hub's token has characters that no token has; set HF_TOKEN anew")
     try:
-        request = Request(f"{endpoint}/{name}/resolve/main/config.json")
+        request = Request(f"{endpoint}/{name}/resolve/main/{file}")
         if token:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
         with build_opener(_HubRedirects).open(request, timeout=TIMEOUT_S) as response:
@@ -59,7 +66,8 @@ def fetch_config(name: str, variables: Mapping[str, str], most_bytes: int) -> by
             return bytes(content)
     except HTTPError as error:
         error.close()
-        raise ConfigError(
+        kind = AbsentFileError if error.code in _ABSENT else ConfigError
+        raise kind(
             f"no such file, and {endpoint} answers {error.code}; check the name, set HF_TOKEN for "
             f"a gated or private model, or {_REMEDY}"
         ) from error

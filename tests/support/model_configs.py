@@ -70,6 +70,77 @@ LFM2 = model("lfm2", 16, 2048, 32, 8, conv_L_cache=3) | {
     "layer_types": ["conv"] * 10 + ["full_attention"] * 6
 }
 
+NEMOTRON_ULTRA = model("nemotron_h", 108, 8192, 64, 2, head_dim=128) | {
+    "num_hidden_layers": None,
+    "layers_block_type": (["mamba", "moe"] * 4 + ["attention"]) * 12,
+    "mamba_num_heads": 256,
+    "mamba_head_dim": 64,
+    "ssm_state_size": 128,
+    "n_groups": 8,
+    "conv_kernel": 4,
+}
+DEEPSEEK_V32 = DEEPSEEK_V3 | {
+    "model_type": "deepseek_v32",
+    "index_head_dim": 128,
+    "index_n_heads": 64,
+    "index_topk": 2048,
+}
+GLM_5 = DEEPSEEK_V32 | model("glm_moe_dsa", 78, 6144, 64, 64, index_n_heads=32)
+GLM_52 = GLM_5 | {"index_topk_freq": 4, "index_skip_topk_offset": 3}
+DEEPSEEK_V4_FLASH = model("deepseek_v4", 43, 4096, 64, 1, head_dim=512, sliding_window=128) | {
+    "index_head_dim": 128,
+    "compress_ratios": [0, 0, *[4, 128] * 20, 4, 0],
+}
+DEEPSEEK_V4_PRO = DEEPSEEK_V4_FLASH | {
+    **model("deepseek_v4", 61, 7168, 128, 1),
+    "compress_ratios": [128, 128, *[4, 128] * 29, 4, 0],
+}
+KIMI_K3 = model("kimi_linear", 93, 7168, 96, 96, kv_lora_rank=512, qk_rope_head_dim=64) | {
+    "linear_attn_config": {
+        "kda_layers": [number for number in range(1, 93) if number % 4],
+        "full_attn_layers": [*range(4, 93, 4), 93],
+        "num_heads": 96,
+        "head_dim": 128,
+        "short_conv_kernel_size": 4,
+    }
+}
+LLAMA_4 = model("llama4_text", 48, 5120, 40, 8, head_dim=128, attention_chunk_size=8192)
+GEMMA4_26B = model("gemma4_text", 30, 2816, 16, 8, head_dim=256, sliding_window=1024) | {
+    "global_head_dim": 512,
+    "num_global_key_value_heads": 2,
+    "attention_k_eq_v": True,
+    "use_bidirectional_attention": "vision",
+    "layer_types": (["sliding_attention"] * 5 + ["full_attention"]) * 5,
+}
+MINIMAX_M3 = model("minimax_m3_vl_text", 60, 6144, 64, 4, head_dim=128) | {
+    "sparse_attention_config": {
+        "sparse_index_dim": 128,
+        "sparse_attention_freq": [0] * 3 + [1] * 57,
+    }
+}
+MIMO_7B = model("mimo", 36, 4096, 32, 8, sliding_window=32768, use_sliding_window=False)
+MIMO_V2 = model("mimo_v2_flash", 48, 4096, 64, 4, head_dim=192, v_head_dim=128) | {
+    "sliding_window": 128,
+    "sliding_window_size": 128,
+    "attention_chunk_size": 128,
+    "swa_num_attention_heads": 64,
+    "swa_num_key_value_heads": 8,
+    "swa_head_dim": 192,
+    "swa_v_head_dim": 128,
+    "hybrid_layer_pattern": [int(n > 0 and n % 6 != 5) for n in range(48)],
+}
+STEP_37 = {
+    "model_type": "step3p5",
+    "num_hidden_layers": 45,
+    "hidden_size": 4096,
+    "num_attention_heads": 64,
+    "num_attention_groups": 8,
+    "head_dim": 128,
+    "sliding_window": 512,
+    "num_nextn_predict_layers": 3,
+    "layer_types": (["full_attention"] + ["sliding_attention"] * 3) * 12,
+}
+
 
 def run_size(*arguments: str | Path, stdin: str | None = None) -> Result:
     return CliRunner().invoke(main, ["size", *map(str, arguments)], input=stdin)

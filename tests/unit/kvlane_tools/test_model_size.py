@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+from itertools import product
 from typing import Any
 
 import pytest
 
+from kvlane.errors import ConfigError
+from kvlane_tools.model_size.blocks import size_of
+from kvlane_tools.model_size.layers import layers_of
+from kvlane_tools.model_size.serving import EngineSetup
 from tests.support import model_configs as models
 from tests.support.model_configs import LLAMA_8B, LLAMA_70B, run_size, sized
 
@@ -38,6 +43,26 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
         (models.FALCON_H1, (36, 0, 36), 18 * KIB),
         (models.NEMOTRON_H, (4, 0, 24), 16 * KIB),
         (models.LFM2, (6, 0, 10), 12 * KIB),
+        (models.NEMOTRON_ULTRA, (12, 0, 48), 12 * KIB),
+        (models.DEEPSEEK_V32, (61, 0, 0), 61 * (1152 + 132)),
+        (models.GLM_5, (78, 0, 0), 78 * (1152 + 132)),
+        (models.GLM_52, (78, 0, 0), 78 * 1152 + 21 * 132),
+        (models.GLM_52 | {"indexer_types": ["full", "shared"] * 39},
+         (78, 0, 0), 78 * 1152 + 39 * 132),
+        (models.GLM_5 | {"index_topk_pattern": "FSS" * 26}, (78, 0, 0), 78 * 1152 + 26 * 132),
+        (models.DEEPSEEK_V4_FLASH, (41, 43, 0), 3851 + 43 * 584 + 21 * 10 * KIB + 20 * 4 * KIB),
+        (models.KIMI_K3, (24, 0, 69), 24 * 1152),
+        ({"model_type": "llama4", "text_config": models.LLAMA_4}, (48, 0, 0), 192 * KIB),
+        (models.GEMMA4_26B, (5, 25, 0), (20 + 200) * KIB),
+        (models.GEMMA4_26B | {"attention_k_eq_v": False}, (5, 25, 0), (80 + 200) * KIB),
+        (models.GEMMA4_26B | {"num_kv_shared_layers": 12}, (3, 15, 0), (12 + 120) * KIB),
+        (models.MINIMAX_M3, (60, 0, 0), 120 * KIB + 57 * 256),
+        ({"model_type": "minimax_m3_vl",
+          "text_config": {k: v for k, v in models.MINIMAX_M3.items() if k != "model_type"}},
+         (60, 0, 0), 120 * KIB + 57 * 256),
+        (models.MIMO_7B, (36, 0, 0), 144 * KIB),
+        (models.MIMO_V2, (9, 39, 0), 9 * 2560 + 39 * 5120),
+        (models.STEP_37, (12, 33, 0), 180 * KIB),
     ],
 )  # fmt: skip
 def test_layers_and_bytes_of_a_token(config: Any, layers: Any, token_bytes: int) -> None:
@@ -55,7 +80,9 @@ def test_layers_and_bytes_of_a_token(config: Any, layers: Any, token_bytes: int)
         (models.GRANITE_TINY, "", 27.69),
         (models.GRANITE_TINY, "--ranks 4", 6.96),  # each rank has a copy of the one group
         (models.JAMBA, "", 8.31),
-        (models.NEMOTRON_H, "", 49.41),
+        (models.NEMOTRON_H, "", 97.41),
+        (models.NEMOTRON_H | {"mamba_ssm_cache_dtype": "bfloat16"}, "", 49.41),
+        (models.KIMI_K3, "--ranks 8", 53.57),
         (models.LFM2, "", 0.08),
     ],
 )
@@ -79,11 +106,15 @@ def test_bytes_of_a_state(config: Any, options: str, state_mib: float) -> None:
         (models.DEEPSEEK_V3, "--ranks 8", 16 * 70_272, 8, 7616),
         (models.DEEPSEEK_V3, "--ranks 8 --engine sglang", 64 * 70_272, 1, 61056),
         (models.DEEPSEEK_V3, "--ranks 8 --engine lmcache", 256 * 70_272, 1, 60928),
-        (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 174_720),
-        (models.QWEN3_NEXT, "", 544 * 24 * KIB, 1, 321 * 544),
-        (models.GRANITE_TINY, "", 400 * 8 * KIB, 1, 1310 * 400),
+        (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 124_416),
+        (models.QWEN3_NEXT, "", 544 * 24 * KIB, 1, 271 * 544),
+        (models.GRANITE_TINY, "", 400 * 8 * KIB, 1, 920 * 400),
         (models.GPT_OSS, "", 576 * KIB, 2, 58240),
-        (models.GPT_OSS, "--engine transformers", 576 * KIB, 1, 116_496),
+        (models.GPT_OSS, "--engine transformers", 576 * KIB, 1, 114_688),
+        (models.GEMMA3_27B, "", 1280 * KIB, 7, 8448),
+        (models.DEEPSEEK_V32, "--kv-dtype fp8 --ranks 8", 64 * 61 * (656 + 132), 8, 11136),
+        (models.GEMMA4_26B, "", 640 * KIB, 1 + 5 * 2, 19040),
+        (models.MINIMAX_M3, "--ranks 8", 128 * (60 * 512 + 57 * 256), 8, 11776),
     ],
 )
 def test_blocks_of_an_engine(
@@ -92,6 +123,53 @@ def test_blocks_of_an_engine(
     stored = sized(config, *options.split())["stored"]
     found = stored["block_bytes"], stored["blocks"], stored["capacity_tokens"]
     assert found == (block_bytes, blocks, tokens)
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang", "transformers"])
+@pytest.mark.parametrize("prompt_tokens", [1, 2000, 50_000])
+def test_the_capacity_holds_one_state_for_each_prompt(engine: str, prompt_tokens: int) -> None:
+    options = f"--engine={engine}", f"--prompt-tokens={prompt_tokens}", "--capacity=1TiB"
+    found = sized(models.QWEN3_NEXT, *options)
+    stored = found["stored"]
+    assert 0 <= stored["prompt_tokens"] - prompt_tokens < stored["block_tokens"]
+    prompt_bytes = stored["prompt_tokens"] * found["token_bytes"] + found["state_bytes"]
+    prompts = stored["capacity_tokens"] / stored["prompt_tokens"]
+    assert prompts == pytest.approx(1024 * GIB / prompt_bytes, rel=0.002)
+
+
+FP8_CACHE = {"quantization_config": {"kv_cache_scheme": {"num_bits": 8, "type": "float"}}}
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "flags"),
+    [
+        (LLAMA_8B, "", "--dtype bfloat16 --t"),
+        (LLAMA_8B | FP8_CACHE, "", "--kv-cache-dtype fp8_e4m3 --t"),
+        ({"text_config": LLAMA_8B | FP8_CACHE}, "--engine sglang", "--kv-cache-dtype fp8_e4m3"),
+        (LLAMA_8B | FP8_CACHE, "--kv-dtype bfloat16", "--kv-cache-dtype bfloat16"),
+        (LLAMA_8B | FP8_CACHE, "--kv-dtype float16 --engine lmcache", "--kv-cache-dtype float16"),
+        (models.GLM_5, "", "--kv-cache-dtype bfloat16 --tensor-parallel-size 1 --block-size 64"),
+        (models.GLM_5 | FP8_CACHE, "", "--kv-cache-dtype fp8_ds_mla"),
+        (models.DEEPSEEK_V4_PRO, "", "fp8_ds_mla --tensor-parallel-size 1 --block-size 256"),
+        (models.GEMMA4_26B, "", "--block-size 16\n"),
+        (models.LLAMA_4, "", "--disable-hybrid-kv-cache-manager"),
+    ],
+)
+def test_the_settings_fix_what_the_sizes_assume(config: Any, options: str, flags: str) -> None:
+    assert flags in run_size("-", *options.split(), stdin=json.dumps(config)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in vars(models) if name.isupper()])
+def test_a_damaged_field_gives_a_size_or_a_refusal(name: str) -> None:
+    config = getattr(models, name)
+    more = "per_layer_config", "quantization_config", "compress_rates", "indexer_types"
+    for field, value in product([*config, *more], [None, 0, 1, 3, -1, "x", [], [[]], {"1": {}}]):
+        try:
+            cache = size_of(layers_of(config | {field: value}), EngineSetup("vllm", 1, GIB << 9, 0))
+        except ConfigError:
+            continue
+        assert cache.token_bytes > 0, (field, value)
 
 
 def test_the_limit_for_blocks_is_set_only_where_an_eighth_is_too_little() -> None:
@@ -113,6 +191,8 @@ def test_the_table_has_the_figures_and_no_flag_for_windows() -> None:
         (models.MISTRAL_7B, "transformers", "only the last window"),
         (models.JAMBA, "lmcache", "does not know which blocks"),
         (models.GEMMA3N, "sglang", "does not know which blocks"),
+        (models.DEEPSEEK_V32, "sglang", "the sizes are those in vLLM"),
+        (models.GEMMA4_26B, "lmcache", "the sizes are those in vLLM"),
         (models.DEEPSEEK_V3, "transformers", "does not serve latent"),
         ({"text_config": LLAMA_8B}, "transformers", "more than text"),
         (LLAMA_8B | {"rope_scaling": {"type": "longrope"}}, "transformers", "prompt's length"),
@@ -146,6 +226,22 @@ def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, r
         (LLAMA_8B | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "", "--kv-dt"),
         ({"text_config": {"model_type": "llama"}}, "", "'text_config.num_hidden_layers' is miss"),
         (models.GPT2 | {"model_type": "mixtral"}, "", "'num_key_value_heads' is missing"),
+        (models.GEMMA4_26B | {"use_bidirectional_attention": "all"}, "", "decoders only"),
+        (models.GEMMA4_26B | {"per_layer_config": {"5": {"head_dim": 8}}}, "", "equal heads"),
+        (models.GEMMA4_26B | {"per_layer_config": {"5": {"skip": 1}}}, "", "'per_layer_config'"),
+        (models.KIMI_K3 | {"dsa_config": {"index_topk": 8}}, "", "'dsa_config'"),
+        (models.KIMI_K3 | {"linear_attn_config": {"kda_layers": [0]}}, "", "kda_layers' is [0]"),
+        (models.GLM_5 | {"index_kpool": 4}, "", "'index_kpool'"),
+        (models.GLM_5 | {"kv_lora_rank": 256}, "--kv-dtype fp8", "vectors of 320"),
+        (models.DEEPSEEK_V4_FLASH | {"compress_ratios": [2] * 43}, "", "no layer 2"),
+        (models.DEEPSEEK_V4_FLASH | {"compress_ratios": [4] * 43}, "", "both 4 and 128"),
+        (models.DEEPSEEK_V4_FLASH | {"head_dim": 256}, "", "only for 512"),
+        (models.DEEPSEEK_V4_FLASH, "--kv-dtype bfloat16", "omit --kv-dtype"),
+        (models.DEEPSEEK_V4_FLASH, "--block-tokens 512", "blocks of 256"),
+        (models.DEEPSEEK_V32, "--block-tokens 16", "blocks of 64"),
+        (models.MINIMAX_M3, "--pipeline int8", "not an indexer's cache"),
+        (models.MIMO_V2, "--pipeline int8", "not heads of several sizes"),
+        (LLAMA_8B | FP8_CACHE, "--kv-dtype float32", "give --kv-dtype bfloat16"),
         (LLAMA_8B, "--ranks 3", "8 KV heads"),
         (LLAMA_8B, "--ranks 64", "32 attention heads"),
         (LLAMA_8B, "--ranks 2 --engine transformers", "one rank"),

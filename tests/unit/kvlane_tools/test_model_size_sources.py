@@ -19,6 +19,7 @@ from tests.support.model_configs import LLAMA_8B, run_size
 
 TEXT, SETTING = json.dumps(LLAMA_8B), "2,097,152 bytes"
 NAME, ROUTE = "org/model", "/org/model/resolve/main/config.json"
+QUANTISATION = "hf_quant_config.json"
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -105,7 +106,7 @@ def test_the_token_follows_a_redirect_only_within_the_hub(hub: Any) -> None:
         hub.routes = {ROUTE: "/moved", "/moved": f"{other.url}/file"}
         other.routes = {"/file": "/again", "/again": TEXT.encode()}
         assert SETTING in run_size(NAME).stdout
-    assert (hub.tokens, other.tokens) == (["Bearer abc"] * 2, [None] * 2)
+    assert (hub.tokens, other.tokens) == (["Bearer abc"] * 3, [None] * 2)  # one for QUANTISATION
 
 
 @pytest.mark.parametrize(
@@ -130,6 +131,45 @@ def test_failures_of_the_hub_are_named(hub: Any) -> None:
     assert "answers 307" in run_size(NAME).stderr
     hub.routes = {ROUTE: hub.url.replace("http", "ftp")}
     assert "redirects from http to ftp" in run_size(NAME).stderr
+
+
+def quantisation(algorithm: str | None) -> str:
+    return json.dumps({"quantization": {"quant_algo": "FP8", "kv_cache_quant_algo": algorithm}})
+
+
+@pytest.mark.parametrize("place", ["folder", "file", "cache", "hub"])
+def test_the_quantisation_file_is_followed(hub: Any, tmp_path: Path, place: str) -> None:
+    cached = tmp_path / "hub" / "models--org--model"
+    folder = cached / "snapshots" / "1f2e"
+    folder.mkdir(parents=True)
+    for name, text in {"config.json": TEXT, QUANTISATION: quantisation("FP8")}.items():
+        (folder / name).write_text(text)
+        hub.routes[ROUTE.replace("config.json", name)] = text.encode()
+    if place == "cache":
+        (cached / "refs").mkdir()
+        (cached / "refs" / "main").write_text("1f2e")
+    model = {"folder": folder, "file": folder / "config.json"}.get(place, NAME)
+    said = run_size(model).stdout
+    assert "65,536 bytes" in said
+    assert "--kv-cache-dtype fp8_e4m3" in said
+    assert bool(hub.tokens) == (place == "hub")
+
+
+@pytest.mark.parametrize(
+    ("fields", "text", "said"),
+    [
+        ({}, quantisation(None), SETTING),
+        ({}, quantisation("NVFP4"), "give --kv-dtype"),
+        ({}, "{", f"{QUANTISATION}: not JSON"),
+        ({"quantization_config": {"quant_method": "fp8"}}, quantisation("FP8"), SETTING),
+    ],
+)
+def test_a_quantisation_file_without_a_cache_of_fp8(
+    tmp_path: Path, fields: Any, text: str, said: str
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA_8B | fields))
+    (tmp_path / QUANTISATION).write_text(text)
+    assert said in run_size(tmp_path).output
 
 
 def test_a_silent_hub_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,108 @@
+"""Divides one rank's cache into the groups of which an integration stores blocks. Sans-IO."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvlane.errors import ConfigError
+from kvlane_tools.model_size import families
+from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers
+from kvlane_tools.model_size.rank_cache import RankCache
+
+FULL, WINDOW, STATE = "full", "window", "state"
+
+_COMPRESSING_WINDOW_BLOCK_TOKENS = 64
+_COMPRESSOR_BLOCK_TOKENS = {4: 4, 128: 8}
+_COMPRESSOR_VECTORS = {4: 4, 128: 2}
+"""A compressor keeps a token's vector and its scores in float32, twice where its spans overlap."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockGroup:
+    """Layers whose bytes form one block. A state is stored only once in a prompt."""
+
+    kind: str
+    block_tokens: int
+    block_bytes: int
+
+
+def groups_of(model: ModelLayers, cache: RankCache, engine: str, tokens: int) -> list[BlockGroup]:
+    """Return one rank's groups, for an engine whose own block has ``tokens``."""
+    if engine == "vllm":
+        divide = _compressed_groups if model.compressed else _paged_groups
+        return divide(model, cache, tokens)
+    full, windows = model.full * cache.full_bytes, model.windowed * cache.window_bytes
+    if engine == "transformers":  # which stores the windows with the state, at a prompt's end
+        snapshot = sum(cache.state_parts) + windows * (model.window_tokens - 1)
+        states = [BlockGroup(STATE, tokens, snapshot)] if snapshot else []
+        return [BlockGroup(FULL, tokens, full * tokens), *states]
+    parts = 2 if engine == "sglang" and not model.is_latent else 1  # keys apart from values
+    states = [BlockGroup(STATE, tokens, part) for part in cache.state_parts]
+    return [BlockGroup(FULL, tokens, (full + windows) * tokens // parts)] * parts + states
+
+
+def vllm_block_tokens(model: ModelLayers, cache: RankCache, asked: int) -> int:
+    """Return the size of vLLM's block, which it enlarges until a layer's part holds a state."""
+    step = families.VLLM_BLOCK_TOKENS.get(model.model_type, 1)
+    if cache.state_parts:
+        step = max(step, asked)
+        return step * -(-sum(cache.state_parts) // (model.recurrent * cache.full_bytes * step))
+    if asked % step or (model.compressed and asked != step):
+        raise ConfigError(
+            f"vLLM's kernels for {model.model_type} take blocks of {step} tokens; "
+            f"omit --block-tokens"
+        )
+    return asked
+
+
+def _paged_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[BlockGroup]:
+    """vLLM gives all groups about as many layers, and all layers as many bytes a block."""
+    if not model.windowed and not model.recurrent:
+        token_bytes = model.full * cache.full_bytes + model.indexed * cache.index_bytes
+        return [BlockGroup(FULL, tokens, token_bytes * tokens)]
+    counts = [count for count in (model.full, model.windowed, model.recurrent) if count]
+    most_layers = max(counts) if max(counts) < 1.5 * min(counts) else min(counts)
+    attention = [(FULL, model.full, cache.full_bytes), (WINDOW, model.windowed, cache.window_bytes)]
+    widest = max(nbytes for _, layers, nbytes in attention if layers)
+    groups = []
+    for kind, layers, nbytes in attention:
+        # A layer whose bytes do not divide the widest gets padding, which is not stored.
+        own = tokens if widest % nbytes else tokens * widest // nbytes
+        groups += _split(kind, layers, most_layers, own, own * nbytes)
+    state_bytes = sum(cache.state_parts) // (model.recurrent or 1)
+    return groups + _split(STATE, model.recurrent, most_layers, tokens, state_bytes)
+
+
+def _compressed_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[BlockGroup]:
+    """vLLM keeps the compressed vectors in one group, and the compressors' inputs as windows."""
+    ratios, index_ratio = model.compressed, min(model.compressed)
+    vectors = sum(layers * tokens // ratio for ratio, layers in ratios.items())
+    index_bytes = model.indexed * tokens // index_ratio * cache.index_bytes
+    groups = [BlockGroup(FULL, tokens, vectors * cache.full_bytes + index_bytes)]
+    most_layers = _layers_with_least_padding(model)
+    own = _COMPRESSING_WINDOW_BLOCK_TOKENS
+    groups += _split(WINDOW, model.windowed, most_layers, own, own * cache.window_bytes)
+    for ratio, layers in ratios.items():
+        width = model.head_dim + (model.index_dim if ratio == index_ratio else 0)
+        token_bytes = _COMPRESSOR_VECTORS[ratio] * width * ELEMENT_BYTES["float32"]
+        own = _COMPRESSOR_BLOCK_TOKENS[ratio]
+        groups += _split(WINDOW, layers, most_layers, own, own * token_bytes)
+    return groups
+
+
+def _layers_with_least_padding(model: ModelLayers) -> int:
+    """vLLM takes the largest size of groups that leaves the fewest places empty."""
+    counts = [model.windowed, *model.compressed.values()]
+    if len(set(model.compressed.values())) == 1:  # then the full group counts too
+        counts.append(model.indexed)
+    sizes = range(model.windowed, model.indexed - 1, -1)
+    return min(sizes, key=lambda size: sum(-count % size for count in counts))
+
+
+def _split(
+    kind: str, layers: int, most_layers: int, tokens: int, layer_bytes: int
+) -> list[BlockGroup]:
+    """Deal equal layers to as few groups as ``most_layers`` allows."""
+    count = -(-layers // most_layers)
+    shares = [len(range(first, layers, count)) for first in range(count)]
+    return [BlockGroup(kind, tokens, share * layer_bytes) for share in shares]
