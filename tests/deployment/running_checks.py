@@ -34,7 +34,7 @@ def image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tup
     work = tmp_path_factory.mktemp("image")
     buildah = "buildah", f"--root={work}/store", f"--runroot={work}/run", "--storage-driver=vfs"
     tool("mmdebstrap", "--variant=minbase", SUITE, work / "debian.tar")
-    wanted = f"{wheel}[etcd,events,otel]"
+    wanted = f"{wheel}[etcd,events,otel,parity,s3]"
     tool(sys.executable, "-m", "pip", "download", f"--dest={work}/packages", wanted)
     base = tool(*buildah, "from", "scratch").strip()
     tool(*buildah, "add", base, work / "debian.tar", "/")

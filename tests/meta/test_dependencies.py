@@ -31,6 +31,7 @@ EXTRAS = (
     "codec",
     "compression",
     "cuda",
+    "cuda13",
     "etcd",
     "events",
     "hardware",

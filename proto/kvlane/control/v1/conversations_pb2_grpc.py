@@ -5,7 +5,7 @@ import warnings
 
 from kvlane.control.v1 import conversations_pb2 as kvlane_dot_control_dot_v1_dot_conversations__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.78.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
