@@ -15,6 +15,7 @@ class MemoryCache:
 
     def __init__(self, block_bytes: int, num_layers: int = 1) -> None:
         self.block_bytes, self.layer_bytes = block_bytes, block_bytes // num_layers
+        self.layer_starts = list(range(0, block_bytes + 1, self.layer_bytes))
         rng = np.random.default_rng(5)
         self.blocks = rng.integers(1, 256, (BLOCKS, block_bytes), np.uint8)
         self.before_gather: Callable[[], None] = lambda: None

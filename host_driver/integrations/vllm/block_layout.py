@@ -46,10 +46,16 @@ def layout_of(
     """Find the layout, or raise ``ConfigError`` if strides cannot describe it."""
     names = sorted(paged.layers, key=lambda name: [*map(int, re.findall(r"\d+", name))])
     layer, tensor = engine.compilation_config.static_forward_context[names[0]], tensors[names[0]]
+    if len({(each.shape, each.dtype) for each in map(tensors.__getitem__, names)}) > 1:
+        raise ConfigError(
+            f"the layers of this cache differ, as an indexer or a draft model makes them, and no "
+            f"calibrated step fits that; {_REMEDY}"
+        )
     heads, spec = heads_of(engine, cache, rank), spec_of(cache.kv_cache_groups[0])
+    layer_bytes = paged.block_bytes // paged.num_layers
     shape = (2, spec.block_size, len(heads), spec.head_size)
     is_plain = [paged.layers[name] for name in names] == list(range(len(names)))
-    is_plain &= tensor.element_size() == 2 and 2 * math.prod(shape) == paged.layer_bytes
+    is_plain &= tensor.element_size() == 2 and 2 * math.prod(shape) == layer_bytes
     is_plain &= len(tensor) == cache.num_blocks and hasattr(layer.impl, "do_kv_cache_update")
     parts = [*map(_strides_of, _places(layer, tensor, shape))] if is_plain else []
     if len(parts) != 2 or None in parts:
@@ -57,7 +63,7 @@ def layout_of(
         raise ConfigError(f"{kernel} packs this cache in a way that no step fits; {_REMEDY}")
     numbers = [len(names), len(heads), spec.head_size, spec.block_size, heads[0]]
     for start, token, head, element in filter(None, parts):
-        numbers += start, paged.layer_bytes // 2, head, token, element
+        numbers += start, layer_bytes // 2, head, token, element
     model = engine.model_config
     return CacheLayout.of_numbers(numbers, model.model, rotation_of(model.hf_text_config))
 

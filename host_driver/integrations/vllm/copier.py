@@ -1,4 +1,4 @@
-"""The staging memory and the thread that move blocks between vLLM's cache and the agent."""
+"""The resources and the thread that move blocks between vLLM's cache and the agent."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -15,7 +14,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink, unbroken
 from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.plan import BlockRun
+from host_driver.integrations.vllm.staging import Staging, Wait
 from kvlane.keys import adopted_key
 
 _logger = logging.getLogger(__name__)
@@ -26,53 +25,84 @@ class Cache(Protocol):
 
     block_bytes: int
 
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
-        """Copy each block into one row."""
+    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> Wait | None:
+        """Copy each block into one row. Return a wait if the copy has not ended."""
 
     def scatter(
         self, rows: NDArray[np.uint8], block_ids: Sequence[int], first_layer: int = 0
-    ) -> None:
-        """Copy rows into blocks, or into some layers of them."""
+    ) -> Wait | None:
+        """Copy rows into blocks, or into some layers of them. Return a wait like ``gather``."""
 
 
-@dataclass(frozen=True, slots=True)
+class Deadline:
+    """Limits the time that transfers spend without progress.
+
+    Its clock runs only during calls to the agent that move no block. So neither the device's work
+    nor a long transfer uses it up, and queued transfers all share one wait for a frozen agent.
+    """
+
+    def __init__(self, limit_s: float, clock_s: Callable[[], float]) -> None:
+        self._limit_s, self._clock_s = limit_s, clock_s
+        self.stalled_s = 0.0
+        """The reading of that clock. A transfer notes it when it is queued."""
+        self._progress_s = 0.0
+        """The reading when a block last moved."""
+
+    def has_passed(self, queued_s: float) -> bool:
+        """Whether a transfer that was queued at this reading must make no further call."""
+        return self.stalled_s - max(queued_s, self._progress_s) >= self._limit_s
+
+    def watch(self, call: Callable[[], NDArray[np.bool_]]) -> NDArray[np.bool_]:
+        """Make a call that marks the blocks which it has moved."""
+        begun = self._clock_s()
+        moved = call()
+        if moved.any():
+            self._progress_s = self.stalled_s
+        else:
+            self.stalled_s += self._clock_s() - begun
+        return moved
+
+
 class Copier:
     """The resources of one copy thread."""
 
-    link: AgentLink
-    caches: Sequence[Cache]
-    """One for each group."""
-    roots: Sequence[bytes]
-    """The root keys of the equal parts in which this rank stores a block."""
-    staging: NDArray[np.uint8]
-    """This thread's registered memory, which holds at least one block of any group."""
-    figures: Figures
-    deadline_s: float
-    """No part of a transfer starts later than this after the transfer was queued."""
-    clock_s: Callable[[], float] = time.monotonic
+    def __init__(
+        self,
+        link: AgentLink,
+        caches: Sequence[Cache],
+        roots: Sequence[bytes],
+        staging: NDArray[np.uint8],
+        figures: Figures,
+        deadline_s: float,
+        clock_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """``staging`` is registered memory, whose rows hold a block of any group."""
+        self.link, self.figures, self.clock_s = link, figures, clock_s
+        self.caches = caches
+        """One for each group."""
+        self.roots = roots
+        """The root keys of the equal parts in which this rank stores a block."""
+        self.staging = Staging(staging)
+        self.deadline = Deadline(deadline_s, clock_s)
 
     def keys(self, names: Iterable[bytes]) -> list[bytes]:
         """The keys of this rank's parts of blocks."""
         return [adopted_key(root, name) for name in names for root in self.roots]
 
-    def parts(self, run: BlockRun) -> Iterator[tuple[slice, NDArray[np.uint8]]]:
-        """Cut a run into what the staging holds at once; yield the positions and their rows."""
-        block_bytes, memory = self.caches[run.group].block_bytes, self.staging.reshape(-1)
-        at_once = len(memory) // block_bytes
-        for start in range(0, len(run.names), at_once):
-            count = min(at_once, len(run.names) - start)
-            yield slice(start, start + count), memory[: count * block_bytes].reshape(count, -1)
-
     def retrieve(self, names: list[bytes], rows: NDArray[np.uint8]) -> int:
         """Retrieve blocks into ``rows``, and count those before the first miss."""
         keys = self.keys(names)
-        result = self.link.call(lambda dpu: dpu.retrieve(keys, rows.reshape(len(keys), -1)), None)
-        return 0 if result is None else unbroken(result.ok) // len(self.roots)
+        parts, none = rows.reshape(len(keys), -1), np.zeros(len(keys), np.bool_)
+        came = self.deadline.watch(
+            lambda: self.link.call(lambda dpu: dpu.retrieve(keys, parts).ok, none)
+        )
+        return unbroken(came) // len(self.roots)
 
     def store(self, names: list[bytes], rows: NDArray[np.uint8], positions: list[int]) -> int:
         """Store ``rows``, and count the blocks that the agent now has."""
         keys = self.keys(names)
-        kept = self.link.store(keys, rows.reshape(len(keys), -1), positions)
+        parts = rows.reshape(len(keys), -1)
+        kept = self.deadline.watch(lambda: self.link.store(keys, parts, positions))
         return int(kept.reshape(len(names), -1).all(axis=1).sum())
 
     def count_loads(self, loads: int, loaded: int, missing: int, nbytes: int, begun: float) -> None:

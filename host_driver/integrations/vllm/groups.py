@@ -10,17 +10,25 @@ from typing import Any
 
 from kvlane.errors import ConfigError
 
-FULL, WINDOW, STATE = "full", "window", "state"
+FULL, WINDOW, STATE, SCRATCH = "full", "window", "state", "scratch"
+"""A hit needs no block of a scratch group, in vLLM's own cache either: a ring buffer is empty at
+the end of a block, and vLLM computes a replayed window again."""
 _KINDS = {
     "FullAttentionManager": FULL,
     "FullAttentionSpec": FULL,
     "MLAAttentionSpec": FULL,
     "SlidingWindowManager": WINDOW,
+    "DFlashSlidingWindowManager": WINDOW,
     "SlidingWindowSpec": WINDOW,
+    "SlidingWindowMLASpec": WINDOW,
     "MambaManager": STATE,
     "MambaSpec": STATE,
+    "CircularBufferManager": SCRATCH,
+    "CircularBufferSpec": SCRATCH,
 }
 """By vLLM's exact names, because subclasses keep other blocks."""
+_AHEAD = b"ahead"
+"""Ends the name of a block that has a later block's hash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +43,7 @@ class CacheGroup:
     def needed(self, tokens: int) -> range:
         """Return the positions of the blocks that a hit of ``tokens`` needs."""
         first = max(tokens - self.reach_tokens, 0) if self.reach_tokens else 0
+        first = tokens if self.kind == SCRATCH else first
         return range(first // self.block_tokens, tokens // self.block_tokens)
 
 
@@ -45,6 +54,8 @@ class CacheGroups:
     each: tuple[CacheGroup, ...]
     hash_tokens: int
     """The tokens that each of a request's hashes adds."""
+    hashes_ahead: int = 0
+    """The hashes after a block that its name covers, because a draft model reads ahead."""
 
     @cached_property
     def hit_tokens(self) -> int:
@@ -56,6 +67,15 @@ class CacheGroups:
         """Whether there is only full attention, so that each prefix of a hit is a hit."""
         return len(self.each) == 1 and self.each[0].kind == FULL
 
+    def named_tokens(self, num_hashes: int) -> int:
+        """Count the tokens whose blocks have names when a request has so many hashes."""
+        return max(num_hashes - self.hashes_ahead, 0) * self.hash_tokens
+
+    def is_needed(self, group: int, position: int) -> bool:
+        """Whether any hit needs a block. A window may be shorter than the step between hits."""
+        end = (position + 1) * self.each[group].block_tokens
+        return position in self.each[group].needed(end + -end % self.hit_tokens)
+
     def hashes(self, block_hashes: Sequence[bytes], group: int, blocks: range) -> Sequence[bytes]:
         """Return vLLM's hashes of a group's blocks; a block has the hash at its end."""
         step = self.each[group].block_tokens // self.hash_tokens
@@ -66,35 +86,47 @@ class CacheGroups:
     ) -> list[bytes]:
         """Return the rank-independent names of a group's blocks."""
         suffix += b"" if self.is_plain else group.to_bytes(4, "big")
+        if self.hashes_ahead and self.each[group].kind != STATE:
+            block_hashes, suffix = block_hashes[self.hashes_ahead :], suffix + _AHEAD
         return [each + suffix for each in self.hashes(block_hashes, group, blocks)]
 
 
 def groups_of(engine: Any, cache: Any) -> CacheGroups:
     """Read vLLM's groups, or raise ``ConfigError`` if a hit could not restore them exactly."""
-    names = [_name_of(group) for group in cache.kv_cache_groups]
-    if not names or not _KINDS.keys() >= set(names):
+    kinds = [_kind_of(group) for group in cache.kv_cache_groups]
+    if None in kinds or set(kinds) <= {SCRATCH}:
+        names = ", ".join(map(_name_of, cache.kv_cache_groups))
         raise ConfigError(
-            f"this model's KV cache consists of {', '.join(names) or 'nothing'}; kvlane restores "
+            f"this model's KV cache consists of {names or 'nothing'}; kvlane restores "
             f"full attention, sliding windows and recurrent states. Where local attention is the "
             f"reason, --disable-hybrid-kv-cache-manager makes it full attention"
         )
     parallel, settings = engine.parallel_config, engine.cache_config
     if parallel.decode_context_parallel_size > 1 or parallel.prefill_context_parallel_size > 1:
         raise ConfigError("kvlane does not know blocks that are split over context-parallel ranks")
-    each = tuple(map(_group_of, cache.kv_cache_groups, names))
-    if any(group.kind == STATE for group in each) and not settings.enable_prefix_caching:
+    if STATE in kinds and not settings.enable_prefix_caching:
         raise ConfigError(
             "vLLM keeps the states of this model's recurrent layers only with prefix caching; "
             "pass --enable-prefix-caching"
         )
-    finest = math.gcd(*(group.block_tokens for group in each))
-    return CacheGroups(each, getattr(settings, "prefix_match_unit", None) or finest)
+    pairs = list(zip(cache.kv_cache_groups, kinds, strict=True))
+    sizes = [_holder_of(group).block_size for group, kind in pairs if kind != SCRATCH]
+    # The blocks of a scratch group have no hashes, so their own size must not count.
+    scratch = CacheGroup(SCRATCH, math.lcm(*sizes))
+    each = tuple(_group_of(group, kind) if kind != SCRATCH else scratch for group, kind in pairs)
+    hash_tokens = getattr(settings, "prefix_match_unit", None) or math.gcd(*sizes)
+    return CacheGroups(each, hash_tokens, -(-_unhashed_lookahead_tokens(engine) // hash_tokens))
+
+
+def specs_of(group: Any) -> list[Any]:
+    """Return the cache specifications of a group's layers; one may stand for all."""
+    by_layer = getattr(_holder_of(group), "kv_cache_specs", None)
+    return list(by_layer.values()) if by_layer else [_holder_of(group)]
 
 
 def spec_of(group: Any) -> Any:
     """Return the cache specification of a group's first layer."""
-    by_layer = getattr(_holder_of(group), "kv_cache_specs", None)
-    return next(iter(by_layer.values())) if by_layer else _holder_of(group)
+    return specs_of(group)[0]
 
 
 def _holder_of(group: Any) -> Any:
@@ -102,22 +134,47 @@ def _holder_of(group: Any) -> Any:
     return group if hasattr(group, "kv_cache_specs") else group.kv_cache_spec
 
 
-def _name_of(group: Any) -> str:
-    """vLLM's own name for how a group's blocks are kept."""
+def _types_of(group: Any) -> list[str]:
+    """Return vLLM's own names for how a group's blocks are kept."""
     # From vLLM 0.35 on, only the manager distinguishes windows from full attention.
-    manager = getattr(group, "manager_cls", None)
-    name = manager.__name__ if manager else type(spec_of(group)).__name__
+    if manager := getattr(group, "manager_cls", None):
+        return [manager.__name__]
+    return list(dict.fromkeys(type(spec).__name__ for spec in specs_of(group)))
+
+
+def _kind_of(group: Any) -> str | None:
+    """Return a group's kind, or None if a hit could not restore it."""
+    kind, *others = {_KINDS.get(name) for name in _types_of(group)}
+    if others or not getattr(group, "enable_kv_transfer", True):
+        return None
+    if getattr(_holder_of(group), "prefix_cacheable", True):
+        return None if kind == SCRATCH else kind
+    # vLLM leaves a window out of its prefix cache only if it replays the end of each hit.
+    return SCRATCH if kind in (WINDOW, SCRATCH) else None
+
+
+def _name_of(group: Any) -> str:
+    name = " with ".join(_types_of(group))
     is_cached = getattr(_holder_of(group), "prefix_cacheable", True)
     is_stored = is_cached and getattr(group, "enable_kv_transfer", True)
     return name if is_stored else f"{name} that vLLM does not let a connector store"
 
 
-def _group_of(group: Any, name: str) -> CacheGroup:
-    kind, holder = _KINDS[name], _holder_of(group)
+def _group_of(group: Any, kind: Any) -> CacheGroup:
+    block_tokens = _holder_of(group).block_size
     if kind != WINDOW:
-        return CacheGroup(kind, holder.block_size, int(kind == STATE))
+        return CacheGroup(kind, block_tokens, int(kind == STATE))
     if hasattr(group, "sliding_window_reach"):
         reach = group.sliding_window_reach
     else:
         reach = spec_of(group).sliding_window - 1 + spec_of(group).extra_retained_tokens
-    return CacheGroup(kind, holder.block_size, max(reach, 1))
+    return CacheGroup(kind, block_tokens, max(reach, 1))
+
+
+def _unhashed_lookahead_tokens(engine: Any) -> int:
+    """Count the tokens after a block that change a draft model's KV in it, but not its hash."""
+    speculation = getattr(engine, "speculative_config", None)
+    # From vLLM 0.35 on, the hashes cover these tokens.
+    if speculation is None or hasattr(engine, "num_hash_lookahead_tokens"):
+        return 0
+    return int(engine.num_prefill_lookahead_tokens) if speculation.use_eagle_block_drop() else 0

@@ -1,19 +1,22 @@
 """Loads a step's blocks layer by layer, so that the model can start on the first layers.
 
-The whole step waits for each layer, so loads have a deadline. vLLM recomputes late blocks.
+The whole step waits for each layer, so a load without progress is given up. vLLM recomputes its
+blocks.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.vllm.copier import Copier, CopyThread
 from host_driver.integrations.vllm.plan import BlockRun
+from host_driver.integrations.vllm.staging import Wait
 from host_driver.regions.block_kernels import crc_blocks
 
 LEAST_BYTES = 1 << 20
@@ -30,42 +33,55 @@ class _Wanted:
     """The agent's checksums with the first part. A change means that the block was replaced."""
     sums: NDArray[np.uint32]
     """Running checksums of the received parts."""
-    ready: Callable[[], None]
-    due: float
+    ready: Wait
+    queued_s: float
     loads: int
+    last_copy: Wait | None = None
 
 
 class LayerLoader:
     """Loads each step's blocks in the order of the layers."""
 
-    def __init__(self, copier: Copier, layers: Mapping[str, int], *, verifies: bool) -> None:
-        """``layers`` maps names to positions in a block. ``verifies`` turns checksums on."""
+    def __init__(
+        self,
+        copier: Copier,
+        layers: Mapping[str, int],
+        layer_starts: Sequence[int],
+        *,
+        verifies: bool,
+    ) -> None:
+        """``layers`` and ``layer_starts`` are the cache's. ``verifies`` turns checksums on."""
         self._copier, self._layers, self._verifies = copier, layers, verifies
-        self._num_layers = max(layers.values()) + 1
+        self._starts, self._num_layers = layer_starts, len(layer_starts) - 1
         (self._cache,) = copier.caches
-        self._layer_bytes = self._cache.block_bytes // self._num_layers
+        self._silent = dict(layers)
+        """The layers that the model has never waited for. An indexer reads without waiting."""
         self._news = threading.Condition()
-        self._there = self._num_layers
-        """Layers that the step may use, counted from the first."""
+        self._copies: list[Wait | None] = [None] * self._num_layers
+        """For each layer that has left the network, the device's copy if that may still run."""
         self._missing: set[int] = set()
         self._worker = CopyThread("kvlane-layers", self._load)
 
-    def begin(self, runs: Iterable[BlockRun], ready: Callable[[], None]) -> None:
-        """Queue a step's loads, which start when ``ready`` returns."""
+    def begin(self, runs: Iterable[BlockRun], ready: Wait) -> None:
+        """Queue a step's loads, which start when ``ready`` returns. Wait for the silent layers."""
         listed = list(runs)
-        due = self._copier.clock_s() + self._copier.deadline_s
+        queued_s = self._copier.deadline.stalled_s
         keys = self._copier.keys(name for run in listed for name in run.names)
         block_ids = np.array([each for run in listed for each in run.block_ids], np.int64)
         sums = np.zeros((2, len(keys)), np.uint32)
-        wanted = _Wanted(keys, block_ids, sums[0], sums[1], ready, due, len(listed))
+        wanted = _Wanted(keys, block_ids, sums[0], sums[1], ready, queued_s, len(listed))
         with self._news:
-            self._there = 0
+            self._copies = []
         self._worker.put(wanted)
+        if self._silent:
+            self._wait_for(max(self._silent.values()))
 
     def wait_for_layer(self, name: str) -> None:
         """Wait until this layer of every block has arrived or failed."""
         # A layer without a KV cache does not wait.
-        self._wait_for(self._layers.get(name, -1))
+        if name in self._layers:
+            self._silent.pop(name, None)
+            self._wait_for(self._layers[name])
 
     def take_ended(self) -> dict[str, bool]:
         """Return no requests, because none waits outside its step."""
@@ -83,64 +99,82 @@ class LayerLoader:
         self._worker.close()
 
     def _wait_for(self, layer: int) -> None:
-        if self._there <= layer:
+        if len(self._copies) <= layer:
             with self._news:
-                self._news.wait_for(lambda: self._there > layer)
+                self._news.wait_for(lambda: len(self._copies) > layer)
+        if copy := self._copies[layer]:
+            copy()
 
     def _load(self, wanted: _Wanted) -> None:
         begun, there = self._copier.clock_s(), np.zeros(0, np.intp)
         try:
             wanted.ready()
+            begun = self._copier.clock_s()
             there = self._fetch(wanted)
         finally:
             missing = np.delete(wanted.block_ids, there).tolist()
-            self._tell(self._num_layers, missing)
             nbytes = len(there) * self._cache.block_bytes
             self._copier.count_loads(wanted.loads, len(there), len(missing), nbytes, begun)
+            with self._news:
+                self._missing.update(missing)
+                self._copies = [None] * self._num_layers
+                self._news.notify_all()
 
     def _fetch(self, wanted: _Wanted) -> NDArray[np.intp]:
         """Load all layers, and return the positions of the complete blocks."""
         there = np.arange(len(wanted.keys))
-        at_once = max(1, LEAST_BYTES // (self._layer_bytes * len(there)))
-        if self._copier.link.pipeline:  # the agent would decode the whole block for each part
-            at_once = self._num_layers
-        for first in range(0, self._num_layers, at_once):
-            count = min(at_once, self._num_layers - first)
-            there = self._fetch_layers(wanted, there, first, count)
-            if first + count < self._num_layers:
-                self._tell(first + count)
+        try:
+            for layers in self._parts(len(there)):
+                there = self._fetch_layers(wanted, there, layers)
+                if layers.stop < self._num_layers:
+                    with self._news:
+                        self._copies += [wanted.last_copy] * len(layers)
+                        self._news.notify_all()
+        finally:
+            self._copier.staging.wait_for_all()
         if self._verifies:
             there = there[wanted.sums[there] == wanted.stored_sums[there]]
         return there
 
+    def _parts(self, num_blocks: int) -> Iterator[range]:
+        """Yield the layers that are retrieved together."""
+        first = 0
+        if not self._copier.link.pipeline:  # the agent would decode the whole block for each part
+            for stop in range(1, self._num_layers):
+                if (self._starts[stop] - self._starts[first]) * num_blocks >= LEAST_BYTES:
+                    yield range(first, stop)
+                    first = stop
+        yield range(first, self._num_layers)
+
     def _fetch_layers(
-        self, wanted: _Wanted, chosen: NDArray[np.intp], first: int, count: int
+        self, wanted: _Wanted, chosen: NDArray[np.intp], layers: range
     ) -> NDArray[np.intp]:
-        """Load ``count`` layers of the ``chosen`` blocks; return the positions that succeeded."""
-        nbytes = count * self._layer_bytes
-        staging = self._copier.staging.reshape(-1)
-        at_once = len(staging) // nbytes
+        """Load some layers of the ``chosen`` blocks; return the positions that succeeded."""
+        staging, deadline = self._copier.staging, self._copier.deadline
+        offset = self._starts[layers.start]
         came = [chosen[:0]]
-        for start in range(0, len(chosen), at_once):
-            if self._copier.clock_s() > wanted.due:
+        for batch, rows in staging.batches(len(chosen), self._starts[layers.stop] - offset):
+            if deadline.has_passed(wanted.queued_s):
                 break
-            part = chosen[start : start + at_once]
-            rows = staging[: len(part) * nbytes].reshape(len(part), nbytes)
-            ok = self._retrieve(wanted, part, rows, first)
-            block_ids = wanted.block_ids[part[ok]].tolist()
-            self._cache.scatter(rows[ok], block_ids, first)
+            part = chosen[batch]
+            ok = deadline.watch(partial(self._retrieve, wanted, part, rows, offset))
+            # Slices stay in pinned memory, whereas a mask would copy the rows out of it.
+            for span in _true_spans(ok):
+                block_ids = wanted.block_ids[part[span]].tolist()
+                wanted.last_copy = self._cache.scatter(rows[span], block_ids, layers.start)
+                staging.keep_for(wanted.last_copy)
             came.append(part[ok])
         return np.concatenate(came)
 
     def _retrieve(
-        self, wanted: _Wanted, part: NDArray[np.intp], rows: NDArray[np.uint8], first: int
+        self, wanted: _Wanted, part: NDArray[np.intp], rows: NDArray[np.uint8], offset: int
     ) -> NDArray[np.bool_]:
         """Retrieve parts, and mark those that belong to the same block as the earlier parts."""
-        keys, offset = [wanted.keys[i] for i in part], first * self._layer_bytes
+        keys = [wanted.keys[i] for i in part.tolist()]
         result = self._copier.link.call(lambda dpu: dpu.retrieve(keys, rows, offset=offset), None)
         if result is None:
             return np.zeros(len(part), np.bool_)
-        if first == 0:
+        if offset == 0:
             wanted.stored_sums[part] = result.checksums
         if self._verifies:
             sums, lengths = wanted.sums[part], np.full(len(part), rows.shape[1], np.int64)
@@ -149,8 +183,8 @@ class LayerLoader:
         ok: NDArray[np.bool_] = result.ok & (result.checksums == wanted.stored_sums[part])
         return ok
 
-    def _tell(self, there: int, missing: Iterable[int] = ()) -> None:
-        with self._news:
-            self._missing.update(missing)
-            self._there = there
-            self._news.notify_all()
+
+def _true_spans(marks: NDArray[np.bool_]) -> list[slice]:
+    """Return the runs of true values."""
+    edges = np.flatnonzero(np.diff(marks, prepend=False, append=False))
+    return [slice(start, stop) for start, stop in edges.reshape(-1, 2).tolist()]

@@ -1,175 +1,179 @@
-"""Presents one group of a worker's KV cache as blocks of bytes, for any order of its axes.
+"""Presents one group of a worker's KV cache as blocks of bytes, on a CPU or on a device.
 
-vLLM has one strided tensor per layer. A kvlane block is the concatenation of all its layers, or
-with split heads that of all its heads, each with all layers.
+The layers may differ in size, and each may have a torch storage of its own. One array of chunks
+spans them all, so that a batch of blocks is one gather in any layout.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise
-from typing import Any
+import math
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from kvlane.errors import ConfigError
+from host_driver.integrations.vllm.block_map import BlockMap, map_blocks
+from host_driver.integrations.vllm.staging import Wait
 
-_BATCH_BYTES = 16 << 20
-"""Blocks of separate storages move in batches of this size, which take memory on the device."""
+_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""Types by their size. A device's kernels move one element in each thread."""
+
+_this_thread = threading.local()
 
 
 class PagedCache:
-    """Copies blocks out of the cache and into it. Thread-safe."""
+    """Copies blocks out of the cache and into it. Thread-safe.
+
+    On a device a copy is only queued, behind the earlier copies of the calling thread. It returns a
+    function that waits for its end. On a CPU it has ended, and returns None.
+    """
 
     def __init__(self, layers: Mapping[str, torch.Tensor], num_blocks: int, heads: int = 1) -> None:
         """``heads`` puts so many KV heads apart. Raise ``ConfigError`` for an unknown layout."""
-        # Layers that share their cache with another come with the same tensor.
-        by_address = {tensor.data_ptr(): (name, tensor) for name, tensor in layers.items()}
-        addresses = sorted(by_address)
-        ordered = [by_address[address] for address in addresses]
-        if not ordered:
-            raise ConfigError("this rank lacks layers of one kind; use fewer pipeline stages")
-        first = ordered[0][1]
-        shapes = {_block_shape(name, tensor, num_blocks) for name, tensor in ordered}
-        steps = {b - a for a, b in pairwise(addresses)}
-        if len(shapes) > 1 or len(steps) > 1:
-            raise ConfigError(
-                f"the layers of this model differ in their KV cache ({sorted(shapes)} bytes a "
-                f"block and its stride, {sorted(steps)} apart); kvlane knows equal ones only"
-            )
-        self.layers = {name: addresses.index(each.data_ptr()) for name, each in layers.items()}
+        blocks = map_blocks(layers, num_blocks, heads)
+        self.layers = blocks.layers
         """Each layer's position within a block."""
-        self.layer_bytes, stride = shapes.pop()
-        self.num_layers = len(ordered)
-        self.block_bytes = self.layer_bytes * self.num_layers
-        self.device = first.device
-        # A layer's bytes are runs of one head each, in which the heads take turns.
-        run = self.layer_bytes if heads == 1 else _run_bytes(*ordered[0], heads)
-        self._heads = heads
-        self._runs = self.layer_bytes // (heads * run), run
-        strides = stride, run, steps.pop() if steps else self.layer_bytes, heads * run, 1
-
-        def view_from(tensor: torch.Tensor, num_layers: int) -> torch.Tensor:
-            storage = tensor.untyped_storage()
-            octets = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(storage)
-            shape = num_blocks, heads, num_layers, *self._runs
-            return octets.as_strided(shape, strides, tensor.data_ptr() - storage.data_ptr())
-
-        self._storages: _OneStorage | _LayerStorages
-        if len({tensor.untyped_storage().data_ptr() for _, tensor in ordered}) == 1:
-            self._storages = _OneStorage(view_from(first, self.num_layers))
+        self.layer_starts = blocks.layer_starts
+        """The bytes before each position, and then those of the whole block."""
+        self.num_layers = len(self.layer_starts) - 1
+        self.block_bytes = self.layer_starts[-1]
+        self._tensors = list(layers.values())
+        """These keep the memory of the chunks alive."""
+        self.device = self._tensors[0].device
+        self._num_blocks, self._chunk_bytes = num_blocks, blocks.chunk_bytes
+        self._chunks: _CpuChunks | _DeviceChunks
+        if self.device.type == "cpu":
+            self._chunks = _CpuChunks(blocks)
         else:
-            self._storages = _LayerStorages([view_from(each, 1)[:, :, 0] for _, each in ordered])
+            self._chunks = _DeviceChunks(blocks, self.device)
 
     def new_staging(self, num_bytes: int) -> NDArray[np.uint8]:
         """Memory for as many whole blocks as ``num_bytes`` holds, and one at least."""
         rows = max(num_bytes // self.block_bytes, 1)
-        pinned = self.device.type == "cuda"
+        pinned = self.device.type != "cpu"
         staging = torch.zeros((rows, self.block_bytes), dtype=torch.uint8, pin_memory=pinned)
         array: NDArray[np.uint8] = staging.numpy()
         return array
 
-    def written(self) -> Callable[[], None]:
-        """Return a function that waits, in any thread, for the device's pending writes."""
+    def written(self) -> Wait:
+        """Return a function that waits, in any thread, for this thread's pending writes."""
         if self.device.type == "cpu":
             return lambda: None  # a CPU has no pending writes
-        event = torch.Event(self.device)
-        event.record()
-        wait: Callable[[], None] = event.synchronize
-        return wait
+        return _end_of(torch.accelerator.current_stream(self.device))
 
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
+    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> Wait | None:
         """Copy each block into one row."""
-        self._storages.gather(block_ids, self._layered(rows))
+        if not len(block_ids):
+            return None
+        return self._chunks.gather(self._checked(block_ids), rows)
 
     def scatter(
         self, rows: NDArray[np.uint8], block_ids: Sequence[int], first_layer: int = 0
-    ) -> None:
-        """Copy rows into blocks from ``first_layer`` on, and wait for the copy."""
-        layered = self._layered(rows)
-        layers = slice(first_layer, first_layer + layered.shape[2])
-        self._storages.scatter(layered, block_ids, layers)
-        self.written()()
+    ) -> Wait | None:
+        """Copy rows into blocks, from ``first_layer`` on."""
+        if not len(block_ids):
+            return None
+        first = self.layer_starts[first_layer] // self._chunk_bytes
+        part = slice(first, first + rows.shape[1] // self._chunk_bytes)
+        return self._chunks.scatter(rows, self._checked(block_ids), part)
 
-    def _layered(self, rows: NDArray[np.uint8]) -> NDArray[np.uint8]:
-        """View rows as [block, head, layer, run, byte]."""
-        return rows.reshape(len(rows), self._heads, rows.shape[1] // self.layer_bytes, *self._runs)
-
-
-class _OneStorage:
-    """Layers in one torch storage. One view covers them all, so a block takes one copy."""
-
-    def __init__(self, blocks: torch.Tensor) -> None:
-        # Copy with numpy on a CPU, because torch's thread pools would take cores from the model.
-        self._blocks: Any = blocks.numpy() if blocks.device.type == "cpu" else blocks
-
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
-        for block_id, row in zip(block_ids, self._like_blocks(rows), strict=True):
-            row[:] = self._blocks[block_id]
-
-    def scatter(self, rows: NDArray[np.uint8], block_ids: Sequence[int], layers: slice) -> None:
-        for row, block_id in zip(self._like_blocks(rows), block_ids, strict=True):
-            self._blocks[block_id, :, layers] = row
-
-    def _like_blocks(self, rows: NDArray[np.uint8]) -> Any:
-        return rows if isinstance(self._blocks, np.ndarray) else torch.from_numpy(rows)
+    def _checked(self, block_ids: Sequence[int]) -> NDArray[np.int64]:
+        """Return the ids as a column. An id beyond the cache would name another layer's bytes."""
+        if min(block_ids) < 0 or max(block_ids) >= self._num_blocks:
+            raise IndexError(f"a block id is outside the cache's {self._num_blocks} blocks")
+        return np.array(block_ids, np.int64).reshape(-1, 1)
 
 
-class _LayerStorages:
-    """Layers with a storage each, as in vLLM's extensible cache. No view may span two of them.
+class _CpuChunks:
+    """Copies with numpy, because torch's thread pools would take cores from the model."""
 
-    A batch of blocks takes one copy within the device for each layer, and one across the bus.
+    def __init__(self, blocks: BlockMap) -> None:
+        self._chunks = _chunks_of(blocks, torch.device("cpu"), torch.uint8).numpy()
+        self._firsts, self._strides = blocks.firsts, blocks.strides
+
+    def gather(self, block_ids: NDArray[np.int64], rows: NDArray[np.uint8]) -> None:
+        index = block_ids * self._strides + self._firsts
+        # In the default mode numpy copies twice.
+        self._chunks.take(index, axis=0, out=rows.reshape(*index.shape, -1), mode="clip")
+
+    def scatter(self, rows: NDArray[np.uint8], block_ids: NDArray[np.int64], part: slice) -> None:
+        index = block_ids * self._strides[part] + self._firsts[part]
+        self._chunks[index] = rows.reshape(*index.shape, -1)
+
+
+class _DeviceChunks:
+    """Moves a batch with one kernel and one transfer, and never waits for the device.
+
+    torch reuses freed memory at once within the stream that allocated it. So each temporary is
+    allocated and used in the calling thread's own stream only.
     """
 
-    def __init__(self, layers: Sequence[torch.Tensor]) -> None:
-        self._layers = layers
-        self._device = layers[0].device
+    def __init__(self, blocks: BlockMap, device: torch.device) -> None:
+        self._device = device
+        self._word = _WORDS[math.gcd(max(_WORDS), blocks.chunk_bytes, blocks.address)]
+        self._chunks = _chunks_of(blocks, device, self._word)
+        # These two copies block, so every stream may read their results.
+        self._firsts = torch.from_numpy(blocks.firsts).to(device)
+        self._strides = torch.from_numpy(blocks.strides).to(device)
 
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
-        for ids, batch in self._batches(block_ids, rows):
-            batch.copy_(torch.stack([layer[ids] for layer in self._layers], dim=2))
+    def gather(self, block_ids: NDArray[np.int64], rows: NDArray[np.uint8]) -> Wait:
+        with _own_stream(self._device) as stream:
+            batch = self._chunks.index_select(0, self._index(block_ids, slice(None)))
+            torch.from_numpy(rows).copy_(
+                batch.view(torch.uint8).view(rows.shape), non_blocking=True
+            )
+            return _end_of(stream)
 
-    def scatter(self, rows: NDArray[np.uint8], block_ids: Sequence[int], layers: slice) -> None:
-        for ids, batch in self._batches(block_ids, rows):
-            parts = batch.to(self._device).unbind(dim=2)
-            for layer, part in zip(self._layers[layers], parts, strict=True):
-                layer[ids] = part
+    def scatter(self, rows: NDArray[np.uint8], block_ids: NDArray[np.int64], part: slice) -> Wait:
+        with _own_stream(self._device) as stream:
+            index = self._index(block_ids, part)
+            batch = torch.from_numpy(rows).to(self._device, non_blocking=True)
+            self._chunks.index_copy_(0, index, batch.view(self._word).view(len(index), -1))
+            return _end_of(stream)
 
-    def _batches(
-        self, block_ids: Sequence[int], rows: NDArray[np.uint8]
-    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        if len(rows):
-            count = max(_BATCH_BYTES // rows[0].nbytes, 1)
-            ids = torch.tensor(block_ids, dtype=torch.int64, device=self._device)
-            yield from zip(ids.split(count), torch.from_numpy(rows).split(count), strict=True)
-
-
-def _run_bytes(name: str, tensor: Any, heads: int) -> int:
-    """Return the adjacent bytes of one head, in a tensor [block, head, token, content]."""
-    if tensor.ndim != 4 or tensor.shape[1] != heads:
-        raise ConfigError(
-            f"the KV cache of {name} has the shape {tuple(tensor.shape)}, without an axis for its "
-            f"{heads} heads; turn split_heads off"
-        )
-    return int(tensor.stride()[1] * tensor.element_size())
+    def _index(self, block_ids: NDArray[np.int64], part: slice) -> torch.Tensor:
+        """Compute the numbers of the chunks on the device, where there may be a million."""
+        pinned = torch.empty(block_ids.shape, dtype=torch.int64, pin_memory=True)
+        pinned.numpy()[:] = block_ids
+        ids = pinned.to(self._device, non_blocking=True)
+        return torch.addcmul(self._firsts[part], ids, self._strides[part]).view(-1)
 
 
-def _block_shape(name: str, tensor: Any, num_blocks: int) -> tuple[int, int]:
-    """Return a layer's block size and stride in bytes. vLLM may split a block into pieces."""
-    size = tensor.element_size()
-    inner = sorted(zip(tensor.stride()[1:], tensor.shape[1:], strict=True))
-    expected = 1
-    for stride, length in inner:
-        if length > 1 and stride != expected:
-            expected = 0
-        expected *= length
-    pieces, rest = divmod(tensor.shape[0], num_blocks)
-    stride = tensor.stride()[0]
-    if not expected or not pieces or rest or (pieces > 1 and stride != expected):
-        raise ConfigError(
-            f"the KV cache of {name} is in a layout that kvlane does not know: shape "
-            f"{tuple(tensor.shape)} with strides {tensor.stride()} for {num_blocks} blocks"
-        )
-    return expected * pieces * size, stride * pieces * size
+def _chunks_of(blocks: BlockMap, device: torch.device, word: torch.dtype) -> torch.Tensor:
+    """View the addresses of all layers as a row for each chunk. The view owns no memory."""
+    nbytes = blocks.num_chunks * blocks.chunk_bytes
+    # torch has no public way to span several storages. Its own compiler uses this one.
+    storage = torch._C._construct_storage_from_data_pointer(blocks.address, device, nbytes)
+    return torch.empty(0, dtype=word, device=device).set_(storage).view(blocks.num_chunks, -1)
+
+
+@contextmanager
+def _own_stream(device: torch.device) -> Iterator[torch.Stream]:
+    """Queue work in a stream that only this thread uses, so that it overlaps with the model's."""
+    _select(device)
+    streams = vars(_this_thread)
+    if (stream := streams.get(str(device))) is None:
+        stream = streams[str(device)] = torch.Stream(device)
+    # vLLM may have made the cache in inference mode, and then it can change only in that mode.
+    with stream, torch.inference_mode():
+        yield stream
+
+
+def _end_of(stream: torch.Stream) -> Wait:
+    """Return a function that waits, in any thread, for the work that the stream has now."""
+    device, event = stream.device, torch.Event(stream.device)
+    event.record(stream)
+
+    def wait() -> None:
+        _select(device)
+        event.synchronize()
+
+    return wait
+
+
+def _select(device: torch.device) -> None:
+    """A new thread starts on device 0, where any call would cost a context of its own."""
+    torch.accelerator.set_device_index(device.index)

@@ -40,7 +40,8 @@ class WorkerSide:
         copier, verifies = new_copier(settings.exchange_ms), settings.driver.verify_checksums
         self.loads: Loader | LayerLoader
         if settings.by_layer:
-            self.loads = LayerLoader(copier, caches[0].layers, verifies=verifies)
+            layers, starts = caches[0].layers, caches[0].layer_starts
+            self.loads = LayerLoader(copier, layers, starts, verifies=verifies)
         else:
             self.loads = Loader(copier)
         # No request waits for a save, so a save may use the whole deadline.

@@ -49,20 +49,25 @@ class LayeredLink(FakeLink):
 
 
 class Room:
-    """Cache and agent; the staging holds one block, or a layer of four."""
+    """Cache and agent; the staging holds one block, or a layer of four. The model has run."""
 
-    def __init__(self, *, verifies: bool = False) -> None:
+    def __init__(self, *, verifies: bool = False, silent: str = "") -> None:
         self.cache, self.link = MemoryCache(BLOCK_BYTES, LAYERS), LayeredLink()
         self.figures, self.now_s = Figures(), 0.0
         link: Any = self.link
-        staging = np.zeros((1, BLOCK_BYTES), np.uint8)
+        self.staging = staging = np.zeros((1, BLOCK_BYTES), np.uint8)
         copier = Copier(
             link, [self.cache], [ROOT], staging, self.figures, DEADLINE_S, lambda: self.now_s
         )
-        self.loader = LayerLoader(copier, NAMES, verifies=verifies)
+        self.loader = LayerLoader(copier, NAMES, self.cache.layer_starts, verifies=verifies)
+        for name in NAMES.keys() - {silent}:
+            self.loader.wait_for_layer(name)
         self.blocks = np.random.default_rng(1).integers(0, 256, (6, BLOCK_BYTES), np.uint8)
         for number, block in enumerate(self.blocks):
             self.link.stored[self.key(number)] = block.tobytes()
+
+    def spend(self, seconds: float) -> None:
+        self.now_s += seconds
 
     def key(self, number: int) -> bytes:
         return adopted_key(ROOT, str(number).encode())
@@ -208,10 +213,46 @@ def test_a_mistake_ends_the_step_and_the_next_one_does_well(room: Room) -> None:
     assert room.loader.take_missing() == set()
 
 
-def test_a_slow_agent_is_given_up(room: Room) -> None:
+def test_an_agent_without_progress_is_given_up(room: Room) -> None:
     # 22: a waiting step delays all its requests.
-    room.link.before_part = lambda _: setattr(room, "now_s", room.now_s + 2 * DEADLINE_S)
+    room.link.stored.clear()
+    room.link.before_part = lambda _: room.spend(DEADLINE_S)
     room.begin()
     assert room.loader.take_missing() == set(range(10, 16))
     # Not even the second half of the first layer, which is longer than the staging.
     assert room.link.offsets == [0]
+
+
+def test_a_long_step_and_a_long_load_use_up_no_deadline(room: Room) -> None:
+    room.link.before_part = lambda _: room.spend(DEADLINE_S / 2)
+    room.begin(lambda: room.spend(2 * DEADLINE_S))
+    assert room.loader.take_missing() == set()
+    np.testing.assert_array_equal(room.cache.blocks[10:16], room.blocks)
+
+
+def test_a_layer_that_never_waits_is_there_before_the_step_starts() -> None:
+    room, may_come = Room(silent="layer 1"), threading.Event()
+    room.link.before_part = lambda offset: offset <= LAYER_BYTES or may_come.wait()
+    room.begin()
+    arrived, expected = room.layer(1)
+    is_there = np.array_equal(arrived, expected)
+    may_come.set()
+    room.loader.close()
+    assert is_there
+
+
+def test_only_the_rows_that_came_are_copied_and_straight_from_the_staging(room: Room) -> None:
+    del room.link.stored[room.key(1)]
+    before, scatter, are_views = room.cache.blocks[11].copy(), room.cache.scatter, []
+
+    def watched(rows: NDArray[np.uint8], block_ids: Any, first_layer: int = 0) -> None:
+        are_views.append(np.shares_memory(rows, room.staging))
+        scatter(rows, block_ids, first_layer)
+
+    room.cache.scatter = watched  # type: ignore[method-assign]
+    room.begin()
+    assert room.loader.take_missing() == {11}
+    assert set(are_views) == {True}
+    np.testing.assert_array_equal(
+        room.cache.blocks[10:16], np.insert(np.delete(room.blocks, 1, 0), 1, before, 0)
+    )

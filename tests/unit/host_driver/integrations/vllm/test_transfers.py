@@ -41,7 +41,7 @@ class StoringLink(FakeLink):
 
 
 class Room:
-    """Cache, agent, and both ways between them; the staging holds two blocks."""
+    """Cache, agent, and both ways between them; each staging has two buffers of two blocks."""
 
     def __init__(self) -> None:
         self.now_s, self.roots = 0.0, [ROOT]
@@ -49,11 +49,29 @@ class Room:
         self.loader, self.saver = Loader(self._copier()), Saver(self._copier())
 
     def _copier(self) -> Copier:
-        staging = np.zeros((2, BLOCK_BYTES), np.uint8)
+        staging = np.zeros((4, BLOCK_BYTES), np.uint8)
         link: Any = self.link
         return Copier(
             link, [self.cache], self.roots, staging, self.figures, DEADLINE_S, lambda: self.now_s
         )
+
+    def spend(self, seconds: float) -> None:
+        self.now_s += seconds
+
+    def slow_down(self, call: str, seconds: float, *, healthy_calls: int = 100) -> list[int]:
+        """Make each call of a kind take time, and fail after some; return their sizes."""
+        healthy, asked = getattr(self.link, call), list[int]()
+
+        def slow(keys: list[bytes], *rest: Any) -> Any:
+            asked.append(len(keys))
+            self.spend(seconds)
+            if len(asked) <= healthy_calls:
+                return healthy(keys, *rest)
+            none = np.zeros(len(keys), np.bool_)
+            return none if call == "store" else SimpleNamespace(ok=none)
+
+        setattr(self.link, call, slow)
+        return asked
 
     def save(self, *block_ids: int, written: Callable[[], None] = lambda: None) -> BlockRun:
         run = BlockRun("a", [f"block {i}".encode() for i in block_ids], list(block_ids))
@@ -115,26 +133,69 @@ def test_a_load_ends_after_a_mistake_and_the_next_one_does_well(
     assert room.load(run, 11, 12) == set()
 
 
-def test_loads_that_are_late_end_with_what_has_come(room: Room) -> None:
+def queue_three_loads(room: Room, run: BlockRun) -> dict[str, bool]:
+    """Load a run into blocks 11 to 15, 21 to 25 and 31 to 35; return how the loads ended."""
+    are_queued = threading.Event()
+    for name, first in zip("bcd", (11, 21, 31), strict=True):
+        load = BlockRun(name, run.names, list(range(first, first + 5)))
+        room.loader.begin([load], are_queued.wait)  # type: ignore[arg-type]
+    are_queued.set()
+    room.loader.close()
+    return room.loader.take_ended()
+
+
+def test_queued_loads_share_one_wait_for_a_frozen_agent(room: Room) -> None:
     # 22: each of those that waited for a slow agent waited anew.
     run = room.save(1, 2, 3, 4, 5)
     room.saver.close()
-    retrieve, asked = room.link.retrieve, []
+    asked = room.slow_down("retrieve", DEADLINE_S, healthy_calls=1)
+    assert queue_three_loads(room, run) == {"b": False, "c": False, "d": False}
+    assert room.loader.take_missing() == {13, 14, 15, *range(21, 26), *range(31, 36)}
+    assert asked == [2, 2]
 
-    def retrieve_slowly(keys: list[bytes], rows: NDArray[np.uint8]) -> Any:
-        asked.append(len(keys))
-        room.now_s += 2 * DEADLINE_S
-        return retrieve(keys, rows)
 
-    room.link.retrieve = retrieve_slowly  # type: ignore[method-assign]
+def test_long_loads_go_on_while_blocks_come(room: Room) -> None:
+    run = room.save(1, 2, 3, 4, 5)
+    room.saver.close()
+    room.slow_down("retrieve", 0.9 * DEADLINE_S)
+    assert queue_three_loads(room, run) == {"b": True, "c": True, "d": True}
+    np.testing.assert_array_equal(room.cache.blocks[31:36], room.cache.blocks[1:6])
+
+
+def test_a_load_after_a_freeze_gets_its_own_deadline(room: Room) -> None:
+    run = room.save(1, 2)
+    room.saver.close()
+    retrieve = room.link.retrieve
+    room.slow_down("retrieve", DEADLINE_S, healthy_calls=0)
+    assert room.load(run, 11, 12) == {11, 12}
+    room.link.retrieve = retrieve  # type: ignore[method-assign]
+    assert room.load(run, 11, 12) == set()
+
+
+@pytest.mark.parametrize(("healthy_calls", "calls", "saved"), [(100, 9, 15), (1, 3, 2)])
+def test_queued_saves_go_on_until_the_agent_stalls(
+    room: Room, healthy_calls: int, calls: int, saved: int
+) -> None:
+    asked = room.slow_down("store", DEADLINE_S / 2, healthy_calls=healthy_calls)
     are_queued = threading.Event()
-    for name in "bc":
-        room.loader.begin([BlockRun(name, run.names, [11, 12, 13, 14, 15])], are_queued.wait)
+    for first in (1, 11, 21):
+        room.save(*range(first, first + 5), written=are_queued.wait)  # type: ignore[arg-type]
     are_queued.set()
+    room.saver.close()
+    assert (len(asked), len(room.link.stored)) == (calls, saved)
+    assert len(room.saver.take_ended()) == 3
+
+
+def test_the_work_of_the_device_uses_up_no_deadline(room: Room) -> None:
+    def long_work() -> None:
+        room.spend(2 * DEADLINE_S)
+
+    room.cache.before_gather = long_work
+    run = room.save(1, 2, 3, 4, 5, written=long_work)
+    room.saver.close()
+    room.loader.begin([BlockRun("b", run.names, [11, 12, 13, 14, 15])], long_work)
     room.loader.close()
-    assert room.loader.take_ended() == {"b": False, "c": False}
-    assert room.loader.take_missing() == {11, 12, 13, 14, 15}
-    assert asked == [2]
+    assert room.loader.take_ended() == {"b": True}
 
 
 def refuse(*_: object) -> None:
@@ -161,14 +222,12 @@ def test_a_request_ends_once_after_all_its_runs(room: Room) -> None:
     assert room.loader.take_missing() == {14, 15}
 
 
-@pytest.mark.parametrize("trouble", ["no agent", "mistake", "late"])
+@pytest.mark.parametrize("trouble", ["no agent", "mistake", "frozen"])
 def test_a_failed_save_is_reported_once(room: Room, trouble: str) -> None:
     # 18: with the store away the engine's memory filled with blocks that waited for it.
-    def wait_too_long() -> None:
-        room.now_s += 2 * DEADLINE_S
-
     room.link.is_up = trouble != "no agent"
-    room.save(1, 2, written={"mistake": refuse, "late": wait_too_long}.get(trouble, nothing))
+    room.slow_down("store", DEADLINE_S, healthy_calls=0 if trouble == "frozen" else 1)
+    room.save(1, 2, written=refuse if trouble == "mistake" else nothing)
     room.saver.close()
     assert (room.saver.take_ended(), room.saver.take_ended()) == ([0], [])
     assert room.figures.take()["dropped_blocks"] == 2
