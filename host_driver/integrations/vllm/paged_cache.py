@@ -147,7 +147,9 @@ def _chunks_of(blocks: BlockMap, device: torch.device, word: torch.dtype) -> tor
     nbytes = blocks.num_chunks * blocks.chunk_bytes
     # torch has no public way to span several storages. Its own compiler uses this one.
     storage = torch._C._construct_storage_from_data_pointer(blocks.address, device, nbytes)
-    return torch.empty(0, dtype=word, device=device).set_(storage).view(blocks.num_chunks, -1)
+    # vLLM may call in inference mode, whose tensors no other thread could change.
+    with torch.inference_mode(False):
+        return torch.empty(0, dtype=word, device=device).set_(storage).view(blocks.num_chunks, -1)
 
 
 @contextmanager
@@ -157,8 +159,7 @@ def _own_stream(device: torch.device) -> Iterator[torch.Stream]:
     streams = vars(_this_thread)
     if (stream := streams.get(str(device))) is None:
         stream = streams[str(device)] = torch.Stream(device)
-    # vLLM may have made the cache in inference mode, and then it can change only in that mode.
-    with stream, torch.inference_mode():
+    with stream:
         yield stream
 
 
