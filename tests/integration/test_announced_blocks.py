@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import mmap
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from host_driver import DriverConfig, Namespace
 from host_driver.integrations import inventory
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice
+from host_driver.integrations.vllm import tier_jobs
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from kvlane_tools.command_line.status import fetch_report
 from tests.support.agent_process import AgentProcess
@@ -22,10 +25,10 @@ from tests.support.waiting import wait_until
 NAMES = [b"one", b"two", b"three"]
 
 
-def tier(target, rows, deadline_ms=60_000, **config):
+def tier(target, rows, deadline_ms=60_000, *, announces=True, **config):
     namespace = Namespace(name="team/vllm-tier org/model 0a1b2c3d")
     link = AgentLink(target, namespace, config=DriverConfig(**config), deadline_ms=deadline_ms)
-    return closing(TierJobs(link, bytes(32), rows, deadline_ms / 1e3, announces=True))
+    return closing(TierJobs(link, bytes(32), rows, announces=announces))
 
 
 def new_rows():
@@ -41,11 +44,9 @@ def moved(jobs, row_ids, *, is_load):
 
 def found(jobs, request_id):
     def answers():
-        return [jobs.lookup(request_id, name) for name in NAMES]
+        return [jobs.lookups.lookup(request_id, name) for name in NAMES]
 
-    answers()
-    jobs.ask()
-    wait_until(lambda: None not in answers())
+    wait_until(lambda: jobs.lookups.ask() or None not in answers())
     return answers()
 
 
@@ -84,9 +85,36 @@ def test_a_frozen_agent_blocks_no_call_and_ends_every_job():
     with AgentProcess() as agent, tier(agent.control, new_rows(), 1000) as jobs:
         wait_until(lambda: moved(jobs, [0, 1, 2], is_load=False) == NAMES)
         with frozen(agent.process.pid):
-            assert jobs.lookup("a", b"one") is None
+            assert jobs.lookups.lookup("a", b"one") is None
             assert found(jobs, "a") == [False] * 3
             assert moved(jobs, [3, 4, 5], is_load=True) == []
+
+
+@pytest.mark.slow
+def test_a_frozen_agent_costs_all_queued_jobs_one_deadline(monkeypatch):
+    monkeypatch.setattr(tier_jobs, "_CALL_BYTES", 1)
+    with AgentProcess() as agent, tier(agent.control, new_rows(), 1000, announces=False) as jobs:
+        wait_until(lambda: moved(jobs, [0, 1, 2], is_load=False) == NAMES)
+        with frozen(agent.process.pid):
+            calls = jobs._link.figures.calls
+            for number in range(20):
+                jobs.submit(TierJob(number, NAMES, [3, 4, 5], is_load=bool(number % 2)))
+            jobs.wait_for_jobs()
+            assert [job.moved for job in jobs.take_ended()] == [[]] * 20
+            assert jobs._link.figures.calls - calls <= 2, "one call of each thread may wait"
+
+
+@pytest.mark.slow
+def test_long_jobs_and_those_behind_them_go_on_while_the_agent_answers(monkeypatch):
+    hours = itertools.count(step=3600)
+    monkeypatch.setattr(tier_jobs, "_CALL_BYTES", 1)
+    monkeypatch.setattr(tier_jobs, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    with AgentProcess() as agent, tier(agent.control, new_rows()) as jobs:
+        for is_load in (False, True):
+            for number in range(4):
+                jobs.submit(TierJob(number, NAMES, [0, 1, 2], is_load))
+            jobs.wait_for_jobs()
+            assert [job.moved for job in jobs.take_ended()] == [NAMES] * 4
 
 
 @pytest.mark.slow

@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from dataclasses import dataclass
-from hashlib import blake2b
 from itertools import groupby
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 import numpy as np
-import vllm
 from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadingEvent
 from vllm.v1.kv_offload.tiering import base
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.engine_pipeline import engine_root, quantiser_of
+from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.given_settings import EngineSettings
-from host_driver.integrations.naming import files_digest, named_by_content, of_tenant
+from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
+from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.tier_callers import TierRequests
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
-from kvlane.errors import ConfigError
-from kvlane.namespace import Namespace
 
 _RESULTS = {True: LookupResult.HIT, False: LookupResult.MISS, None: LookupResult.RETRY}
 _FOR_BASE = ("backpressure_detector", "access_mode")
@@ -47,13 +43,24 @@ class KvlaneTier(base.SecondaryTierManager):
 
     @VLLM.fitting()
     def __init__(
-        self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, **given: Any
+        self,
+        offloading_spec: Any,
+        primary_kv_view: memoryview | None = None,
+        tier_type: str = "KvlaneTier",
+        *,
+        parent_ctx: Any = None,
+        **given: Any,
     ) -> None:
-        """Connect; an invalid setting raises ``ConfigError``."""
+        """Connect; an invalid setting raises ``ConfigError``.
+
+        vLLM passes its CPU cache as ``primary_kv_view``, and from 0.36 on within ``parent_ctx``.
+        """
         for_base = {name: given.pop(name) for name in _FOR_BASE if name in given}
-        super().__init__(offloading_spec, primary_kv_view, tier_type, **for_base)
+        super().__init__(offloading_spec, parent_ctx or primary_kv_view, tier_type, **for_base)
+        rows = parent_ctx.kv_view if parent_ctx else primary_kv_view
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
-        namespace = _describe(offloading_spec.config, self.block_size_bytes, settings)
+        namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
+        self._requests = TierRequests()
         salt, driver = settings.salt.encode(), settings.driver
         if events.enable_kv_cache_events and not events.self_describing_kv_events:
             _logger.warning("kvlane: routers need tokens in events; set self_describing_kv_events")
@@ -67,48 +74,46 @@ class KvlaneTier(base.SecondaryTierManager):
         self._jobs = TierJobs(
             link,
             engine_root(namespace, salt, driver.pipeline),
-            np.asarray(primary_kv_view).view(np.uint8),
-            settings.deadline_ms / 1e3,
+            np.asarray(rows).view(np.uint8),
             announces=events.enable_kv_cache_events,
         )
 
-    def on_new_request(self, req_context: Any) -> Any:  # noqa: ARG002
+    def on_new_request(self, req_context: Any) -> Any:
         """Ask for the usual offloading. The type of the answer has changed in vLLM 0.35."""
+        self._requests.add(req_context.req_id)
         return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
 
     def lookup(self, key: bytes, req_context: Any) -> LookupResult:
         """Answer RETRY until the agent has replied."""
-        return _RESULTS[self._jobs.lookup(req_context.req_id, key)]
+        if req_context.req_id not in self._requests:
+            return LookupResult.MISS
+        return _RESULTS[self._jobs.lookups.lookup(req_context.req_id, key)]
 
-    def on_schedule_end(self, context: Any) -> None:  # noqa: ARG002
-        """Send this step's lookups together."""
-        self._jobs.ask()
+    def on_schedule_end(self, context: Any) -> None:
+        """Send this step's lookups together. A preempted request is looked up anew."""
+        self._jobs.lookups.forget([*context.new_req_ids, *context.preempted_req_ids])
+        self._jobs.lookups.ask()
 
     def on_request_finished(self, req_context: Any) -> None:
         """Drop the request's answers."""
-        self._jobs.forget(req_context.req_id)
+        self._requests.discard(req_context.req_id)
+        self._jobs.lookups.forget([req_context.req_id])
 
     def submit_store(self, job_metadata: Any) -> None:
-        """Begin to store rows."""
-        self._submit(job_metadata, is_load=False)
+        """Begin to store rows, unless their request must not be cached."""
+        is_cacheable = job_metadata.req_context.req_id in self._requests
+        self._submit(job_metadata, is_load=False, has_rows=is_cacheable)
 
     def submit_load(self, job_metadata: Any) -> None:
-        """Begin to load rows."""
-        self._submit(job_metadata, is_load=True)
+        """Begin to load rows, if vLLM's CPU cache has room for them."""
+        # From vLLM 0.36 on, a load claims its rows itself, under the lock that this call holds.
+        has_rows = not hasattr(job_metadata, "materialize") or job_metadata.materialize()
+        self._submit(job_metadata, is_load=True, has_rows=has_rows)
 
     @VLLM.fitting()
     def get_finished_jobs(self) -> list[Any]:
         """Return the outcome of each job that has ended."""
-        return [
-            base.JobResult(
-                job_id=job.job_id,
-                success=len(job.moved) == len(job.names),
-                successful_keys=job.moved if job.is_load else None,
-                transfer_time=job.seconds,
-                transfer_bytes=len(job.moved) * self.block_size_bytes,
-            )
-            for job in self._jobs.take_ended()
-        ]
+        return [self._result_of(job) for job in self._jobs.take_ended()]
 
     def has_pending_work(self) -> bool:
         """Whether an idle engine must go on stepping to publish events."""
@@ -124,7 +129,10 @@ class KvlaneTier(base.SecondaryTierManager):
         ]
 
     def drain_jobs(self) -> None:
-        """Wait for all jobs, and hide the stored blocks: vLLM calls this only for a reset."""
+        """Wait for all jobs, and hide the stored blocks: vLLM calls this only for a reset.
+
+        It tells a tier neither the reason nor the weights, so a sleep counts as new weights too.
+        """
         self._jobs.wait_for_jobs()
         self._jobs.forget_all()
 
@@ -132,38 +140,20 @@ class KvlaneTier(base.SecondaryTierManager):
         """Finish the pending jobs, and close the connection."""
         self._jobs.close()
 
-    def _submit(self, job: Any, *, is_load: bool) -> None:
-        row_ids = [int(row_id) for row_id in job.chunk_ids]
-        self._jobs.submit(TierJob(job.job_id, list(job.keys), row_ids, is_load))
-
-
-def _describe(config: Any, row_bytes: int, settings: TierSettings) -> Namespace:
-    """Describe the rows by all that vLLM tells a tier."""
-    if step := quantiser_of(settings.driver.pipeline):
-        raise ConfigError(
-            f"{step} cannot quantise the tier's blocks, which may hold states and padding; "
-            f"remove it from pipeline, or use the connector"
+    def _result_of(self, job: TierJob) -> Any:
+        result = base.JobResult(
+            job_id=job.job_id,
+            success=len(job.moved) == len(job.names),
+            successful_keys=job.moved if job.is_load else None,
+            transfer_time=job.seconds,
+            transfer_bytes=len(job.moved) * self.block_size_bytes,
         )
-    folder, parallel = Path(config.model.name), config.parallel
-    if not (weights := settings.weights_version or files_digest(folder)):
-        raise ConfigError(
-            f"vLLM does not tell a tier the version of the weights of {config.model.name}; give "
-            f'one as "weights_version" in {settings.OPTION}'
-        )
-    ranks = [parallel.tp_size, parallel.pp_size, parallel.pcp_size, parallel.dcp_size]
-    told = [
-        [(group.group_id, group.tokens_per_block, group.layer_names) for group in config.groups],
-        [config.cache.tokens_per_hash, config.cache.blocks_per_chunk, config.replicated_layout],
-        [] if config.canonical_layout and parallel.is_parallelism_agnostic else ranks,
-        (folder / "config.json").read_bytes().hex() if (folder / "config.json").is_file() else "",
-    ]
-    described = Namespace(
-        model=folder.name if folder.exists() else config.model.name,
-        weights_version=weights,
-        kv_dtype=config.model.dtype,
-        layout=f"{config.kv_cache_layout}{' canonical' * config.canonical_layout}",
-        block_bytes=row_bytes,
-        group=blake2b(json.dumps(told).encode(), digest_size=8).hexdigest(),
-        engine_key_format=f"vllm {vllm.__version__} tier",
-    )
-    return named_by_content("vllm-tier", described)
+        if hasattr(result, "finished_at"):  # else back pressure counts the rest of a step too
+            result.finished_at = job.ended_s
+        return result
+
+    def _submit(self, job: Any, *, is_load: bool, has_rows: bool) -> None:
+        """vLLM expects a job without rows to succeed."""
+        names = list(job.keys) if has_rows else []
+        row_ids = [int(row_id) for row_id in job.chunk_ids] if has_rows else []
+        self._jobs.submit(TierJob(job.job_id, names, row_ids, is_load))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 
@@ -16,14 +17,41 @@ from tests.support.waiting import wait_until
 PROMPTS = [random.Random(n).choices(range(1, 100), k=n * BLOCK_TOKENS + 1) for n in (3, 5, 8)]
 
 
-def loaded_blocks(engine):
-    """Answer all prompts at once, and wait for the saves."""
-    before, names = engine.loaded_blocks, [str(len(engine.requests) + n) for n in range(3)]
-    for name, prompt in zip(names, PROMPTS, strict=True):
-        engine.add(name, prompt)
-    wait_until(lambda: engine.step() or not engine.scheduler.has_requests())
-    answers = [list(engine.requests[name].output_token_ids) for name in names]
-    assert answers == [answer_to(prompt) for prompt in PROMPTS]
+@pytest.fixture
+def own_agent():
+    with AgentProcess() as started:
+        yield started
+
+
+@pytest.fixture
+def new_tiered(model, own_agent, caplog):
+    """Makes engines that share an agent."""
+    with ExitStack() as stack:
+
+        def make(kinds="FullAttention", **settings):
+            settings["deadline_ms"] = 60_000
+            target = own_agent.control
+            engine = TieredEngine(model, random.Random(0), kinds.split(), target, **settings)
+            stack.callback(engine.scheduler.shutdown)
+            return engine
+
+        yield make
+    assert "Failed to close" not in "".join(e.getMessage() for e in caplog.get_records("teardown"))
+
+
+def finish(engine):
+    """Step until all requests and saves have ended, and check the answers."""
+    wait_until(lambda: engine.step() or not engine.scheduler.has_requests(), 120)
+    for request in engine.requests.values():
+        assert list(request.output_token_ids) == answer_to(request.prompt_token_ids)
+
+
+def loaded_blocks(engine, prompts=PROMPTS):
+    """Answer all prompts at once, and count the loaded blocks."""
+    before = engine.loaded_blocks
+    for prompt in prompts:
+        engine.add(str(len(engine.requests)), prompt)
+    finish(engine)
     return engine.loaded_blocks - before
 
 
@@ -31,29 +59,81 @@ def loaded_blocks(engine):
     ("kinds", "needed"),
     [("FullAttention", 16), ("SlidingWindow FullAttention", 22), ("Mamba FullAttention", 19)],
 )
-def test_a_second_engine_loads_what_the_first_has_offloaded(model, kinds, needed, caplog):
-    with AgentProcess() as agent, ExitStack() as stack:
+def test_a_second_engine_loads_what_the_first_has_offloaded(new_tiered, own_agent, kinds, needed):
+    assert loaded_blocks(new_tiered(kinds)) == 0
+    assert loaded_blocks(second := new_tiered(kinds, pipeline="zstd")) == needed
+    assert loaded_blocks(new_tiered(kinds, salt="another")) == 0
+    assert second.scheduler.reset_prefix_cache(reset_connector=True)
+    assert loaded_blocks(second) == 0, "the weights may have changed"
 
-        def new_engine(**settings):
-            engine = TieredEngine(model, random.Random(0), kinds.split(), agent.control, **settings)
-            stack.callback(engine.scheduler.shutdown)
-            return engine
+    losing = new_tiered(kinds)
+    submit = losing.tier.submit_load
+    losing.tier.submit_load = lambda job: (
+        own_agent.process.kill(),
+        own_agent.process.wait(),
+        submit(job),
+    )
+    assert loaded_blocks(losing) == 0
 
-        assert loaded_blocks(new_engine()) == 0
-        assert loaded_blocks(second := new_engine(pipeline="zstd")) == needed
-        assert loaded_blocks(new_engine(salt="another")) == 0
-        assert second.scheduler.reset_prefix_cache(reset_connector=True)
-        assert loaded_blocks(second) == 0, "the weights may have changed"
 
-        losing = new_engine()
-        submit = losing.tier.submit_load
-        losing.tier.submit_load = lambda job: (
-            agent.process.kill(),
-            agent.process.wait(),
-            submit(job),
-        )
-        assert loaded_blocks(losing) == 0
-    assert "Failed to close" not in caplog.text
+def test_replicas_go_on_sharing_after_a_sleep_that_keeps_the_connectors_cache(new_tiered):
+    first, second = new_tiered(), new_tiered()
+    for engine in (first, second):
+        assert engine.scheduler.reset_prefix_cache(True, reset_connector=False)
+    assert (loaded_blocks(first), loaded_blocks(second)) == (0, 16)
+
+
+def test_a_block_that_is_lost_after_its_lookup_is_computed(new_tiered):
+    loaded_blocks(new_tiered())
+    losing = new_tiered()
+    jobs, submit = losing.tier._jobs, losing.tier._jobs.submit
+
+    def lose_last_block(job):
+        if job.is_load:
+            jobs._link.call(lambda dpu: dpu.delete(jobs._keys(job.names[-1:])), None)
+        submit(job)
+
+    jobs.submit = lose_last_block
+    assert loaded_blocks(losing) == 16 - len(PROMPTS)
+
+
+def test_a_load_for_which_the_cpu_cache_has_no_room_is_computed(new_tiered):
+    loaded_blocks(new_tiered())
+    full = new_tiered()
+    primary = full.scheduler.connector.connector_scheduler.manager.primary_tier
+    with patch.object(primary, "prepare_write", return_value=None) as claim:
+        assert loaded_blocks(full) == 0
+    assert claim.called
+
+
+@pytest.mark.parametrize("kinds", ["FullAttention", "Mamba FullAttention"])
+def test_a_waiting_request_loads_what_was_stored_after_its_lookup(new_tiered, kinds):
+    waiting = new_tiered(kinds)
+    pool, lookups = waiting.scheduler.kv_cache_manager.block_pool, waiting.tier._jobs.lookups
+    taken = pool.get_new_blocks(pool.get_num_free_blocks())
+    waiting.add("waits", PROMPTS[2])
+
+    def answers():
+        waiting.step()
+        return set(lookups._requests["waits"].answers.values())
+
+    wait_until(lambda: answers() == {False})
+    loaded_blocks(new_tiered(kinds))
+    wait_until(lambda: True in answers())
+    pool.free_blocks(taken)
+    finish(waiting)
+    assert waiting.loaded_blocks == 8 + ("Mamba" in kinds)
+
+
+def test_a_preempted_request_loads_what_was_stored_after_its_lookup(new_tiered):
+    preempted = new_tiered()
+    preempted.add("runs", PROMPTS[2])
+    wait_until(lambda: preempted.step() or preempted.requests["runs"].num_computed_tokens)
+    assert preempted.requests["runs"].num_computed_tokens < 8 * BLOCK_TOKENS
+    loaded_blocks(new_tiered())
+    assert preempted.scheduler.reset_prefix_cache(reset_running_requests=True)
+    finish(preempted)
+    assert preempted.loaded_blocks == 8
 
 
 @pytest.mark.parametrize(
