@@ -187,7 +187,8 @@ class Keeper:
         """Add blocks to a draft, and commit it if the request says so."""
         named, self.is_used = request.conversation, True
         conversation = conversation_id(caller.namespace, named.scope, named.name)
-        if request.base and not request.offset and self.members.address:
+        may_exist = request.base or (request.overwrites and not request.commits)
+        if may_exist and not request.offset and self.members.address:
             async with self.members.alone_with(conversation, takes=True):
                 pass  # its hold and its unfinished block are here now
         draft, blocks = await self.run(self._claim, caller, conversation, request)

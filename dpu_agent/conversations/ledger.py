@@ -15,7 +15,7 @@ from dpu_agent.conversations.catalogue import NEVER_MS, Catalogue
 from dpu_agent.conversations.drafts import Draft, Drafts
 from dpu_agent.conversations.holds import Holds
 from dpu_agent.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
-from kvlane.control.conversations import TOKEN_BYTES, conversation_id
+from kvlane.control.conversations import TOKEN_BYTES, conversation_id, version_kept_by
 from kvlane.control.v1.conversations_pb2 import (
     Conversation,
     ConversationHold,
@@ -51,8 +51,16 @@ def tip_of(record: ConversationRecord, number: int = 0) -> int:
     kept = [each.number for each in record.facts.versions]
     if kept and (number in kept or not number):
         return record.tips[kept.index(number) if number else -1]
-    has = f"keeps the versions {kept[0]} to {kept[-1]}; name one" if kept else "has no commit yet"
+    has = f"keeps the versions {_spans_of(kept)}; name one" if kept else "has no commit yet"
     raise ConversationNotFoundError(f"conversation {record.facts.name!r} {has}")
+
+
+def _spans_of(numbers: Sequence[int]) -> str:
+    """Write ascending numbers as in "2, 7 to 22"."""
+    firsts = [number for number in numbers if number - 1 not in numbers]
+    lasts = [number for number in numbers if number + 1 not in numbers]
+    spans = zip(firsts, lasts, strict=True)
+    return ", ".join(f"{first} to {last}" if first < last else str(first) for first, last in spans)
 
 
 def require_base(record: ConversationRecord | None, base: bytes) -> None:
@@ -184,8 +192,7 @@ class Ledger:
             if facts.terms.drop_middle:  # the whole path has no reference, and is collected
                 ends, _ = split_by_window(tree.path(tip), facts.terms)
                 tip = tree.extend(root, root, self.placeable(ends))
-            self._add_version(record, tip, stamp, now_ms)
-            facts.versions[-1].commit_id = request.commit_id
+            self._add_version(record, tip, stamp, now_ms, request.commit_id)
             if request.HasField("repeated_tokens"):
                 record.repeats.append(facts.versions[-1])
                 del record.repeats[:-_KEPT_REPEATS]
@@ -200,7 +207,9 @@ class Ledger:
         if record.facts.row_bytes:
             self.drafts.outdate(record.facts.id)
 
-    def _add_version(self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int) -> None:
+    def _add_version(
+        self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int, commit_id: int = 0
+    ) -> None:
         facts, (blocks, tokens) = record.facts, self.tree.measure(tip)
         if blocks > MAX_CONVERSATION_BLOCKS:
             raise CapacityError(
@@ -208,13 +217,26 @@ class Ledger:
                 f"{MAX_CONVERSATION_BLOCKS}; use larger blocks, or a window with drop_middle"
             )
         number = number_of(record) + 1
-        facts.versions.add(number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms)
+        facts.versions.add(
+            number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms, commit_id=commit_id
+        )
         record.tips.append(tip)
         record.is_restored, facts.used_ms = False, now_ms
         self.refer(record, [tip], 1)
-        self.refer(record, record.tips[: -self.config.versions], -1)
-        del record.tips[: -self.config.versions], facts.versions[: -self.config.versions]
+        self._remove_old_versions(record, now_ms)
         self.counts["commits_total"] += 1
+
+    def _remove_old_versions(self, record: ConversationRecord, now_ms: int) -> None:
+        """Keep the last versions, and for each running lease the one that has asked for it."""
+        facts = record.facts
+        asking = [
+            version_kept_by(facts, name) for name, end in facts.leases.items() if end > now_ms
+        ]
+        kept = {version.number for version in asking if version is not None}
+        for at in reversed(range(len(record.tips) - self.config.versions)):
+            if facts.versions[at].number not in kept:
+                self.refer(record, [record.tips[at]], -1)
+                del record.tips[at], facts.versions[at]
 
     def refer(self, record: ConversationRecord, tips: Sequence[int], sign: int) -> None:
         """Add or remove the references of a conversation's versions, with their holds."""

@@ -215,7 +215,8 @@ def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
         return True
     if not record.tips or record.facts.created_ms != copy.facts.created_ms:
         return False
-    if number_of(copy) >= record.facts.versions[0].number:
+    kept = [each.number for each in record.facts.versions]  # a hold may leave gaps
+    if number_of(copy) in kept or number_of(copy) > kept[-1]:
         return False
     # Two histories part at a takeover that only one of them has seen.
     partings = set(record.takeovers.items()) ^ set(copy.takeovers.items())

@@ -10,12 +10,13 @@ from host_driver.connection.switch import SessionTie, Switch
 from kvlane.control.conversations import (
     ListedBlock,
     blocks_message,
+    commit_id_for,
     require_name,
     scope_of,
     ttl_ms_of,
 )
 from kvlane.control.v1 import conversations_pb2 as messages
-from kvlane.errors import AgentUnreachableError, SessionError
+from kvlane.errors import AgentUnreachableError, CapacityError, SessionError
 from kvlane.limits import MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS
 
 
@@ -74,15 +75,39 @@ class ConversationCalls:
         """Set the end of a lease."""
         self.change(hold=messages.ConversationHold(ttl_ms=ttl_ms_of(ttl_s), lease=lease))
 
-    def overwrite(self, blocks: Sequence[ListedBlock]) -> int:
-        """Commit blocks that an engine has stored as a whole version, and return its number."""
+    def overwrite(self, blocks: Sequence[ListedBlock], lease: str | None = None) -> int:
+        """Commit blocks that an engine has stored as a whole version, and return its number.
+
+        A ``lease`` keeps this version from now on, whenever it runs.
+        """
         draft = secrets.randbits(64)
+        commit_id = 0 if lease is None else commit_id_for(lease)
         with self.tie.held():
             for piece in pieces_of(blocks):
                 is_last = piece.stop == len(blocks)
                 fields = {"draft": draft, "offset": piece.start, "commits": is_last}
-                answer = self.write(blocks[piece], overwrites=True, **fields)
+                answer = self.write(blocks[piece], overwrites=True, commit_id=commit_id, **fields)
         return answer.conversation.versions[-1].number
+
+    def overwrite_and_hold(self, blocks: Sequence[ListedBlock], ttl_s: float, lease: str) -> None:
+        """Commit blocks as ``overwrite`` does, and have a lease keep that very version.
+
+        The hold comes between draft and commit, so the version never exists without its lease.
+        If the agent refuses the version or the hold, the other still takes effect.
+        """
+        fields = {"draft": secrets.randbits(64), "overwrites": True}
+        with self.tie.held():
+            try:
+                for piece in pieces_of(blocks):
+                    self.write(blocks[piece], offset=piece.start, **fields)
+            except CapacityError:
+                self.hold(ttl_s, lease)
+                raise
+            try:
+                self.hold(ttl_s, lease)
+            finally:
+                commit_id = commit_id_for(lease)
+                self.write([], offset=len(blocks), commits=True, commit_id=commit_id, **fields)
 
 
 def pieces_of(blocks: Sequence[ListedBlock]) -> Iterator[slice]:

@@ -110,3 +110,36 @@ def test_an_invalid_hint_is_refused(own):
 def test_a_client_cannot_hold_for_more_than_a_day():
     request = FakeRequest("1", 9, kv_transfer_params={"kvlane": {"ttl_s": 10**400}, "other": 1})
     assert leases_of(request) == [Lease("", 86_400)]
+
+
+def kept_numbers(client):
+    (found,) = client.find("s").conversations
+    return [each.number for each in found.versions]
+
+
+def side_requests(count):
+    return [FakeRequest(f"side {n}", 5, session_id="s") for n in range(count)]
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        {"kv_transfer_params": {"kvlane": {"ttl_s": 600}}},
+        {"kv_transfer_params": {"kvlane": {"ttl_s": 600, "lease_id": "a"}}},
+        {"kv_hints": hints(("cpu.retain", {"lease_id": "a"}))},
+    ],
+)
+def test_side_requests_leave_the_held_version_and_a_renewal_moves_the_hold(agent, hint):
+    requests = [FakeRequest("1", 21, session_id="s", **hint), *side_requests(17)]
+    assert kept_numbers(run_requests(agent, requests)) == [1, *range(3, 19)]
+    requests = [FakeRequest("2", 41, session_id="s", **hint), *side_requests(17)]
+    assert kept_numbers(run_requests(agent, requests)) == [19, *range(21, 37)]
+
+
+def test_each_lease_of_a_request_keeps_its_blocks_until_its_own_release(agent):
+    both = hints(("cpu.retain", {"lease_id": "a"}), ("cpu.retain", {"lease_id": "b"}))
+    release = hints(("cpu.release", {"lease_id": "a"}))
+    requests = [FakeRequest("1", 21, session_id="s", kv_hints=both)]
+    requests += [FakeRequest("2", 5, session_id="s", kv_hints=release), *side_requests(16)]
+    (found,) = run_requests(agent, requests).find("s").conversations
+    assert [each.tokens for each in found.versions] == [20, *[4] * 16]

@@ -2,15 +2,19 @@
 
 - A read gives the rows of the version's tokens, whole unless its data key is destroyed.
 - A stale writer is refused. A dropped conversation stays dropped, and a hold stays.
+- A hold keeps the version that has asked for it, beside the last ones.
 - No file holds plain tokens of a tenant that encrypts.
 """
 
 from dataclasses import dataclass, field
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
 from host_driver import ConversationClient, errors
+from host_driver.conversations.calls import ConversationCalls
+from kvlane.control.conversations import commit_id_for
 from tests.support.chats import lose_answer, rows_for
 from tests.support.waiting import wait_until
 
@@ -18,6 +22,7 @@ VERSIONS, NAMES = 3, ("a", "b/c", "d")
 SECRET_TOKEN = int.from_bytes(b"s3cr", "little")
 SECRET_TOKENS = b"s3cr" * 3
 CHAT_CALLS = ("talk", "talk", "talk", "talk_stale", "go_back", "fork", "hold", "drop", "hear")
+CHAT_CALLS += ("talk_held",)
 _ROW_BYTES = 128
 
 
@@ -26,10 +31,15 @@ class Chat:
     versions: dict[int, list[int] | None] = field(default_factory=dict)
     """The tokens of each kept version; None after their data key is destroyed."""
     is_held: bool = False
+    asking: int = 0
+    """The number of the last version that has asked for the hold."""
 
     def add(self, number, tokens):
         assert number == max(self.versions, default=0) + 1
-        self.versions = dict([*self.versions.items(), (number, tokens)][-VERSIONS:])
+        self.versions[number] = tokens
+        for old in list(self.versions)[:-VERSIONS]:
+            if not (self.is_held and old == self.asking):
+                del self.versions[old]
 
     @property
     def newest(self):
@@ -62,6 +72,27 @@ class ChatSteps:
             lose_answer(real)
         chat.add(real.commit(), said)
         self._say(real, host)
+
+    def talk_held(self):
+        """Commit a version that asks for the hold, and then enough others to push it out."""
+        dpu, host, name, chat = self._chat()
+        real, write = dpu.conversation(name), ConversationCalls.write
+        real.hold(3600)
+        chat.is_held, chat.asking = True, max(chat.versions, default=0) + 1
+        asking = {"commit_id": commit_id_for("")}
+
+        def write_asking(calls, blocks, **fields):
+            return write(calls, blocks, **fields | asking)
+
+        if chat.newest is None:
+            real.rewind(0)
+        said = (chat.newest or []) + self._say(real, host)
+        with patch.object(ConversationCalls, "write", write_asking):
+            chat.add(real.commit(), said)
+        for _ in range(VERSIONS):
+            real.rewind(0)
+            said = self._say(real, host)
+            chat.add(real.commit(), said)
 
     def talk_stale(self):
         dpu, host, name, chat = self._chat()

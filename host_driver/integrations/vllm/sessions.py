@@ -111,15 +111,14 @@ class SessionConversations:
             holds = [(name, lease) for name, lease in holds if lease.name]
             if len(holds) < len(leases):
                 self._warn("a hold needs a session_id or a lease_id")
-        written = {session} if session else {name for name, lease in holds if lease.ttl_s}
+        is_written = bool(session) or any(lease.ttl_s for _, lease in holds)
         try:
             for link, roots in self._links:
-                blocks = self._blocks(link, roots, names, tokens, ends) if written else []
-                for name in written:
-                    link.converse(name, partial(ConversationCalls.overwrite, blocks=blocks), 0)
+                blocks = self._blocks(link, roots, names, tokens, ends) if is_written else []
+                if session and not any(lease.ttl_s for lease in leases):
+                    link.converse(session, partial(ConversationCalls.overwrite, blocks=blocks), 0)
                 for name, lease in holds:
-                    hold = partial(ConversationCalls.hold, ttl_s=lease.ttl_s, lease=lease.name)
-                    link.converse(name, hold, None)
+                    link.converse(name, partial(_follow, lease=lease, blocks=blocks), None)
         except Exception:
             _logger.exception("kvlane: a session was not committed")
 
@@ -148,6 +147,14 @@ class SessionConversations:
                             rest[key] = ListedBlock(key, tokens - 1, 1, lengths[at])
         full.sort(key=lambda block: block.end)
         return [*full, *compress(rest.values(), link.check(list(rest)))]
+
+
+def _follow(calls: ConversationCalls, lease: Lease, blocks: Sequence[ListedBlock]) -> None:
+    """Release a lease, or commit a version for it to keep."""
+    if lease.ttl_s:
+        calls.overwrite_and_hold(blocks, lease.ttl_s, lease.name)
+    else:
+        calls.hold(0, lease.name)
 
 
 def _name_of(lease: Lease) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_HOLD_S
 
 ID_BYTES = 16
 TOKEN_BYTES = 4
+_HALF_ID_BITS = 32
 
 
 class ListedBlock(NamedTuple):
@@ -83,3 +85,21 @@ def version_made_by(facts: Conversation, commit_id: int) -> ConversationVersion 
     """Return the newest kept version that a try of a commit has made."""
     made = [each for each in facts.versions if commit_id and each.commit_id == commit_id]
     return made[-1] if made else None
+
+
+def commit_id_for(lease: str) -> int:
+    """Return a new id for a commit that asks for a hold: the lease's hash, then random bits."""
+    return _hash_of(lease) << _HALF_ID_BITS | secrets.randbits(_HALF_ID_BITS)
+
+
+def version_kept_by(facts: Conversation, lease: str) -> ConversationVersion | None:
+    """Return the newest version whose commit has asked for a hold with this lease."""
+    wanted = _hash_of(lease)
+    asking = (e for e in reversed(facts.versions) if e.commit_id >> _HALF_ID_BITS == wanted)
+    return next(asking, None)
+
+
+def _hash_of(lease: str) -> int:
+    """Never 0, which stands for a commit without an id."""
+    digest = blake2b(lease.encode(), digest_size=_HALF_ID_BITS // 8, person=b"kvlane-lease-v1")
+    return int.from_bytes(digest.digest(), "big") or 1

@@ -43,6 +43,17 @@ def test_a_record_does_not_supersede_a_copy_with_other_commits(original, copy):
     assert not supersedes(original, copy)
 
 
+@pytest.mark.parametrize(
+    ("copy", "is_superseded"),
+    [("a", True), ("abc", True), ("x", False), ("abcdx", False), ("abcdefgh", False)],
+)
+def test_a_gap_behind_a_held_version_makes_no_fork(copy, is_superseded):
+    original = record("abcdefg")
+    original.facts.versions.insert(0, record("a").facts.versions[0])
+    original.tips.append(1)
+    assert supersedes(original, record(copy)) == is_superseded
+
+
 def test_an_old_side_is_contained_only_if_a_copy_took_over_from_it():
     assert continues(record("abcdefg", {7: 2}), record("ab"))
     assert not continues(record("abcdefg"), record("ax"))
