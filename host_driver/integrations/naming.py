@@ -72,8 +72,11 @@ def files_digest(folder: Path) -> str:
 
 
 def scales_digest(folder: Path) -> str:
-    """Hash the scales of a quantised KV cache in a folder's safetensors, which samples miss."""
-    hasher = blake2b(digest_size=16)
+    """Hash the scales of a quantised KV cache in a folder's safetensors, or return "".
+
+    The samples of ``files_digest`` miss such small tensors.
+    """
+    scales = []
     for path in sorted(folder.glob("*.safetensors")):
         with path.open("rb") as file:
             header_bytes = int.from_bytes(file.read(_LENGTH_BYTES), "little")
@@ -84,5 +87,5 @@ def scales_digest(folder: Path) -> str:
             for name in sorted(name for name in header if name.endswith(_CACHE_SCALES)):
                 start, end = header[name]["data_offsets"]
                 file.seek(_LENGTH_BYTES + header_bytes + start)
-                hasher.update(name.encode() + file.read(end - start))
-    return hasher.hexdigest()
+                scales.append(name.encode() + file.read(end - start))
+    return blake2b(b"".join(scales), digest_size=16).hexdigest() if scales else ""

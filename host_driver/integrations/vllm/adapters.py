@@ -2,7 +2,8 @@
 
 Engines share an adapter's blocks while its files stay as each engine first saw them. After a
 change, the workers may have either weights, and vLLM's own cache still has the former blocks. So
-such an adapter, like one whose files cannot be read, gets a suffix that no other engine has.
+such an adapter, like one whose files cannot be read, gets a suffix that no other engine has. So
+does one that has the id of another adapter, because the workers find their weights by the id.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from host_driver.integrations.naming import files_digest
 
 _CONFIG_FILE = "adapter_config.json"
 _SUFFIX_BYTES = 16
+_FUSED_EXPERTS = b"3d"
+"""Marks an adapter whose weights of experts are read as one tensor."""
 _logger = logging.getLogger(__name__)
 
 Stamp = set[tuple[int, int, int]]
@@ -40,11 +43,36 @@ class AdapterSuffixes:
         self._loads: dict[tuple[str, int, bool], _Load] = {}
         self._digests: dict[str, set[bytes]] = {}
         """All contents that each path has had."""
+        self._paths: dict[int, str] = {}
+        """The path of the last request with each id."""
+        self._reused: dict[int, bytes] = {}
+        """The suffix of each id that has had several paths."""
 
     def of(self, lora: Any) -> bytes:
         """Return the suffix for a ``LoRARequest``, or an empty one for None."""
         if lora is None:
             return b""
+        self._note_path(lora)
+        # With load_inplace the workers read the request's own path.
+        if lora.lora_int_id in self._reused and not lora.load_inplace:
+            return self._reused[lora.lora_int_id]
+        is_fused = getattr(lora, "is_3d_lora_weight", False)
+        return self._by_files(lora) + (_FUSED_EXPERTS if is_fused else b"")
+
+    def _note_path(self, lora: Any) -> None:
+        number, path = lora.lora_int_id, lora.lora_path
+        if self._paths.get(number, path) != path:
+            if number not in self._reused and not lora.load_inplace:
+                _logger.warning(
+                    "the LoRA adapter %s has the id of %s, so no other engine shares its blocks; "
+                    "give each adapter an id of its own",
+                    path,
+                    self._paths[number],
+                )
+            self._reused[number] = os.urandom(_SUFFIX_BYTES)
+        self._paths[number] = path
+
+    def _by_files(self, lora: Any) -> bytes:
         name = lora.lora_path, lora.lora_int_id, lora.load_inplace
         known = self._loads.get(name)
         try:

@@ -12,11 +12,12 @@ from typing import Any
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.naming import named_by_content
 from host_driver.integrations.vllm import layer_forms
-from host_driver.integrations.vllm.groups import STATE, CacheGroups, groups_of, spec_of
+from host_driver.integrations.vllm.groups import SCRATCH, STATE, CacheGroups, groups_of, spec_of
 from host_driver.integrations.vllm.model_identity import (
     configuration_of,
     departures_of,
     digest_of,
+    draft_of,
     name_of,
     weights_of,
 )
@@ -91,9 +92,15 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
 def heads_of(engine: Any, cache: Any, tensor_rank: int) -> range:
     """Return a rank's KV heads, or raise ``ConfigError`` if its blocks cannot be split by them."""
     model, ranks = engine.model_config, engine.parallel_config.tensor_parallel_size
-    total = 1 if model.use_mla else model.get_total_num_kv_heads()
+    total, draft = _total_heads(model), draft_of(engine)
+    if draft is not None and _total_heads(draft) != total:
+        raise ConfigError(
+            f"split_heads needs {total} KV heads in the draft model too, but it has "
+            f"{_total_heads(draft)}; turn it off"
+        )
     count, first = max(total // ranks, 1), tensor_rank * total // ranks
-    for group in cache.kv_cache_groups:
+    pairs = zip(groups_of(engine, cache).each, cache.kv_cache_groups, strict=True)
+    for group in (group for own, group in pairs if own.kind != SCRATCH):
         for name, spec in layer_forms.specs_by_layer(group).items():
             if getattr(spec, "num_kv_heads", None) != count:
                 raise ConfigError(
@@ -101,6 +108,10 @@ def heads_of(engine: Any, cache: Any, tensor_rank: int) -> range:
                     f"{name} has a {type(spec).__name__} without them; turn it off"
                 )
     return range(first, first + count)
+
+
+def _total_heads(model: Any) -> int:
+    return 1 if model.use_mla else int(model.get_total_num_kv_heads())
 
 
 def _group_digest(groups: CacheGroups, cache: Any) -> str:

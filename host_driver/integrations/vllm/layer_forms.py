@@ -70,17 +70,17 @@ def require_equal_heads(specs: list[Any], step: str) -> None:
 
 
 def unequal_layers(engine: Any, groups: CacheGroups, cache: Any) -> dict[str, Any]:
-    """Return each layer's form, if the layers of a group differ, or the groups' types do.
-
-    The shapes of a group of equal layers follow from the model's configuration.
-    """
+    """Return each layer's form, if the layers of a group differ, or the groups' heads do."""
     layers = _layers_of(engine)
     forms = [
         [_form_of(spec, layers.get(name)) for name, spec in specs_by_layer(group).items()]
         for group in cache.kv_cache_groups
     ]
-    types = {str(spec.dtype) for spec in attention_specs(groups, cache)}
-    is_equal = len(types) <= 1 and all(form == group[0] for group in forms for form in group)
+    heads = {
+        (str(spec.dtype), spec.num_kv_heads, spec.head_size, getattr(spec, "head_size_v", 0))
+        for spec in attention_specs(groups, cache)
+    }
+    is_equal = len(heads) <= 1 and all(form == group[0] for group in forms for form in group)
     names = [list(specs_by_layer(group)) for group in cache.kv_cache_groups]
     return {} if is_equal else {"layers": [names, forms]}
 

@@ -20,6 +20,8 @@ _IGNORED_FIELDS = ("_name_or_path", "transformers_version")
 """Configuration fields that do not identify the model."""
 _BY_LONGEST_PROMPT = '"longrope"'
 """A position encoding whose factors vLLM selects by ``--max-model-len``."""
+_WITHOUT_CACHE = ("medusa", "mlp_speculator", "ngram", "ngram_gpu", "suffix")
+"""Speculative methods that keep no KV."""
 _SNAPSHOT = re.compile(r"/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/?$")
 """A download of the hub. With ``HF_HUB_OFFLINE``, vLLM puts its path in place of the name."""
 
@@ -65,10 +67,8 @@ def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
     # vLLM makes the default revision a text too, and keeps the requested one beside it.
     if named and getattr(revision, "initial", revision):
         departures["revision"] = commit_of(model) or revision
-    speculation = getattr(engine, "speculative_config", None)
-    draft = getattr(speculation, "draft_model_config", None)
-    # Methods without a model, such as ngram, have the target's configuration as their draft's.
-    if speculation is not None and draft is not None and draft is not model:
+    if (draft := draft_of(engine)) is not None:
+        speculation = engine.speculative_config
         departures["draft"] = [
             name_of(draft),
             _version_of(draft) or weights_of(draft, named, option),
@@ -78,6 +78,13 @@ def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
             unusual_loading(getattr(speculation, "draft_load_config", None), draft),
         ]
     return departures
+
+
+def draft_of(engine: Any) -> Any:
+    """Return the ``ModelConfig`` of a draft model that has layers in the cache, or None."""
+    speculation = getattr(engine, "speculative_config", None)
+    draft = getattr(speculation, "draft_model_config", None)
+    return None if getattr(speculation, "method", None) in _WITHOUT_CACHE else draft
 
 
 def digest_of(text: str, departures: dict[str, Any]) -> str:

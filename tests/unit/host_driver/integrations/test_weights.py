@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
-from host_driver.integrations.naming import files_digest
+import pytest
+
+from host_driver.integrations.naming import files_digest, scales_digest
+from kvlane.errors import ConfigError
 
 
 def test_other_weights_have_another_digest(tmp_path: Path) -> None:
@@ -34,3 +38,22 @@ def test_training_one_small_matrix_a_layer_is_seen(tmp_path: Path) -> None:
             weights.write(b"1" * (size // 100))
             weights.truncate(size)
         assert files_digest(tmp_path) != before
+
+
+def test_only_the_caches_scales_are_in_their_digest(tmp_path: Path) -> None:
+    def digest(name: str, data: bytes) -> str:
+        places = {"weight": {"data_offsets": [0, 4]}, name: {"data_offsets": [4, 8]}}
+        header = json.dumps(places).encode()
+        content = len(header).to_bytes(8, "little") + header + data
+        (tmp_path / "model.safetensors").write_bytes(content)
+        return scales_digest(tmp_path)
+
+    assert digest("attn.k_scale", b"aaaa1111") == digest("attn.k_scale", b"bbbb1111")
+    assert digest("attn.k_scale", b"aaaa1111") != digest("attn.k_scale", b"aaaa2222")
+    assert digest("bias", b"aaaa1111") == ""
+
+
+def test_a_damaged_file_of_scales_is_refused_by_name(tmp_path: Path) -> None:
+    (tmp_path / "model.safetensors").write_text("a pointer of Git LFS")
+    with pytest.raises(ConfigError, match=r"model\.safetensors is no safetensors file"):
+        scales_digest(tmp_path)

@@ -1,5 +1,6 @@
 """The LoRA adapters whose blocks engines share."""
 
+import shutil
 import sys
 from types import SimpleNamespace
 
@@ -8,8 +9,9 @@ import pytest
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
 
 
-def loaded(path, number=1):
-    return SimpleNamespace(lora_path=str(path), lora_int_id=number, load_inplace=False)
+def loaded(path, number=1, **fields):
+    fields = {"load_inplace": False} | fields
+    return SimpleNamespace(lora_path=str(path), lora_int_id=number, **fields)
 
 
 @pytest.fixture
@@ -48,3 +50,30 @@ def test_files_are_found_at_home_and_among_downloads(folder, path, monkeypatch):
     monkeypatch.setitem(sys.modules, "huggingface_hub", hub)
     monkeypatch.setenv("HOME", str(folder))
     assert AdapterSuffixes().of(loaded(path)) == AdapterSuffixes().of(loaded(folder))
+
+
+@pytest.fixture
+def other(folder, tmp_path_factory):
+    copy = shutil.copytree(folder, tmp_path_factory.mktemp("other"), dirs_exist_ok=True)
+    (copy / "adapter_model.safetensors").write_text("other weights")
+    return copy
+
+
+def test_an_adapter_with_the_id_of_another_is_not_shared(folder, other, caplog):
+    engine = AdapterSuffixes()
+    suffixes = [engine.of(loaded(path)) for path in (folder, other, folder)]
+    assert engine.of(loaded(folder)) == suffixes[-1]
+    assert len({*suffixes, AdapterSuffixes().of(loaded(other))}) == 4
+    assert caplog.text.count("has the id of") == 1
+
+
+def test_an_adapter_that_replaces_another_in_place_is_shared(folder, other):
+    engine = AdapterSuffixes()
+    first = engine.of(loaded(folder))
+    assert engine.of(loaded(other, load_inplace=True)) == AdapterSuffixes().of(loaded(other))
+    assert engine.of(loaded(folder)) != first, "the workers have the other's weights"
+
+
+def test_the_form_of_an_adapters_experts_is_in_its_suffix(folder):
+    fused = loaded(folder, is_3d_lora_weight=True)
+    assert AdapterSuffixes().of(fused) != AdapterSuffixes().of(loaded(folder))

@@ -6,9 +6,11 @@ import copy
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from host_driver.integrations.vllm.describe import heads_of
+from host_driver.integrations.vllm.layer_forms import KEYED_OF_SPEC
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 from tests.support.vllm_engine_config import ModelConfig, describe, engine
@@ -109,8 +111,30 @@ def test_so_is_a_rank_a_kernel_and_a_version(change: dict[str, Any]) -> None:
     assert describe(engine(), cache(), **change).name != describe(engine(), cache()).name
 
 
-def test_the_namespace_of_full_attention_is_that_of_earlier_releases() -> None:
-    assert describe(engine(), cache()).name.endswith(" fca8eddb")
+@pytest.mark.parametrize(
+    ("specs", "settings", "fields", "digest"),
+    [
+        ((FULL,), {}, {}, "fca8eddb"),
+        ((FULL,), {"weights_version": "1"}, {}, "1da82390"),
+        ((FULL,), {"split_heads": True}, {}, "e479c4b5"),
+        ((FULL,), {"pipeline": "int8"}, {}, "fca8eddb"),
+        ((FULL,), {}, {"quantization": "awq"}, "cc8037b3"),
+        ((WINDOW, FULL), {}, {}, "f2aa885f"),
+        ((STATE, FULL), {}, {}, "804ec838"),
+    ],
+)
+def test_an_ordinary_namespace_is_that_of_earlier_releases(specs, settings, fields, digest) -> None:
+    made = engine()
+    vars(made.model_config).update(fields)
+    assert describe(made, cache(*specs), settings).name == f"vllm somebody/model {digest}"
+
+
+def test_a_local_models_namespace_is_that_of_earlier_releases(tmp_path) -> None:
+    (folder := tmp_path / "model").mkdir()
+    (folder / "model.safetensors").write_text("weights")
+    made = engine()
+    made.model_config.model = str(folder)
+    assert describe(made, cache()).name == "vllm model d81d0d79"
 
 
 def test_hybrids_with_other_groups_share_nothing() -> None:
@@ -210,3 +234,112 @@ def test_engines_that_prepare_images_otherwise_share_nothing() -> None:
 
     assert described({"image_mean": [0.5]}) != described({"image_mean": [0.4]})
     assert described(None) == describe(engine(), cache())
+
+
+def one_group(*specs: Any) -> Any:
+    """A cache whose one group has a layer for each specification."""
+    made = managed(FullAttentionManager)
+    (group,) = made.kv_cache_groups
+    group.kv_cache_specs = {f"layer {number}": spec for number, spec in enumerate(specs)}
+    group.layer_names = list(group.kv_cache_specs)
+    return made
+
+
+def with_layers(*layers: Any) -> Any:
+    made = engine()
+    by_name = {f"layer {number}": layer for number, layer in enumerate(layers)}
+    made.compilation_config = SimpleNamespace(static_forward_context=by_name)
+    return made
+
+
+@pytest.mark.parametrize("field", KEYED_OF_SPEC)
+def test_the_form_of_each_layer_is_in_the_key(field: str) -> None:
+    seconds = [FULL, *(FullAttentionSpec(**FORM | {field: value}) for value in (2, 3))]
+    assert len({describe(engine(), one_group(FULL, second)) for second in seconds}) == 3
+
+
+@pytest.mark.parametrize("field", ["dtype", "num_kv_heads", "head_size", "head_size_v"])
+def test_the_heads_of_each_group_are_in_the_key(field: str) -> None:
+    window = SlidingWindowSpec(**vars(WINDOW) | {field: 2})
+    assert describe(engine(), cache(FULL, window)) != describe(engine(), cache(FULL, WINDOW))
+
+
+def test_the_kernel_of_each_layer_is_in_the_key() -> None:
+    def described(*kernels: str) -> Namespace:
+        backends = [SimpleNamespace(get_name=kernel.__str__) for kernel in kernels]
+        layers = [SimpleNamespace(get_attn_backend=lambda b=backend: b) for backend in backends]
+        return describe(with_layers(*layers), one_group(FULL, FULL))
+
+    assert described("a", "a") == describe(engine(), one_group(FULL, FULL))
+    assert len({described("a", "a"), described("a", "b"), described("a", "c")}) == 3
+
+
+@pytest.mark.parametrize("field", ["_k_scale", "_v_scale"])
+def test_the_scales_of_each_layer_are_in_the_key(field: str) -> None:
+    def described(scale: Any) -> Namespace:
+        layer = SimpleNamespace(**{field: np.array(scale)})
+        return describe(with_layers(None, layer), one_group(FULL, FULL))
+
+    assert described(1.0) == describe(engine(), one_group(FULL, FULL))
+    assert len({described(scale) for scale in (1.0, 0.5, [0.5, 0.5], [0.5, 0.25])}) == 4
+
+
+@pytest.mark.parametrize(
+    ("order", "heads", "element_bytes", "splits_heads", "is_reordered"),
+    [
+        ("by head", 4, 2, False, True),
+        ("by token", 4, 1, False, True),
+        ("by token", 4, 2, False, False),
+        ("by head", 1, 2, False, False),
+        ("by head", 4, 2, True, False),
+    ],
+)
+def test_the_kernels_block_size_is_in_the_key_where_it_orders_the_bytes(
+    order, heads, element_bytes, splits_heads, is_reordered
+) -> None:
+    blocks, settings = cache(), {"split_heads": splits_heads}
+    blocks.num_blocks = 10
+
+    def described(pieces: int) -> Namespace:
+        tokens = 16 // pieces
+        inner = (tokens * 8, 8) if order == "by head" else (8, heads * 8)
+        tensor = SimpleNamespace(
+            ndim=4,
+            shape=(10 * pieces, heads, tokens, 8),
+            stride=lambda: (heads * tokens * 8, *inner, 1),
+            element_size=lambda: element_bytes,
+        )
+        return describe(engine(), blocks, settings, tensors={"layer 0": tensor})
+
+    assert described(1) == describe(engine(), blocks, settings)
+    assert len({described(pieces) for pieces in (1, 2, 4)}) == (3 if is_reordered else 1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "settings", "named"),
+    [
+        ({"head_size": 132}, {"pipeline": "int8"}, "64 of torch.bfloat16, 132 of"),
+        ({"head_size_v": 32}, {"pipeline": "int8"}, "heads of one type and size"),
+        ({"dtype": "torch.uint8"}, {"pipeline": "int8"}, "heads of one type and size"),
+        ({"num_kv_heads": 1}, {"split_heads": True}, "layer 1 has a FullAttentionSpec without"),
+        ({"non_causal": True}, {}, "not causal"),
+    ],
+)
+def test_a_layer_that_does_not_fit_is_refused_behind_the_first_too(fields, settings, named) -> None:
+    with pytest.raises(ConfigError, match=named):
+        describe(engine(), one_group(FULL, FullAttentionSpec(**FORM | fields)), settings)
+
+
+def test_layers_with_unequal_numbers_of_heads_may_be_quantised() -> None:
+    blocks = one_group(FULL, FullAttentionSpec(**FORM | {"num_kv_heads": 1}))
+    assert describe(engine(), blocks, {"pipeline": "int8"}).head_dim == 64
+
+
+def test_split_heads_refuses_a_draft_model_with_other_heads() -> None:
+    made, draft = engine(), engine().model_config
+    draft.use_mla = True
+    made.speculative_config = SimpleNamespace(
+        method="draft_model", draft_model_config=draft, use_eagle_block_drop=lambda: False
+    )
+    with pytest.raises(ConfigError, match="8 KV heads in the draft model too, but it has 1"):
+        describe(made, cache(), {"split_heads": True})
