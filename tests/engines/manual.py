@@ -20,11 +20,16 @@ _PRINTED_TARGET = "127.0.0.1:50057"
 _LIMIT_S = 600
 
 
-def printed(page: str, word: str) -> list[list[str]]:
-    """The commands of the page's only block of code that has this word, as a shell splits them."""
+def printed_block(page: str, word: str) -> str:
+    """The page's only block of code that has this word."""
     blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
     (block,) = (each for each in blocks if word in each)
-    lines = re.split(r"\n(?=\w)", block.replace("\\\n", ""))
+    return block
+
+
+def printed(page: str, word: str) -> list[list[str]]:
+    """The commands of that block, as a shell splits them."""
+    lines = re.split(r"\n(?=\w)", printed_block(page, word).replace("\\\n", ""))
     commands = [shlex.split(line.strip().removesuffix("&")) for line in lines]
     return [[str(Path(sys.executable).with_name(name)), *rest] for name, *rest in commands]
 

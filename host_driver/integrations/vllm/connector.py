@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -28,16 +28,19 @@ from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
+from host_driver.integrations.vllm.cacheable import cacheable_under
+from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.paged_cache import PagedCache
-from host_driver.integrations.vllm.plan import StepPlan
+from host_driver.integrations.vllm.plan import StepPlan, WeightsReport
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
 from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
+from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
@@ -70,13 +73,14 @@ class RankMetadata(KVConnectorHandshakeMetadata):
 
 @dataclass
 class EndedSaves(KVConnectorWorkerMetadata):
-    """The message in which workers report their saves to the scheduler."""
+    """The message in which workers report their saves, and their weights after a reset."""
 
     tickets: list[int]
+    weights: list[WeightsReport] = field(default_factory=list)
 
     def aggregate(self, other: EndedSaves) -> EndedSaves:
         """Add the report of another worker."""
-        return EndedSaves(self.tickets + other.tickets)
+        return EndedSaves(self.tickets + other.tickets, self.weights + other.weights)
 
 
 @VLLM.complete
@@ -96,6 +100,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker: WorkerSide | None = None
         self._announcer: Announcer | None = None
         self._rank: RankMetadata | None = None
+        self._weights: Weights | None = None
+        self._reports: list[WeightsReport] = []
         self._gauges: dict[str, float] = {}
         self._groups = groups_of(vllm_config, kv_cache_config)
         _require_stable_hashes(vllm_config.cache_config.prefix_caching_hash_algo)
@@ -140,6 +146,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             block_bytes=caches[0].block_bytes,
             pipeline_rank=get_pp_group().rank_in_group,
             tensor_rank=rank,
+            tensors=kv_caches,
         )
         root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
         roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
@@ -149,14 +156,19 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             layout = layout_of(engine, config, kv_caches, caches[0], rank)
         self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches], layout)
         self._worker = WorkerSide(self._connect(namespace, layout), caches, roots, self._settings)
+        self._weights = Weights(model_getter())
 
     def get_handshake_metadata(self) -> RankMetadata | None:
         """Describe this rank's blocks to the scheduler."""
         return self._rank
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:  # noqa: ARG002
-        """Begin this step's loads."""
-        self._working().begin_loads(self._get_connector_metadata().plan)
+        """Begin this step's loads, and check the weights after a reset."""
+        plan = self._get_connector_metadata().plan
+        self._working().begin_loads(plan)
+        if plan.reset and self._weights:
+            rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
+            self._reports.append(WeightsReport(plan.reset, rank, self._weights.change()))
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Wait until the model may use a layer."""
@@ -185,9 +197,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return missing if self._groups.is_plain else set()
 
     def build_connector_worker_meta(self) -> EndedSaves | None:
-        """Report the saves that have ended."""
+        """Report the saves that have ended, and the weights if the plan has asked."""
         tickets = self._working().saver.take_ended()
-        return EndedSaves(tickets) if tickets else None
+        reports, self._reports = self._reports, []
+        return EndedSaves(tickets, reports) if tickets or reports else None
 
     # In the scheduler.
 
@@ -215,6 +228,9 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
             announce=self._announcer.offer if self._announcer else None,
             sessions=SessionConversations(links, self._groups) if transfer.is_kv_producer else None,
+            shares_loads=manager.enable_caching,
+            handover_s=settings.deadline_ms / 1e3,
+            is_cacheable=cacheable_under(self._vllm_config),
         )
         held = HeldBlocks(manager.block_pool, len(ranks))
         self._scheduler = SchedulerSide(
@@ -225,6 +241,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def on_new_request(self, request: Any) -> None:
         """Start the request's lookup early."""
         self._scheduling().add(request)
+
+    def may_load_async(self, request: Any) -> bool:  # noqa: ARG002
+        """Whether a request may load while the batch is full, as vLLM 0.36 lets it."""
+        is_consumer = self._vllm_config.kv_transfer_config.is_kv_consumer
+        return bool(is_consumer) and not self._settings.by_layer
 
     @VLLM.fitting()
     def get_num_new_matched_tokens(
@@ -256,6 +277,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if told.kv_connector_worker_meta:
             side.saves_ended(told.kv_connector_worker_meta.tickets)
+            side.epoch.hear(told.kv_connector_worker_meta.weights)
         counts = told.kv_connector_stats.data if told.kv_connector_stats else {}
         if isinstance(told.kv_connector_stats, KvlaneStats) and counts.get("loads"):
             ranks = self._vllm_config.parallel_config.world_size
@@ -266,8 +288,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         """Save the request's last blocks. vLLM may free it: the saves hold their own blocks."""
-        self._scheduling().finished(request, block_ids)
-        return False, None
+        return False, self._scheduling().finished(request, block_ids)
 
     def has_pending_push_work(self) -> bool:
         """Whether an idle engine must go on stepping, to release blocks or publish events."""
@@ -284,8 +305,13 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return list(self._announcer.take_events()) if self._announcer else ()
 
     def reset_cache(self) -> bool:
-        """Hide all stored blocks by changing the keys, in constant time."""
-        self._scheduling().forget_all()
+        """Hide the stored blocks by changing the keys, unless the engine has only slept."""
+        pool = self._kv_cache_manager.block_pool
+        # vLLM has emptied its own cache if all blocks but the null block are free.
+        if pool.get_num_free_blocks() == pool.num_gpu_blocks - 1:
+            self._scheduling().reset(hides=not is_scheduler_paused())
+        else:
+            self._scheduling().forget_all()
         if self._announcer:
             self._announcer.inventory.clear()
         return True

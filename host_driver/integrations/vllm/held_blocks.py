@@ -17,7 +17,7 @@ class HeldBlocks:
 
     def __init__(self, pool: Any, workers: int) -> None:
         """``pool`` is vLLM's ``BlockPool``."""
-        self._pool, self._workers = pool, workers
+        self._pool, self.workers = pool, workers
         self._tickets = count()
         self._held: dict[int, list[Any]] = {}
         self._reports = Counter[int]()
@@ -42,7 +42,7 @@ class HeldBlocks:
         ended = []
         for ticket in tickets:
             self._reports[ticket] += 1
-            if self._reports[ticket] == self._workers:
+            if self._reports[ticket] == self.workers:
                 del self._reports[ticket]
                 # The last block first, so that vLLM evicts a chain from its end.
                 self._pool.free_blocks(reversed(self._held.pop(ticket)))

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.groups import FULL, CacheGroups
+from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroups
 from kvlane.keys import adopted_key
 
 Names = Callable[[int, range], list[bytes]]
@@ -30,6 +30,11 @@ class StoredParts:
     def __init__(self, links: Sequence[tuple[AgentLink, Sequence[bytes]]]) -> None:
         """Each link comes with the root keys that it can see."""
         self._links = links
+
+    @property
+    def is_up(self) -> bool:
+        """Whether all links reach an agent."""
+        return all(link.is_up for link, _ in self._links)
 
     def match(self, chains: Sequence[Sequence[bytes]]) -> list[int]:
         """Return the length of each chain's stored prefix."""
@@ -60,7 +65,7 @@ def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_toke
         sizes = (groups.each[at].block_tokens for at in full)
         most_tokens = min(count * size for count, size in zip(found, sizes, strict=True))
     ends = range(most_tokens - most_tokens % groups.hit_tokens, 0, -groups.hit_tokens)
-    tails = {at: group for at, group in enumerate(groups.each) if group.kind != FULL}
+    tails = {at: group for at, group in enumerate(groups.each) if group.kind in (WINDOW, STATE)}
     shared = ends.start if full else 0
     if not ends or not tails:
         return Hit(ends.start, shared)

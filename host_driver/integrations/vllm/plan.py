@@ -28,3 +28,16 @@ class StepPlan:
     loads: list[BlockRun] = field(default_factory=list)
     """A request's runs are adjacent."""
     saves: list[BlockRun] = field(default_factory=list)
+    reset: int = 0
+    """If not 0, the number of a reset after which each worker reports its weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class WeightsReport:
+    """One worker's answer to a plan's ``reset``."""
+
+    reset: int
+    rank: tuple[int, int]
+    """The pipeline rank and the tensor rank."""
+    checksum: bytes
+    """Empty for the weights of the engine's start."""

@@ -1,68 +1,32 @@
-"""The connector's scheduler side: looks prompts up, and plans the loads and saves of each step.
-
-A background thread runs one lookup per request.
-"""
+"""The connector's scheduler side: answers queries, and plans the loads and saves of each step."""
 
 from __future__ import annotations
 
-import logging
-import os
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
+from host_driver.integrations.vllm.epoch import Epoch, private_epoch
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.gain import Gain
-from host_driver.integrations.vllm.groups import STATE, CacheGroups
+from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
-from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longest_hit
+from host_driver.integrations.vllm.hits import Hits
+from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.lookups import Lookups
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.request_params import SAVED_TOKENS, RequestParams, params_of
 from host_driver.integrations.vllm.sessions import SessionConversations
+from host_driver.integrations.vllm.tracked import Tracked
 
-_ANSWER_WAIT_S = 0.002
-"""The wait for a lookup, ten times its usual time. A later answer is used in a later step."""
-_EPOCH_BYTES = 16
 _NULL_BLOCK = 0
 """vLLM's block for positions that hold no data, such as those before a window."""
 
 BlockTables = Sequence[Sequence[int]]
 """A request's block ids, by group and position."""
-
-_logger = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class _Tracked:
-    """One request, from its arrival to its end. All counts are tokens."""
-
-    request: Any
-    suffix: bytes
-    """Appended to each block hash: the LoRA adapter's suffix and the reset epoch."""
-    answer: Future[Hit]
-    due: float
-    """The lookup's deadline."""
-    stored: int | None = None
-    """The length of the hit; None while the lookup runs."""
-    shared: int = 0
-    """The length of the stored full attention, if it goes beyond the hit."""
-    planned: int = 0
-    """The length of the prefix that is stored or planned to be saved."""
-    local: int = 0
-    """The length of the hit in vLLM's own cache at the last query."""
-    loading: list[int] = field(default_factory=list)
-    """The ids of the blocks being loaded, which follow the local ones."""
-    states: set[int] = field(default_factory=set)
-    """The lengths at which it has saved its states."""
-    saves: int = 0
-    """The number of its unfinished saves."""
-    has_ended: bool = False
-    has_run: bool = False
-    """Whether it has been in a step since it last waited. Until then, vLLM counts tokens as
-    computed that this connector or another is still loading."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +42,12 @@ class Duties:
     announce: Callable[[Any, bytes, int, range], None] | None = None
     """Takes a request, its suffix, a group and the positions of blocks that may be stored."""
     sessions: SessionConversations | None = None
+    shares_loads: bool = False
+    """Whether vLLM's prefix cache gives one request's loaded blocks to the others."""
+    handover_s: float = 0.0
+    """The wait for a prefill engine's saves while none of their blocks arrives."""
+    is_cacheable: Callable[[Any], bool] | None = None
+    """Whether a request's block hashes cover all that its blocks depend on."""
 
 
 class SchedulerSide:
@@ -91,80 +61,88 @@ class SchedulerSide:
         deadline_s: float,
         duties: Duties = Duties(),
     ) -> None:
-        """``deadline_s`` limits a lookup with its queueing."""
+        """``deadline_s`` limits the time in which no lookup is answered."""
         self._parts, self._groups, self.held = parts, groups, held
-        self._deadline_s, self._duties, self._uncertain = deadline_s, duties, duties.uncertain
+        self._duties, self._uncertain = duties, duties.uncertain
+        self.figures, self.gain, self.epoch = Figures(), Gain(), Epoch(held.workers)
         self._asking = ThreadPoolExecutor(1, thread_name_prefix="kvlane-match")
-        self._tracked: dict[str, _Tracked] = {}
+        self.lookups = Lookups(parts, groups, self._asking, deadline_s, self.figures)
+        self._hits = Hits(self.lookups, duties.handover_s, self._announce_hit)
+        self._tracked: dict[str, Tracked] = {}
         self._plan = StepPlan()
-        self._saving: dict[int, tuple[_Tracked, int, range]] = {}
+        self._saving: dict[int, tuple[Tracked, int, range]] = {}
         """The request, group and positions of each unfinished save, by ticket."""
-        self._patience_s = _ANSWER_WAIT_S
-        """The wait left in this step. After one timeout, other lookups are not waited for."""
-        self._epoch = b""
         self._adapters = AdapterSuffixes()
-        self.figures, self.gain = Figures(), Gain()
 
     def add(self, request: Any) -> None:
         """Track a new request and start its lookup."""
         if request.request_id in self._tracked:
             return
-        suffix = self._adapters.of(request.lora_request) + self._epoch
-        tracked = _Tracked(request, suffix, Future(), time.monotonic() + self._deadline_s)
+        params, adapter = self._params_of(request), self._adapters.of(request.lora_request)
+        tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
         self._tracked[request.request_id] = tracked
-        # The last token must be computed to know the next.
-        most = min(request.num_tokens - 1, self._hashed_tokens(request))
-        most -= most % self._groups.hit_tokens
-        if most > 0 and self._duties.loads and not _wants_all_computed(request):
-            names = partial(self._groups.names, list(request.block_hashes), suffix)
-            tracked.answer = self._asking.submit(self._ask, names, most)
+        if self.epoch.is_known:
+            self._hits.begin(tracked)
         else:
-            tracked.stored = 0
+            tracked.epoch, tracked.awaits_epoch = private_epoch(), True
 
     def loadable_tokens(self, request: Any, local_tokens: int) -> int | None:
         """Count the loadable tokens after the local ones. None makes vLLM ask again later."""
         self.add(request)
         tracked = self._tracked[request.request_id]
-        if tracked.stored is None and not self._await_answer(tracked):
+        tracked.local = local_tokens
+        if not (self._has_epoch(tracked) and self._hits.find(tracked)):
             return None
-        tracked.local, end = local_tokens, tracked.stored or 0
+        end = tracked.stored
         local_blocks = local_tokens // self._groups.hit_tokens
         if self._uncertain and self._uncertain.are_found_by(request, local_blocks):
             return None
         if tracked.shared > local_tokens:
             # Prompts part here. vLLM then keeps this state too, as it does for its own cache.
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, tracked.shared)
-        if end > local_tokens and self._is_too_slow(local_tokens, end):
+        if end <= local_tokens:
+            return 0
+        if self._duties.shares_loads and self._hits.is_loaded_by_another(tracked):
+            return None
+        if self._is_too_slow(local_tokens, end):
             self.figures.add(declined_tokens=end - local_tokens)
-            tracked.stored = end = 0
-        return max(end - local_tokens, 0)
+            tracked.stored, tracked.is_settled = 0, True
+            return 0
+        return end - local_tokens
 
     def allocated(self, request: Any, tables: BlockTables, external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
         if not external_tokens:
             return
         tracked = self._tracked[request.request_id]
-        tracked.loading = []
-        for group, blocks in enumerate(self._needed(tracked.local, external_tokens)):
-            block_ids = list(tables[group][blocks.start : blocks.stop])
-            tracked.loading += block_ids
-            names = self._names(tracked, group, blocks)
-            self._plan.loads.append(BlockRun(request.request_id, names, block_ids, group))
+        runs = [
+            _load_of(tracked, group, blocks, tables[group])
+            for group, blocks in enumerate(self._needed(tracked.local, external_tokens))
+        ]
+        tracked.loading = [block_id for run in runs for block_id in run.block_ids]
+        # A load without blocks must still report its end.
+        self._plan.loads += [run for run in runs if run.block_ids] or runs[:1]
         self.gain.loaded_tokens += external_tokens
         if self._uncertain:
             self._uncertain.add(request, tracked.local // self._groups.hit_tokens, tables[0])
+        else:
+            self._hits.loading[request.request_id] = tracked
 
     def plan_step(self, output: Any) -> StepPlan:
         """Return the workers' plan for the step that vLLM has just scheduled."""
         for request_id in output.preempted_req_ids or ():
             self.gain.count_computed(request_id, 0, has_left=True)
             if tracked := self._tracked.get(request_id):
-                tracked.loading, tracked.has_run = [], False
+                tracked.has_run = False
+                # A reset preempts between steps, so the request may be loading again.
+                if all(run.request_id != request_id for run in self._plan.loads):
+                    tracked.loading = []
         block_state = output.kv_connector_block_state
         step_tokens = sum(output.num_scheduled_tokens.values())
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._tracked[request_id]
-            tracked.has_run = True
+            # Only a preemption brings another query, and by then the request has saved blocks.
+            tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
             start, certain = tracked.request.num_computed_tokens, _certain_tokens(tracked.request)
             self.gain.count_computed(request_id, certain)
             self.gain.count_scheduled(request_id, start, tracked.request.num_tokens, step_tokens)
@@ -177,7 +155,7 @@ class SchedulerSide:
         if self._uncertain:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
-        self._patience_s = _ANSWER_WAIT_S
+        self.lookups.next_step()
         return plan
 
     def worker_reported(
@@ -189,6 +167,8 @@ class SchedulerSide:
             return
         if self._uncertain:
             self._uncertain.settle(missing)
+        for request_id in ended:
+            self._hits.loading.pop(request_id, None)
         for request_id, tracked in self._tracked.items():
             if not tracked.loading:
                 continue
@@ -196,7 +176,7 @@ class SchedulerSide:
             if gaps or request_id in failed:
                 # Never promise a lost block again. Ranks may report their gaps separately.
                 arrived = tracked.local + gaps[0] * self._groups.hit_tokens if gaps else 0
-                promised = tracked.stored or 0
+                promised, tracked.is_settled = tracked.stored, True
                 tracked.stored = tracked.planned = min(promised, arrived)
                 self.gain.loaded_tokens -= max(promised - max(arrived, tracked.local), 0)
             if request_id in ended:
@@ -210,31 +190,51 @@ class SchedulerSide:
             tracked.saves -= 1
             self._end_turn(tracked)
 
-    def finished(self, request: Any, tables: BlockTables) -> None:
-        """Save a request's last blocks, and forget it."""
+    def finished(self, request: Any, tables: BlockTables) -> dict[str, int] | None:
+        """Save a request's last blocks, and forget it. Return what a decode engine must know."""
         self.gain.count_computed(request.request_id, _certain_tokens(request), has_left=True)
+        self._hits.loading.pop(request.request_id, None)
         tracked = self._tracked.pop(request.request_id, None)
-        if tracked is not None and tracked.has_run:
-            self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
-            tracked.has_ended = True
-            self._end_turn(tracked)
+        if tracked is None or not tracked.has_run:
+            return None
+        self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
+        tracked.has_ended = True
+        self._end_turn(tracked)
+        return {SAVED_TOKENS: self._handed_tokens(tracked)} if tracked.params.is_prefill else None
 
-    def _end_turn(self, tracked: _Tracked) -> None:
+    def _handed_tokens(self, tracked: Tracked) -> int:
+        """Return the longest hit that the prompt has when the request's saves have ended."""
+        most = min(tracked.planned, tracked.request.num_prompt_tokens - 1) * self._parts.is_up
+        if any(group.kind == STATE for group in self._groups.each):
+            return max(end for end in (0, tracked.stored, *tracked.states) if end <= most)
+        return int(most - most % self._groups.hit_tokens)
+
+    def _end_turn(self, tracked: Tracked) -> None:
         """Commit an ended request once its blocks are stored. A template may cut its answer."""
         request, sessions = tracked.request, self._duties.sessions
         if sessions and tracked.has_ended and not tracked.saves:
-            ends = *tracked.states, tracked.stored or 0, request.num_prompt_tokens - 1
-            names = partial(self._groups.names, request.block_hashes, tracked.suffix)
-            sessions.end_turn(request, names, tracked.planned, ends)
+            ends = *tracked.states, tracked.stored, request.num_prompt_tokens - 1
+            sessions.end_turn(request, tracked.frozen_names(), tracked.planned, ends)
+
+    def reset(self, *, hides: bool) -> None:
+        """Follow a reset that has emptied vLLM's cache: the weights decide which blocks count.
+
+        ``hides`` hides the stored blocks even if the weights have not changed.
+        """
+        self.epoch.reset(hides=hides)
+        for request_id, old in self._tracked.items():
+            self._tracked[request_id] = Tracked(
+                old.request, old.groups, old.params, old.adapter, private_epoch(), awaits_epoch=True
+            )
 
     def forget_all(self) -> None:
         """Hide all stored blocks, because the weights may have changed.
 
         Running requests may mix old and new weights, so they get names that no lookup will use.
         """
-        self._epoch = os.urandom(_EPOCH_BYTES)
+        self.epoch.make_private()
         for tracked in self._tracked.values():
-            tracked.suffix = os.urandom(_EPOCH_BYTES)
+            tracked.epoch, tracked.lookup = private_epoch(), None
 
     def close(self) -> None:
         """End the connection."""
@@ -243,33 +243,22 @@ class SchedulerSide:
             self._duties.sessions.close()
         self._parts.close()
 
-    def _ask(self, names: Names, most_tokens: int) -> Hit:
-        try:
-            found = longest_hit(self._parts, self._groups, names, most_tokens)
-        except Exception:
-            # An exception in the future would crash vLLM's scheduler.
-            _logger.exception("kvlane: blocks were not looked up")
-            found = Hit(0, 0)
-        size = self._groups.hit_tokens
-        self.figures.add(asked_blocks=most_tokens // size, found_blocks=found.tokens // size)
-        return found
+    def _params_of(self, request: Any) -> RequestParams:
+        params, is_cacheable = params_of(request), self._duties.is_cacheable
+        if is_cacheable and not is_cacheable(request):
+            return replace(params, max_load_tokens=0, max_offload_tokens=0)
+        if not self._duties.loads or _wants_all_computed(request):
+            return replace(params, max_load_tokens=0)
+        return params
 
-    def _await_answer(self, tracked: _Tracked) -> bool:
-        """Set the length of the hit, or return False if the lookup may still find it."""
-        is_late = time.monotonic() > tracked.due
-        wait([tracked.answer], 0 if is_late else self._patience_s)
-        if tracked.answer.done():
-            hit = tracked.answer.result()
-            tracked.stored = tracked.planned = hit.tokens
-            tracked.shared = hit.shared_tokens if hit.shared_tokens > hit.tokens else 0
-            for at, group in enumerate(self._groups.each):
-                self._announce(tracked, at, group.needed(tracked.stored))
-        elif is_late:
-            tracked.answer.cancel()
-            tracked.stored = 0
-        else:
-            self._patience_s = 0.0
-        return tracked.stored is not None
+    def _has_epoch(self, tracked: Tracked) -> bool:
+        """Give a request the engine's epoch, or have the workers report what it depends on."""
+        if tracked.awaits_epoch and self.epoch.is_known:
+            tracked.epoch, tracked.awaits_epoch = self.epoch.suffix, False
+        if tracked.awaits_epoch:
+            # Only a query shows that the engine is awake, with its final weights.
+            self._plan.reset = self.epoch.take_question() or self._plan.reset
+        return not tracked.awaits_epoch
 
     def _needed(self, local_tokens: int, external_tokens: int) -> list[range]:
         """Return the positions that each group loads."""
@@ -285,31 +274,35 @@ class SchedulerSide:
         nbytes = sum(size * len(blocks) for size, blocks in sizes)
         return self.gain.is_computing_faster(end - local_tokens, nbytes)
 
-    def _save_up_to(
-        self, tracked: _Tracked, tokens: int, tables: Callable[[], BlockTables]
-    ) -> None:
+    def _save_up_to(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Save the new whole blocks of attention. vLLM offers the states by itself."""
         # The tokens of a last block may be unknown yet.
-        end = min(tokens, self._hashed_tokens(tracked.request))
+        end = min(tokens, tracked.named_tokens, tracked.params.max_offload_tokens)
         if end <= tracked.planned or not self._duties.saves:
             return
         for at, group in enumerate(self._groups.each):
             blocks = range(tracked.planned // group.block_tokens, end // group.block_tokens)
-            if blocks and group.kind != STATE:
+            if blocks and group.kind in (FULL, WINDOW):
                 self._save(tracked, at, blocks, tables()[at][blocks.start : blocks.stop])
         tracked.planned = end
 
-    def _save_states(self, tracked: _Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
+    def _save_states(self, tracked: Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
         for group, block_id, tokens in offers:
             # vLLM offers a state that was just loaded too.
-            if tokens % self._groups.hit_tokens == 0 and tokens != tracked.stored:
+            is_new = tokens != tracked.stored and tokens <= tracked.params.max_offload_tokens
+            if is_new and tokens % self._groups.hit_tokens == 0:
                 self._save(tracked, group, self._groups.each[group].needed(tokens), [block_id])
                 tracked.states.add(tokens)
 
-    def _save(self, tracked: _Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
+    def _save(self, tracked: Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
         size = self._groups.each[group].block_tokens
-        listed = zip(self._names(tracked, group, blocks), ids, blocks, strict=True)
-        if kept := [(name, at, n * size) for name, at, n in listed if at != _NULL_BLOCK]:
+        listed = zip(tracked.names(group, blocks), ids, blocks, strict=True)
+        kept = [
+            (name, block_id, position * size)
+            for name, block_id, position in listed
+            if block_id != _NULL_BLOCK and self._groups.is_needed(group, position)
+        ]
+        if kept:
             names, block_ids, starts = map(list, zip(*kept, strict=True))
             ticket = self.held.hold(block_ids)
             self._saving[ticket] = tracked, group, blocks
@@ -317,16 +310,25 @@ class SchedulerSide:
             request_id = tracked.request.request_id
             self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket, starts))
 
-    def _announce(self, tracked: _Tracked, group: int, blocks: range) -> None:
-        is_current = tracked.suffix.endswith(self._epoch)
+    def _announce(self, tracked: Tracked, group: int, blocks: range) -> None:
+        is_current = tracked.epoch == self.epoch.suffix
         if self._duties.announce and is_current:
             self._duties.announce(tracked.request, tracked.suffix, group, blocks)
 
-    def _names(self, tracked: _Tracked, group: int, blocks: range) -> list[bytes]:
-        return self._groups.names(tracked.request.block_hashes, tracked.suffix, group, blocks)
+    def _announce_hit(self, tracked: Tracked) -> None:
+        for at, group in enumerate(self._groups.each):
+            self._announce(tracked, at, group.needed(tracked.stored))
 
-    def _hashed_tokens(self, request: Any) -> int:
-        return len(request.block_hashes) * self._groups.hash_tokens
+
+def _load_of(tracked: Tracked, group: int, blocks: range, table: Sequence[int]) -> BlockRun:
+    """Plan the load of one group. A draft model's window has memory only for its last blocks."""
+    run = BlockRun(tracked.request.request_id, [], [], group)
+    ids = table[blocks.start : blocks.stop]
+    for name, block_id in zip(tracked.names(group, blocks), ids, strict=True):
+        if block_id != _NULL_BLOCK:
+            run.names.append(name)
+            run.block_ids.append(block_id)
+    return run
 
 
 def _wants_all_computed(request: Any) -> bool:

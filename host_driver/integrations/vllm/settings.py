@@ -19,7 +19,7 @@ class ConnectorSettings(EngineSettings):
     SWITCHES = ("split_heads", "compute_if_faster")
 
     deadline_ms: int = 3_000
-    """The longest that a request waits for its blocks. Later blocks are computed."""
+    """The longest that a request waits while none of its blocks arrives. It then computes them."""
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
     staging_bytes: int = 64 << 20

@@ -22,12 +22,14 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from host_driver.integrations.vllm.connector import EndedSaves, RankMetadata
+from host_driver.integrations.vllm.plan import WeightsReport
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 from tests.engines.manual import printed
@@ -37,6 +39,8 @@ from tests.support.vllm_requests import FakeLink
 
 WRONG = -1
 ANSWER_TOKENS = 5
+MOST_STEPS = 1000
+STEP_S = 0.1
 _ROOT = bytes(32)
 _REACH = {"SlidingWindow": 63, "Mamba": 1}
 _VOCABULARY = 200
@@ -57,9 +61,9 @@ class AtOnce:
         """Nothing is under way."""
 
 
-def sums_of(tokens: Sequence[int]) -> list[int]:
+def sums_of(tokens: Sequence[int], weights: int = 0) -> list[int]:
     """Return the expected cache value for each token."""
-    sums, total = [], 7
+    sums, total = [], 7 + weights
     for token in tokens:
         total = (total * 31 + token + 1) % (1 << 61)
         sums.append(total)
@@ -101,9 +105,9 @@ class SimulatedEngine:
         if "Mamba" in kinds and hasattr(config.cache_config, "mamba_cache_mode"):
             config.cache_config.mamba_cache_mode = "align"
         caches = cache_of(*kinds, blocks=blocks, block_tokens=BLOCK_TOKENS)
-        caches.prefix_cache_retention_interval = rng.choice([0, 2 * BLOCK_TOKENS]) * (
-            len(kinds) > 1
-        )
+        # None keeps every state; vLLM 0.36 takes no other interval for them.
+        interval = rng.choice([0, None if "Mamba" in kinds else 2 * BLOCK_TOKENS])
+        caches.prefix_cache_retention_interval = interval if len(kinds) > 1 else 0
         init_none_hash(sha256)
         self._hasher = get_request_block_hasher(BLOCK_TOKENS, sha256)
         self.scheduler = Scheduler(
@@ -112,9 +116,13 @@ class SimulatedEngine:
         self._cells: dict[int, list[int]] = {}
         self.requests: dict[str, Request] = {}
         self.loaded_blocks = 0
+        self.weights = 0
+        self.clock_s = 0.0
+        self.answered_params: dict[str, Any] = {}
 
-    def add(self, name: str, prompt: list[int]) -> None:
-        sampling = SamplingParams(temperature=0, max_tokens=ANSWER_TOKENS, ignore_eos=True)
+    def add(self, name: str, prompt: list[int], tokens: int = ANSWER_TOKENS, **params) -> None:
+        sampling = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True)
+        sampling.extra_args = {"kv_transfer_params": params} if params else None
         self.requests[name] = Request(name, prompt, sampling, None, block_hasher=self._hasher)
         self.scheduler.add_request(self.requests[name])
 
@@ -128,9 +136,20 @@ class SimulatedEngine:
         self._save(output.kv_connector_metadata, outcome)
         if aborted:
             self.scheduler.finish_requests(aborted, RequestStatus.FINISHED_ABORTED)
-        self.scheduler.update_from_output(
+        outputs = self.scheduler.update_from_output(
             output, _model_output(list(output.num_scheduled_tokens), tokens, outcome)
         )
+        for each in (each for client in outputs.values() for each in client.outputs):
+            self.answered_params[each.request_id] = each.kv_transfer_params
+        self.clock_s += STEP_S
+
+    def run(self) -> None:
+        """Step until all requests and saves have ended."""
+        for _ in range(MOST_STEPS):
+            if not self.scheduler.has_requests():
+                return
+            self.step()
+        raise AssertionError("requests wait for ever")
 
     def _cell(self, name: str, group: int, position: int) -> tuple[list[int], int]:
         block = self.scheduler.kv_cache_manager.get_block_ids(name)[group][position // BLOCK_TOKENS]
@@ -143,7 +162,7 @@ class SimulatedEngine:
 
     def _is_right(self, name: str, end: int) -> bool:
         """Whether all cells that a token reads are those of the request's text."""
-        sums = sums_of(self.requests[name].all_token_ids[:end])
+        sums = sums_of(self.requests[name].all_token_ids[:end], self.weights)
         for group, kind in enumerate(self._kinds):
             for position in range(max(end - _REACH.get(kind, end), 0), end):
                 cells, at = self._cell(name, group, position)
@@ -158,7 +177,7 @@ class SimulatedEngine:
         for name, count in scheduled.items():
             end = self.requests[name].num_computed_tokens
             work += [(position, name) for position in range(end - count, end)]
-        sums = {name: sums_of(self.requests[name].all_token_ids) for name in scheduled}
+        sums = {n: sums_of(self.requests[n].all_token_ids, self.weights) for n in scheduled}
         for position, name in sorted(work):
             if name not in right:
                 right[name] = self._is_right(name, position)
@@ -172,39 +191,62 @@ class SimulatedEngine:
             return []
         if not self._is_right(name, request.num_tokens):
             return [0]
-        return [next_token(sums_of(request.all_token_ids)[-1])]
+        return [next_token(sums_of(request.all_token_ids, self.weights)[-1])]
 
 
 class ConnectedEngine(SimulatedEngine):
-    """With kvlane's connector, whose saves take some steps."""
+    """With kvlane's connector, whose loads and saves take some steps."""
 
-    def __init__(self, model, rng, kinds, blocks, *, by_layer) -> None:
+    def __init__(self, model, rng, kinds, blocks, *, by_layer=False, link=None) -> None:
         options = connector_options("nowhere:1", by_layer=by_layer)
         super().__init__(model, rng, kinds, blocks, options)
-        self.link, self._saves = FakeLink(), []
+        self.link, self._loads, self._saves = link or FakeLink(), [], []
         connector = self.scheduler.connector
         connector._connect = lambda _namespace, _layout: self.link
         rank = RankMetadata(Namespace(), [_ROOT], [1] * len(kinds))
         connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
+        connector._scheduler.lookups.clock_s = lambda: self.clock_s
         self._groups = connector._groups
 
-    def remember(self, text: list[int]) -> None:
-        """Have the agent hold the whole blocks of a text, as another engine has stored them."""
+    def remember(self, text: list[int], share: float = 0.7) -> None:
+        """Have the agent hold the blocks of a text, and a share of its windows and states."""
         request = Request("", text, SamplingParams(), None, block_hasher=self._hasher)
+        blocks = range(len(request.block_hashes))
         for group, kind in enumerate(self._kinds):
-            for name, cells in self._blocks_of(request, group).items():
-                if kind == "FullAttention" or self._rng.random() < 0.7:
+            names = self._groups.names(request.block_hashes, b"", group, blocks)
+            for name, cells in zip(names, self._blocks_of(request).values(), strict=True):
+                if kind == "FullAttention" or self._rng.random() < share:
                     self.link.stored[adopted_key(_ROOT, name)] = cells
 
-    def _blocks_of(self, request: Request, group: int) -> dict[bytes, list[int]]:
-        """The right cells of each whole block of a request, by name."""
-        sums, hashes = sums_of(request.all_token_ids), request.block_hashes
-        names = self._groups.names(hashes, b"", group, range(len(hashes)))
-        return {name: sums[n * BLOCK_TOKENS :][:BLOCK_TOKENS] for n, name in enumerate(names)}
+    def sleep(self, weights: int) -> None:
+        """Sleep as vLLM's engine does, and wake up with these weights."""
+        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        assert self.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+        self.weights = weights
+        self.scheduler.set_pause_state(PauseState.UNPAUSED)
+
+    @property
+    def is_moving_blocks(self) -> bool:
+        """Whether a load or a save keeps vLLM from a reset."""
+        waiting = set(self.scheduler.requests.values()) - set(self.scheduler.running)
+        is_loading = any(
+            each.num_computed_tokens or each.status == RequestStatus.WAITING_FOR_REMOTE_KVS
+            for each in waiting
+        )
+        return is_loading or bool(self._loads) or self.scheduler.connector.has_pending_push_work()
+
+    def _blocks_of(self, request: Request) -> dict[bytes, list[int]]:
+        """The right cells of each whole block of a request, by vLLM's hash."""
+        sums, hashes = sums_of(request.all_token_ids, self.weights), request.block_hashes
+        return {each: sums[n * BLOCK_TOKENS :][:BLOCK_TOKENS] for n, each in enumerate(hashes)}
 
     def _load(self, metadata, loss: float) -> KVConnectorOutput:
+        self._loads += metadata.plan.loads
+        if not self.scheduler.connector._settings.by_layer and self._rng.random() < 0.5:
+            return KVConnectorOutput()
+        runs, self._loads = self._loads, []
         missing, failed, waits = set(), set(), set()
-        for run in metadata.plan.loads:
+        for run in runs:
             for name, block_id in zip(run.names, run.block_ids, strict=True):
                 assert block_id, "the null block is shared"
                 found = self.link.stored.get(adopted_key(_ROOT, name))
@@ -215,7 +257,7 @@ class ConnectedEngine(SimulatedEngine):
                     [WRONG] * BLOCK_TOKENS if block_id in missing else list(found)
                 )
                 self.loaded_blocks += 1
-            if self.requests[run.request_id].status == RequestStatus.WAITING_FOR_REMOTE_KVS:
+            if not self.scheduler.connector._settings.by_layer:
                 waits.add(run.request_id)
         if self._groups.is_plain:
             return KVConnectorOutput(finished_recving=waits, invalid_block_ids=missing)
@@ -223,17 +265,21 @@ class ConnectedEngine(SimulatedEngine):
 
     def _save(self, metadata, outcome: KVConnectorOutput) -> None:
         """Keep blocks; ``AssertionError`` for one that is not what its name says."""
+        told = outcome.kv_connector_worker_meta = EndedSaves([])
+        if metadata.plan.reset:
+            checksum = b"%d" % self.weights if self.weights else b""
+            told.weights.append(WeightsReport(metadata.plan.reset, (0, 0), checksum))
         self._saves += metadata.plan.saves
         if self._rng.random() < 0.7:
             return
         runs, self._saves = self._saves, []
         for run in runs:
-            right = self._blocks_of(self.requests[run.request_id], run.group)
+            right = self._blocks_of(self.requests[run.request_id])
             used = slice(-1 if self._kinds[run.group] == "Mamba" else 0, None)
             for name, block_id in zip(run.names, run.block_ids, strict=True):
-                assert self._cells[block_id][used] == right[name][used], (run, block_id)
+                assert self._cells[block_id][used] == right[name[:32]][used], (run, block_id)
                 self.link.stored.setdefault(adopted_key(_ROOT, name), list(self._cells[block_id]))
-        outcome.kv_connector_worker_meta = EndedSaves([run.ticket for run in runs])
+        told.tickets += [run.ticket for run in runs]
 
 
 class TieredEngine(SimulatedEngine):

@@ -1,56 +1,90 @@
-"""The commands that README and manual print start a server that keeps its blocks in the agent."""
+"""The commands that README and manual print start servers that keep their blocks in the agent."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from pathlib import Path
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from urllib.request import Request, urlopen
 
 import pytest
 
 from kvlane.system.ports import reserved_port
-from tests.engines.manual import aimed_at, printed, printed_agent, running
+from tests.engines.manual import aimed_at, printed, printed_agent, printed_block, running
 from tests.support.waiting import wait_until
 
-PROMPT_TOKENS = 1000
+PROMPT_TOKENS, BLOCK_TOKENS = 1000, 128
+STORED_TOKENS = PROMPT_TOKENS - PROMPT_TOKENS % BLOCK_TOKENS
 
 
-@pytest.fixture
-def port() -> Iterator[int]:
-    with reserved_port() as reserved:
-        yield reserved
+@pytest.fixture(autouse=True)
+def small_servers(monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")  # for resets and sleeps
+
+
+def post(url, **body):
+    request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with urlopen(request, timeout=300) as answer:
+        return json.loads(answer.read() or "{}")
+
+
+def cached_tokens(answer):
+    return (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+
+
+def new_request(seed):
+    prompt = random.Random(seed).choices(range(3, 200), k=PROMPT_TOKENS)
+    return {"prompt": prompt, "max_tokens": 8, "temperature": 0, "return_token_ids": True}
+
+
+@contextmanager
+def printed_server(command, model, target, *options):
+    """Run a printed server; yield its URL."""
+    with reserved_port() as port:
+        url = f"http://127.0.0.1:{port}"
+        words = [str(model) if word == "MODEL" else word for word in aimed_at(target, command)]
+        words += ["--host=127.0.0.1", f"--port={port}", "--enable-prompt-tokens-details", *options]
+
+        def is_ready():
+            try:
+                urlopen(f"{url}/health", timeout=30).close()
+            except OSError:
+                return False
+            return True
+
+        with running(words, is_ready):
+            yield url
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/engines.md"])
-def test_the_printed_server_loads_what_it_has_stored(
-    page: str, model: Path, port: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+def test_the_printed_server_loads_what_it_has_stored(page, model):
     emulate, serve = printed(page, "KvlaneConnector")
-    serve = [str(model) if word == "MODEL" else word for word in serve]
-    serve += ["--host=127.0.0.1", f"--port={port}", "--enable-prompt-tokens-details"]
-    monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")  # for the reset of vLLM's own cache
 
-    def post(path: str, **body: object) -> bytes:
-        headers = {"Content-Type": "application/json"}
-        request = Request(f"http://127.0.0.1:{port}{path}", json.dumps(body).encode(), headers)
-        with urlopen(request, timeout=300) as answer:
-            return answer.read()
-
-    def is_ready() -> bool:
-        try:
-            urlopen(f"http://127.0.0.1:{port}/health", timeout=30).close()
-        except OSError:
-            return False
-        return True
-
-    def loaded_tokens() -> int:
-        if not json.loads(post("/reset_prefix_cache") or "{}").get("success", True):
+    def loaded_tokens():
+        if not post(f"{url}/reset_prefix_cache").get("success", True):
             return 0
-        answer = json.loads(post("/v1/completions", prompt="x" * PROMPT_TOKENS, max_tokens=1))
-        return (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+        return cached_tokens(post(f"{url}/v1/completions", **new_request(0)))
 
-    with printed_agent(emulate) as target, running(aimed_at(target, serve), is_ready):
+    with printed_agent(emulate) as target, printed_server(serve, model, target) as url:
         assert loaded_tokens() == 0
-        wait_until(lambda: loaded_tokens() > PROMPT_TOKENS // 2)
+        wait_until(lambda: loaded_tokens() == STORED_TOKENS)
+
+
+def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model):
+    emulate, serve = printed("docs/engines.md", "KvlaneConnector")
+    proxy = {}
+    exec(printed_block("docs/engines.md", "do_remote_decode"), proxy)
+    with printed_agent(emulate) as target, ExitStack() as servers, ThreadPoolExecutor() as starts:
+        options = "--dtype=float32", "--enforce-eager"
+        both = [printed_server(serve, model, target, *options) for _ in range(2)]
+        prefill, decode = starts.map(servers.enter_context, both)
+        for seed, sleeper in enumerate([None, None, decode, prefill]):
+            if sleeper:
+                post(f"{sleeper}/sleep?level=1")
+                post(f"{sleeper}/wake_up")
+            answer = proxy["complete"](new_request(seed), prefill, decode)
+            computed = post(f"{decode}/v1/completions", **new_request(seed), cache_salt="alone")
+            assert (cached_tokens(answer), cached_tokens(computed)) == (STORED_TOKENS, 0)
+            assert answer["choices"][0]["token_ids"] == computed["choices"][0]["token_ids"]

@@ -12,11 +12,10 @@ import pytest
 
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
-from tests.engines.vllm.simulated_steps import AtOnce, ConnectedEngine, answer_to
+from tests.engines.vllm.simulated_steps import MOST_STEPS, AtOnce, ConnectedEngine, answer_to
 
 SEEDS = 60
 REQUESTS = 12
-MOST_STEPS = 600
 
 
 @pytest.mark.parametrize(
@@ -50,16 +49,21 @@ def test_nothing_wrong_is_said_or_stored(
     for _ in range(MOST_STEPS):
         if rng.random() < 0.2:
             for each in waiting[:3]:
-                engine.add(*each)
+                limits = rng.sample(
+                    ["max_load_tokens", "max_offload_tokens"], rng.choice([0, 0, 1])
+                )
+                engine.add(*each, **{name: rng.randrange(6 * BLOCK_TOKENS) for name in limits})
             waiting = waiting[3:]
         victim = None
-        running = [each.request_id for each in engine.scheduler.running]
-        if running and rng.random() < 0.1:
-            victim = rng.choice(running)
+        unfinished = [name for name, each in engine.requests.items() if not each.is_finished()]
+        if unfinished and rng.random() < 0.05:
+            victim = rng.choice(unfinished)
             aborted.add(victim)
         engine.step(loss=rng.choice([0, 0.1, 0.4]), aborted=victim)
         if rng.random() < 0.3:
-            engine.scheduler.reset_prefix_cache()
+            engine.scheduler.reset_prefix_cache(reset_connector=rng.random() < 0.03)
+        if not engine.is_moving_blocks and rng.random() < 0.1:
+            engine.sleep(weights=0)
         if not waiting and not engine.scheduler.has_requests():
             break
     else:

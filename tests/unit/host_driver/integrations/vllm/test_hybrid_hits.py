@@ -128,3 +128,11 @@ def test_a_slow_load_is_declined_only_on_request(block_bytes, tokens):
     assert loadable(side, request) == loadable(side, request) == tokens
     assert side.figures.take().get("declined_tokens", 0) == 24 - tokens
     side.close()
+
+
+def test_window_blocks_that_no_hit_needs_are_not_saved():
+    groups = CacheGroups((CacheGroup(FULL, 16), CacheGroup(WINDOW, 4, 5)), 4)
+    side, request = new_side(FakeLink(), ROOTS, groups=groups), FakeRequest("a", 33)
+    loadable(side, request)
+    saves = side.plan_step(FakeStep({"a": 33}, {"a": ([1, 2, 3], list(range(11, 20)))})).saves
+    assert [run.block_ids for run in saves] == [[1, 2], [13, 14, 17, 18]]

@@ -14,9 +14,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm import lookups
+from host_driver.integrations.vllm.epoch import Epoch
 from host_driver.integrations.vllm.held_blocks import UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.plan import WeightsReport
 from host_driver.integrations.vllm.scheduler import SchedulerSide
 from tests.support.vllm_requests import (
     FakeLink,
@@ -114,6 +116,92 @@ def test_the_agent_is_asked_once_for_each_request(side: SchedulerSide, link: Fak
     for _ in range(5):
         loadable(side, request)
     assert link.asked == [4]
+
+
+def test_a_queue_of_lookups_goes_on_while_the_agent_answers(link: FakeLink) -> None:
+    side, turns, match = new_side(link, ROOTS, 1.0), threading.Semaphore(0), link.match_each
+    now_s = [0.0]
+    side.lookups.clock_s = lambda: now_s[0]
+    link.match_each = lambda chains: turns.acquire(timeout=60) and match(chains)
+    requests = [FakeRequest(name, 17) for name in "abcd"]
+    store_names(link, ROOTS, requests[0].block_hashes)
+    for request in requests:
+        side.add(request)
+    for request in requests:
+        now_s[0] += 0.9
+        assert side.loadable_tokens(requests[-1], 0) is None
+        turns.release()
+        assert loadable(side, request) == 16
+    side.close()
+
+
+def test_a_request_with_rare_queries_is_not_put_off_for_ever(link: FakeLink) -> None:
+    side, turns, match = new_side(link, ROOTS), threading.Semaphore(1), link.match_each
+    now_s, request, answers = [0.0], FakeRequest("a", 17), []
+    side.lookups.clock_s = lambda: now_s[0]
+    link.match_each = lambda chains: turns.acquire(timeout=60) and match(chains)
+    assert loadable(side, request) == 0
+    store_names(link, ROOTS, request.block_hashes)
+    for _ in range(3):
+        now_s[0] += 1
+        for _ in range(2):
+            side.plan_step(FakeStep())
+        answers.append(side.loadable_tokens(request, 0))
+        turns.release()
+        loadable(side, request)
+    assert answers == [None, None, 16]
+    side.close()
+
+
+def test_the_load_limit_counts_from_the_local_hit(side: SchedulerSide, link: FakeLink) -> None:
+    request = FakeRequest("a", 33, kv_transfer_params={"max_load_tokens": 9})
+    store_names(link, ROOTS, request.block_hashes)
+    assert [loadable(side, request, local) for local in (0, 12, 28)] == [8, 8, 4]
+
+
+@pytest.mark.parametrize("value", [-1, True, "4", 4.0, [4]])
+def test_invalid_request_parameters_are_ignored(
+    side: SchedulerSide, link: FakeLink, value: object
+) -> None:
+    names = "max_load_tokens", "max_offload_tokens", "kvlane_saved_tokens"
+    request = FakeRequest("a", 13, kv_transfer_params=dict.fromkeys(names, value))
+    store_names(link, ROOTS, request.block_hashes[:2])
+    request.num_computed_tokens = loadable(side, request)
+    assert run_prefill(side, request, [1, 2, 3, 4]) == [3]
+
+
+def test_a_request_that_is_not_cacheable_loads_and_saves_nothing(link: FakeLink) -> None:
+    side, request = new_side(link, ROOTS, is_cacheable=lambda _: False), FakeRequest("a", 13)
+    store_names(link, ROOTS, request.block_hashes[:1])
+    assert (loadable(side, request), run_prefill(side, request, [1, 2, 3, 4])) == (0, [])
+    side.close()
+
+
+def test_a_request_waits_for_the_weights_of_all_workers_after_a_sleep(
+    side: SchedulerSide, link: FakeLink
+) -> None:
+    request = FakeRequest("a", 9)
+    store_names(link, ROOTS, request.block_hashes)
+    side.reset(hides=False)
+    assert not side.plan_step(FakeStep()).reset, "the weights may still change"
+    assert side.loadable_tokens(request, 0) is None
+    earlier = side.plan_step(FakeStep()).reset
+    side.reset(hides=False)
+    assert side.loadable_tokens(request, 0) is None
+    reset = side.plan_step(FakeStep()).reset
+    side.epoch.hear([WeightsReport(earlier, (0, 0), b""), WeightsReport(reset, (0, 1), b"")])
+    assert side.loadable_tokens(request, 0) is None
+    side.epoch.hear([WeightsReport(reset, (0, 0), b"")])
+    assert loadable(side, request) == 8
+
+
+def test_an_epoch_with_unchecked_weights_ends_with_the_next_sleep() -> None:
+    epoch = Epoch(workers=1)
+    epoch.make_private()
+    unchecked = epoch.suffix
+    epoch.reset(hides=False)
+    epoch.hear([WeightsReport(epoch.take_question(), (0, 0), b"")])
+    assert epoch.suffix not in (unchecked, b"")
 
 
 def test_a_block_counts_only_with_the_parts_of_all_ranks(
@@ -255,7 +343,7 @@ def test_a_slow_agent_is_waited_for_once_in_a_step(
     def wait(_: object, timeout_s: float) -> None:
         waits.append(timeout_s)
 
-    monkeypatch.setattr(scheduler, "wait", wait)
+    monkeypatch.setattr(lookups, "wait", wait)
     monkeypatch.setattr(link, "match_each", lambda _: answer.wait(60) and np.zeros(2, int))
     requests = [FakeRequest(str(number), 9) for number in range(20)]
     for _ in range(2):

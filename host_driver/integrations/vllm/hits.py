@@ -1,0 +1,92 @@
+"""Decides each waiting request's hit, and whether it should wait for a longer one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from host_driver.integrations.vllm.handover import watched_names
+from host_driver.integrations.vllm.lookup import Hit
+from host_driver.integrations.vllm.lookups import Lookups
+from host_driver.integrations.vllm.request_params import UNLIMITED
+from host_driver.integrations.vllm.tracked import Tracked
+
+
+class Hits:
+    """Keeps ``Tracked.stored`` up to date."""
+
+    def __init__(
+        self, lookups: Lookups, handover_s: float, on_hit: Callable[[Tracked], None]
+    ) -> None:
+        """``on_hit`` hears of each answer of the agent."""
+        self._lookups, self._handover_s, self._on_hit = lookups, handover_s, on_hit
+        self.loading: dict[str, Tracked] = {}
+        """The requests that wait for their blocks outside a step."""
+
+    def begin(self, tracked: Tracked) -> None:
+        """Start a new request's lookup, unless that depends on its local hit or on a handover."""
+        if tracked.params.max_load_tokens == UNLIMITED and not tracked.params.handed_tokens:
+            self._look_up(tracked, _most_tokens(tracked))
+
+    def find(self, tracked: Tracked) -> bool:
+        """Set the request's hit, or return False while it must wait for the agent."""
+        if tracked.is_settled:
+            return True
+        most = _most_tokens(tracked)
+        if not self._is_handed_over(tracked, most):
+            return False
+        if tracked.lookup is None or tracked.lookup.most_tokens != most:
+            self._look_up(tracked, most)
+        if tracked.lookup is None:
+            return True
+        hit = self._lookups.answer(tracked.lookup)
+        if hit is not None and hit is not tracked.hit:
+            self._follow(tracked, hit)
+        return hit is not None
+
+    def is_loaded_by_another(self, tracked: Tracked) -> bool:
+        """Whether a load is under way after which vLLM's own cache gives a longer hit."""
+        groups = tracked.groups
+        for other in self.loading.values():
+            # With windows or states, a load is of use only at its end.
+            end = tracked.local + groups.hit_tokens if groups.is_plain else other.stored
+            if max(tracked.local, other.local) < end <= min(tracked.stored, other.stored):
+                # Equal hashes mean equal prefixes.
+                at = end // groups.hash_tokens - 1
+                if tracked.request.block_hashes[at] == other.request.block_hashes[at]:
+                    return True
+        return False
+
+    def _look_up(self, tracked: Tracked, most_tokens: int) -> None:
+        if most_tokens > 0:
+            tracked.lookup = self._lookups.begin(tracked.frozen_names(), most_tokens)
+        else:
+            tracked.lookup, tracked.stored = None, 0
+
+    def _follow(self, tracked: Tracked, hit: Hit) -> None:
+        tracked.hit, tracked.stored = hit, hit.tokens
+        tracked.planned = max(hit.tokens, tracked.planned if tracked.saves else 0)
+        tracked.shared = hit.shared_tokens if hit.shared_tokens > hit.tokens else 0
+        self._on_hit(tracked)
+
+    def _is_handed_over(self, tracked: Tracked, most_tokens: int) -> bool:
+        """Whether the request need not wait for the saves of a prefill engine."""
+        end = min(tracked.params.handed_tokens, most_tokens)
+        end -= end % tracked.groups.hit_tokens
+        if end <= tracked.local:
+            return True
+        if tracked.handover is None:
+            watched = watched_names(tracked.groups, tracked.names, end)
+            tracked.handover = self._lookups.watch(watched, self._handover_s)
+        if not tracked.handover.has_ended():
+            return False
+        tracked.params, tracked.handover = replace(tracked.params, handed_tokens=0), None
+        return True
+
+
+def _most_tokens(tracked: Tracked) -> int:
+    """Return the longest hit that a request may use."""
+    limit = tracked.params.max_load_tokens
+    # The last token must be computed to know the next.
+    most = min(int(tracked.request.num_tokens) - 1, tracked.named_tokens, tracked.local + limit)
+    return most - most % tracked.groups.hit_tokens if limit else 0

@@ -1,0 +1,131 @@
+"""Runs the requests' lookups in the background, and repeats those that may be out of date.
+
+vLLM asks only for the first requests of its queue. So a request may wait long between its arrival
+and its first query, and is then queried in every step until its blocks fit.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor, Future, wait
+from dataclasses import dataclass
+
+from host_driver.integrations.vllm.figures import Figures
+from host_driver.integrations.vllm.groups import CacheGroups
+from host_driver.integrations.vllm.handover import Handover
+from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longest_hit
+
+FRESH_S = 0.25
+"""An older answer is out of date, unless it was asked for in the last step."""
+_ANSWER_WAIT_S = 0.002
+"""The wait for a lookup, ten times its usual time. A later answer is used in a later step."""
+_MOST_REPEATS = 2
+"""A request waits for so many repeated lookups. More could keep it from ever running."""
+_NEVER = -2
+
+_logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Lookup:
+    """The search for one request's hit."""
+
+    names: Names
+    most_tokens: int
+    hit: Hit | None = None
+    pending: Future[Hit] | None = None
+    asked_s: float = 0.0
+    asked_step: int = 0
+    queried_step: int = _NEVER
+    """The last step in which vLLM wanted the answer."""
+    repeats: int = 0
+
+
+class Lookups:
+    """The lookups of one scheduler."""
+
+    def __init__(
+        self,
+        parts: StoredParts,
+        groups: CacheGroups,
+        thread: Executor,
+        deadline_s: float,
+        figures: Figures,
+    ) -> None:
+        """A lookup misses when the agent has answered no lookup for ``deadline_s``."""
+        self._parts, self._groups, self._thread = parts, groups, thread
+        self._deadline_s, self._figures = deadline_s, figures
+        self.clock_s: Callable[[], float] = time.monotonic
+        self._step = 0
+        self._answered_s = 0.0
+        self._patience_s = _ANSWER_WAIT_S
+        """The wait left in this step. After one timeout, other lookups are not waited for."""
+
+    def begin(self, names: Names, most_tokens: int) -> Lookup:
+        """Start to look for a hit of at most ``most_tokens``."""
+        lookup = Lookup(names, most_tokens)
+        self._submit(lookup)
+        return lookup
+
+    def answer(self, lookup: Lookup) -> Hit | None:
+        """Return the current hit, or None while the request should wait for it."""
+        is_next_to_run = self._step - lookup.queried_step <= 1
+        lookup.queried_step = self._step
+        self._collect(lookup)
+        if self._is_out_of_date(lookup):
+            if is_next_to_run:
+                # It keeps its last answer meanwhile, or others would take its place in the queue.
+                self._submit(lookup)
+            elif lookup.repeats < _MOST_REPEATS:
+                lookup.repeats += 1
+                lookup.hit = None
+                self._submit(lookup)
+        if lookup.hit is None:
+            self._await(lookup)
+        return lookup.hit
+
+    def watch(self, names: list[bytes], deadline_s: float) -> Handover:
+        """Start to wait for blocks that another engine is saving."""
+        return Handover(self._parts, names, self._thread, deadline_s, self.clock_s)
+
+    def next_step(self) -> None:
+        """Note that vLLM has scheduled a step."""
+        self._step += 1
+        self._patience_s = _ANSWER_WAIT_S
+
+    def _is_out_of_date(self, lookup: Lookup) -> bool:
+        is_old = self.clock_s() - lookup.asked_s > FRESH_S and self._step - lookup.asked_step > 1
+        return is_old and lookup.pending is None
+
+    def _submit(self, lookup: Lookup) -> None:
+        lookup.asked_s, lookup.asked_step = self.clock_s(), self._step
+        lookup.pending = self._thread.submit(self._ask, lookup.names, lookup.most_tokens)
+
+    def _collect(self, lookup: Lookup) -> None:
+        if lookup.pending is not None and lookup.pending.done():
+            lookup.hit, lookup.pending = lookup.pending.result(), None
+
+    def _await(self, lookup: Lookup) -> None:
+        assert lookup.pending is not None
+        if self.clock_s() > max(lookup.asked_s, self._answered_s) + self._deadline_s:
+            lookup.pending.cancel()
+            lookup.hit, lookup.pending = Hit(0, 0), None
+            return
+        wait([lookup.pending], self._patience_s)
+        self._collect(lookup)
+        if lookup.hit is None:
+            self._patience_s = 0.0
+
+    def _ask(self, names: Names, most_tokens: int) -> Hit:
+        try:
+            found = longest_hit(self._parts, self._groups, names, most_tokens)
+        except Exception:
+            # An exception in the future would crash vLLM's scheduler.
+            _logger.exception("kvlane: blocks were not looked up")
+            found = Hit(0, 0)
+        self._answered_s = self.clock_s()
+        size = self._groups.hit_tokens
+        self._figures.add(asked_blocks=most_tokens // size, found_blocks=found.tokens // size)
+        return found

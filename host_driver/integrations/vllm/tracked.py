@@ -1,0 +1,69 @@
+"""The scheduler side's record of one request."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from host_driver.integrations.vllm.groups import CacheGroups
+from host_driver.integrations.vllm.handover import Handover
+from host_driver.integrations.vllm.lookup import Hit, Names
+from host_driver.integrations.vllm.lookups import Lookup
+from host_driver.integrations.vllm.request_params import RequestParams
+
+
+@dataclass(slots=True)
+class Tracked:
+    """One request, from its arrival to its end. All counts are tokens."""
+
+    request: Any
+    groups: CacheGroups
+    params: RequestParams
+    adapter: bytes
+    """The LoRA adapter's suffix."""
+    epoch: bytes
+    awaits_epoch: bool = False
+    """Whether ``epoch`` is a private one that stands in until the engine's is known."""
+    handover: Handover | None = None
+    lookup: Lookup | None = None
+    hit: Hit | None = None
+    """The lookup's answer that the counts below follow."""
+    is_settled: bool = False
+    """Whether a load has failed or was declined, so that no lookup follows until it has run."""
+    stored: int = 0
+    """The length of the hit."""
+    shared: int = 0
+    """The length of the stored full attention, if it goes beyond the hit."""
+    planned: int = 0
+    """The length of the prefix that is stored or planned to be saved."""
+    local: int = 0
+    """The length of the hit in vLLM's own cache at the last query."""
+    loading: list[int] = field(default_factory=list)
+    """The ids of the blocks being loaded, which follow the local ones."""
+    states: set[int] = field(default_factory=set)
+    """The lengths at which it has saved its states."""
+    saves: int = 0
+    """The number of its unfinished saves."""
+    has_ended: bool = False
+    has_run: bool = False
+    """Whether it has been in a step since it last waited. Until then, vLLM counts tokens as
+    computed that this connector or another is still loading."""
+
+    @property
+    def suffix(self) -> bytes:
+        """Appended to each block hash."""
+        return self.adapter + self.epoch
+
+    @property
+    def named_tokens(self) -> int:
+        """The tokens whose blocks have names so far."""
+        return self.groups.named_tokens(len(self.request.block_hashes))
+
+    def names(self, group: int, blocks: range) -> list[bytes]:
+        """Return the names of some of its blocks."""
+        return self.groups.names(self.request.block_hashes, self.suffix, group, blocks)
+
+    def frozen_names(self) -> Names:
+        """Return ``names`` for another thread, which may use them while the request grows."""
+        return partial(self.groups.names, list(self.request.block_hashes), self.suffix)

@@ -1,0 +1,182 @@
+"""A busy engine keeps its hits: vLLM's scheduler with the connector, before simulated workers."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from host_driver.integrations.vllm import scheduler
+from tests.engines.vllm.engines import BLOCK_TOKENS
+from tests.engines.vllm.simulated_steps import MOST_STEPS, STEP_S, AtOnce, ConnectedEngine
+from tests.support.vllm_requests import FakeLink
+
+PLAIN, HYBRID = ["FullAttention"], ["Mamba", "FullAttention", "SlidingWindow"]
+BLOCKS = 8
+PROMPT = [1 + n % 97 for n in range(BLOCKS * BLOCK_TOKENS + 5)]
+both_caches = pytest.mark.parametrize("kinds", [PLAIN, HYBRID], ids=["plain", "hybrid"])
+
+
+@pytest.fixture(params=range(3))
+def new_engine(request, model, monkeypatch):
+    """Makes engines that share one agent."""
+    monkeypatch.setattr(scheduler, "ThreadPoolExecutor", AtOnce)
+    link, rng = FakeLink(), random.Random(request.param)
+
+    def make(kinds=PLAIN, blocks=200, **options):
+        return ConnectedEngine(model, rng, kinds, blocks, link=link, **options)
+
+    return make
+
+
+def loaded_by(engine, prompt=PROMPT, **params):
+    """Serve a prompt with an empty cache, and count the loaded blocks."""
+    assert engine.scheduler.reset_prefix_cache()
+    before, name = engine.loaded_blocks, str(len(engine.requests))
+    engine.add(name, prompt, **params)
+    engine.run()
+    assert 0 not in engine.requests[name].output_token_ids
+    return engine.loaded_blocks - before
+
+
+@pytest.mark.parametrize(("kinds", "by_layer"), [(PLAIN, False), (PLAIN, True), (HYBRID, False)])
+def test_requests_with_one_prefix_share_one_load(new_engine, kinds, by_layer):
+    engine = new_engine(kinds, by_layer=by_layer)
+    engine.remember(PROMPT, share=1)
+    for number in range(4):
+        engine.add(f"sample {number}", [*PROMPT, 100 + number])
+    engine.run()
+    together = engine.loaded_blocks
+    assert together == loaded_by(engine) >= BLOCKS
+
+
+def test_requests_that_part_load_their_common_prefix_once(new_engine):
+    engine, other = new_engine(), [*PROMPT[: 3 * BLOCK_TOKENS], *PROMPT[: 2 * BLOCK_TOKENS + 1]]
+    for name, prompt in (("a", PROMPT), ("b", other)):
+        engine.remember(prompt)
+        engine.add(name, prompt)
+    engine.run()
+    assert engine.loaded_blocks == BLOCKS + 2
+
+
+def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_engine):
+    engine = new_engine(blocks=2 * BLOCKS + 4)
+    engine.add("a", PROMPT, 6 * BLOCK_TOKENS)
+    engine.add("b", PROMPT[::-1], 6 * BLOCK_TOKENS)
+    engine.run()
+    assert engine.requests["b"].num_preemptions
+    assert engine.loaded_blocks >= 4
+    assert 0 not in engine.requests["b"].output_token_ids
+
+
+@pytest.mark.parametrize(("others", "blocks"), [(4, 200), (1, 12)], ids=["slot", "blocks"])
+def test_a_queued_request_loads_blocks_that_were_stored_while_it_waited(new_engine, others, blocks):
+    engine = new_engine(blocks=blocks)
+    for number in range(others):
+        engine.add(f"other {number}", [150 + number] * 5 * BLOCK_TOKENS, 60)
+    for _ in range(20):
+        engine.step()
+    engine.add("queued", PROMPT)
+    for _ in range(10):
+        engine.step()
+    engine.remember(PROMPT)
+    engine.run()
+    assert engine.loaded_blocks == BLOCKS
+
+
+@pytest.mark.parametrize(("limit", "blocks"), [(0, 0), (31, 0), (100, 3), (10_000, BLOCKS)])
+def test_a_request_loads_and_saves_no_more_than_its_limits(new_engine, limit, blocks):
+    engine = new_engine()
+    loaded_by(engine, max_offload_tokens=limit)
+    assert len(engine.link.stored) == blocks
+    engine.remember(PROMPT)
+    assert loaded_by(engine, max_load_tokens=limit) == blocks
+
+
+@both_caches
+def test_a_request_that_may_not_offload_stores_nothing(new_engine, kinds):
+    engine = new_engine(kinds)
+    loaded_by(engine, max_offload_tokens=0)
+    assert not engine.link.stored
+
+
+@both_caches
+@pytest.mark.parametrize("tokens", [len(PROMPT), BLOCKS * BLOCK_TOKENS])
+def test_a_decode_engine_waits_for_the_saves_of_a_prefill_engine(new_engine, kinds, tokens):
+    prefill, decode, prompt = new_engine(kinds), new_engine(kinds), PROMPT[:tokens]
+    prefill.add("a", prompt, 1, do_remote_decode=True)
+    while not prefill.requests["a"].is_finished():
+        prefill.step()
+    late = dict(prefill.link.stored)
+    prefill.link.stored.clear()
+    decode.add("a", prompt, **prefill.answered_params["a"])
+    for _ in range(5):
+        decode.step()
+    prefill.link.stored.update(late)
+    prefill.run()
+    decode.run()
+    assert decode.clock_s < 3, "the deadline has passed"
+    handed = decode.loaded_blocks
+    assert handed == loaded_by(new_engine(kinds), prompt) > 0
+
+
+def test_a_decode_engine_waits_while_blocks_arrive_and_then_computes(new_engine):
+    engine = new_engine()
+    engine.add("a", PROMPT, kvlane_saved_tokens=BLOCKS * BLOCK_TOKENS)
+    for blocks in range(1, 4):
+        for _ in range(int(2 / STEP_S)):
+            engine.step()
+        engine.remember(PROMPT[: blocks * BLOCK_TOKENS])
+    engine.run()
+    assert engine.loaded_blocks == 3
+    assert 9 < engine.clock_s < 13
+
+
+def test_a_decode_engine_does_not_wait_for_an_agent_that_is_down(new_engine):
+    engine = new_engine()
+    engine.link.is_up = False
+    engine.add("a", PROMPT, kvlane_saved_tokens=BLOCKS * BLOCK_TOKENS)
+    engine.step()
+    assert engine.requests["a"].num_computed_tokens
+
+
+def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_engine):
+    first, second = new_engine(), new_engine()
+    loaded_by(first)
+    second.sleep(weights=0)
+    assert loaded_by(second) == BLOCKS
+    first.sleep(weights=1)
+    assert loaded_by(first) == 0
+    second.sleep(weights=2)
+    assert loaded_by(second) == 0
+    second.sleep(weights=1)
+    assert loaded_by(second) == BLOCKS
+
+
+def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_engine):
+    first, second = new_engine(), new_engine()
+    loaded_by(first)
+    assert first.scheduler.reset_prefix_cache(reset_connector=True)
+    assert loaded_by(first) == 0
+    for engine, loaded in ((first, 0), (second, BLOCKS)):
+        engine.weights = 1
+        assert engine.scheduler.reset_prefix_cache(reset_connector=True)
+        assert loaded_by(engine) == loaded
+
+
+@both_caches
+def test_no_request_reads_the_blocks_of_other_weights(new_engine, kinds):
+    rng, engines = random.Random(0), [new_engine(kinds), new_engine(kinds)]
+    for number in range(MOST_STEPS):
+        engine = rng.choice(engines)
+        if rng.random() < 0.08:
+            engine.add(str(number), PROMPT[: rng.randrange(1, len(PROMPT))])
+        if not engine.is_moving_blocks and rng.random() < 0.1:
+            engine.sleep(weights=rng.randrange(3))
+        if rng.random() < 0.01:
+            engine.scheduler.reset_prefix_cache(reset_connector=True)
+        engine.step()
+    for engine in engines:
+        engine.run()
+        assert engine.loaded_blocks
+        assert not any(0 in each.output_token_ids for each in engine.requests.values())
