@@ -43,6 +43,7 @@ _TRACED: dict[str, Callable[..., Report]] = {
 )
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
+@click.option("--only-sessions", is_flag=True, help="Run only the rows of gains for AI agents.")
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
 @click.option(
@@ -58,6 +59,7 @@ def bench(  # noqa: PLR0913 - one for each option
     traces: tuple[Path, ...],
     inputs: Path | None,
     html: Path | None,
+    only_sessions: bool,
     as_json: bool,
     as_markdown: bool,
     charts_folder: Path,
@@ -76,12 +78,18 @@ def bench(  # noqa: PLR0913 - one for each option
         given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
         if html:
             check_can_write(html)
-        show(found := gains.run(rounds, _say, traces, given), form)
+        if only_sessions:
+            found = gains.run_sessions(_say, given)
+        else:
+            found = gains.run(rounds, _say, traces, given)
+        show(found, form)
         if html:
             write_page(html, found.as_page())
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
+    if only_sessions:
+        raise click.UsageError(f"--only-sessions is for {gains.NAME} only")
     if name in STUDIES:
         study = STUDIES[name](rounds, _say)
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import sys
 from dataclasses import asdict, astuple, dataclass, field, fields
+from pathlib import Path
 
 from rich.padding import Padding
 
+from kvlane.errors import ConfigError
 from kvlane.report import page
 from kvlane.report.line_chart import Chart
 from kvlane.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.settings.config import BYTES, setting
+from kvlane_tools.bench.gains.session_figures import SIDE_HEADINGS, SessionFigures
 from kvlane_tools.bench.report import markdown_table, processor
 from kvlane_tools.planning.profile import DEFAULT_PROFILE
 
@@ -33,6 +37,26 @@ class GainsInputs:
     context_tokens: int = setting(100_000, "The shorter context.", minimum=1, maximum=400_000)
     row_bytes: int = setting(2048, "A token's bytes there.", unit=BYTES, minimum=16, maximum=4096)
     nodes: int = setting(1024, "Members of the simulated cluster.", minimum=4, maximum=4096)
+    sessions: str = setting("", "A trace of AI agents' sessions; if empty, their rows are not run.")
+    session_count: int = setting(4, "Concurrent sessions.", minimum=3, maximum=256)
+    session_scale: int = setting(
+        128, "Prompts and answers shrink by this factor.", minimum=1, maximum=4096
+    )
+    session_rounds: int = setting(3, "Replays of the sessions.", minimum=1, maximum=100)
+    session_rounds_without_tier: int = setting(
+        1, "The side without a tier, which is slow, stops after so many.", minimum=1, maximum=100
+    )
+    store_bytes: int = setting(
+        1 << 30, "Memory of each store for the sessions.", unit=BYTES, minimum=64 << 20
+    )
+
+    def python(self) -> Path:
+        """Return the engine's interpreter, or raise ``ConfigError``."""
+        if self.engine_python and not Path(self.engine_python).is_file():
+            raise ConfigError(
+                f"engine_python {self.engine_python!r} is no file; name a Python's path"
+            )
+        return Path(self.engine_python or sys.executable).absolute()
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +89,15 @@ _HEADINGS = [each.name for each in fields(GainClaim)]
 
 @dataclass(slots=True)
 class Gains:
-    """All rows, and each trace's hit rates by capacity."""
+    """All rows, each trace's hit rates by capacity, and the sides that served AI agents."""
 
     inputs: GainsInputs
     claims: list[GainClaim] = field(default_factory=list)
     curves: list[Chart] = field(default_factory=list)
+    sessions: SessionFigures | None = None
+
+    def _sides(self) -> list[list[str]]:
+        return [*self.sessions.table()] if self.sessions else []
 
     def as_text(self) -> str:
         """Format as one paragraph per claim, because a terminal is too narrow for the table."""
@@ -78,17 +106,23 @@ class Gains:
             parts.append(Padding(cell(f"{claim.claimed}: {claim.holds or claim.how}"), 0))
             how = f"{claim.how}: " * (claim.how != NOT_RUN) + claim.workload
             parts += [Padding(cell(line), (0, 0, 0, 2)) for line in (claim.found, how) if line]
+        for side, *values in self._sides():
+            pairs = zip(SIDE_HEADINGS[1:], values, strict=True)
+            line = "; ".join(f"{heading}: {value}" for heading, value in pairs)
+            parts += [Padding(cell(f"AI agents, {side}"), 0), Padding(cell(line), (0, 0, 0, 2))]
         return terminal_text(*parts, width=terminal_columns())
 
     def as_json(self) -> str:
         """Format as one JSON object."""
         curves = {c.title: {line.name: line.points for line in c.lines} for c in self.curves}
         claims = [*map(asdict, self.claims)]
-        return json.dumps({"claims": claims, "curves": curves, "inputs": asdict(self.inputs)})
+        found = {"claims": claims, "curves": curves, "inputs": asdict(self.inputs)}
+        return json.dumps(found | {"sessions": self.sessions and self.sessions.as_mapping()})
 
     def as_markdown(self) -> str:
-        """Format as a Markdown table."""
-        return markdown_table(_HEADINGS, [*map(astuple, self.claims)])
+        """Format as a Markdown table, and one of the sides."""
+        claims, sides = markdown_table(_HEADINGS, [*map(astuple, self.claims)]), self._sides()
+        return f"{claims}\n{markdown_table(SIDE_HEADINGS, sides)}" if sides else claims
 
     def as_page(self) -> str:
         """Format as one HTML file, with the curves and the inputs."""
@@ -102,6 +136,8 @@ class Gains:
             page.Section("Hit rates", [page.charts([*map(_figure, self.curves)])]),
             page.Section("Inputs", [page.table(["input", "value"], inputs)]),  # type: ignore[arg-type]
         ]
+        if sides := self._sides():
+            sections.insert(1, page.Section("AI agents", [page.table(SIDE_HEADINGS, sides)]))
         return page.page("The gains of a KV cache tier", sections)
 
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -14,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane.errors import ConfigError
 from kvlane.trace import Request
 from kvlane_tools.bench.gains.claims import MEASURED, GainClaim, GainsInputs, not_run, verdict
 from kvlane_tools.bench.peers.child import Child
@@ -30,6 +27,7 @@ _LONGEST_BLOCKS, _OWN_BLOCKS, _LONGEST_ANSWER_TOKENS = 48, 56, 64
 _ENVIRONMENT = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1"}
 # Threads that spin for each other would count as work.
 _ENVIRONMENT |= {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}
+_ENVIRONMENT |= {"VLLM_HOST_IP": "127.0.0.1"}
 _PATIENCE_S = 1800.0
 """A first start loads the model and compiles kernels."""
 _ALONE, _KVLANE, _FILES = "no tier", "kvlane", "vLLM's file tier"
@@ -62,7 +60,7 @@ def _connectors(agent: str, files: str) -> dict[str, Any]:
 
 
 def _start(inputs: GainsInputs, connector: Any, undo: ExitStack) -> Child:
-    child = Child(_MODULE, _ENVIRONMENT, Path(inputs.engine_python or sys.executable))
+    child = Child(_MODULE, _ENVIRONMENT, inputs.python())
     undo.callback(child.close)
     child.answer_timeout_s = _PATIENCE_S
     child.call(
@@ -88,10 +86,6 @@ def engine_claims(
     chosen = whole_conversations(requests, inputs.engine_requests)
     lacks = "" if chosen else "no conversation of the first trace fits; name another first"
     lacks = lacks if inputs.model else "name a model in --inputs, and a Python with vLLM"
-    if inputs.engine_python and not Path(inputs.engine_python).is_file():
-        raise ConfigError(
-            f"engine_python {inputs.engine_python!r} is no file; name a Python's path"
-        )
     engines: dict[str, Child] = {}
     with ExitStack() as undo:
         if not lacks:

@@ -6,10 +6,13 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
+from kvlane.errors import ConfigError
 from kvlane.trace import Request, TraceReader
 from kvlane_tools.bench.gains import agents
 from kvlane_tools.bench.gains.claims import Gains, GainsInputs
 from kvlane_tools.bench.gains.engine import engine_claims
+from kvlane_tools.bench.gains.serving import SessionStudy
+from kvlane_tools.bench.gains.session_claims import session_claims
 from kvlane_tools.bench.gains.traces import TraceClaims
 from kvlane_tools.bench.policy import CHAT_REQUESTS
 from kvlane_tools.bench.rounds import Progress
@@ -26,10 +29,20 @@ def _read(path: Path, profile: LatencyProfile) -> tuple[str, list[Request], Late
     return path.name, requests, with_block_tokens(profile, tokens)
 
 
+def run_sessions(progress: Progress, inputs: GainsInputs) -> Gains:
+    """Test only the claims about AI agents."""
+    if not (inputs.sessions and inputs.model):
+        raise ConfigError("--only-sessions has nothing to run; name sessions and model in --inputs")
+    figures = SessionStudy(inputs, progress).run()
+    return Gains(inputs, session_claims(figures), sessions=figures)
+
+
 def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInputs) -> Gains:
     """Test all claims. The first trace serves the engine and the models; files are read first."""
     gains, profile = Gains(inputs), load_profile(inputs.profile)
     profile.of("dram")
+    inputs.python()
+    sessions = SessionStudy(inputs, progress) if inputs.sessions and inputs.model else None
     compression = agents.compression(inputs.codec_figures)
     traces = [_read(path, profile) for path in paths]
     traces = traces or [("synthetic chat", [*islice(chat_requests(1), CHAT_REQUESTS)], profile)]
@@ -44,4 +57,6 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     gains.claims += [*agents.access_times(), judges[0].without_rdma(agents.software_gbps(rounds))]
     progress(f"{inputs.nodes:,} nodes")
     gains.claims.append(agents.cluster_size(inputs.nodes))
+    gains.sessions = sessions.run() if sessions else None
+    gains.claims += session_claims(gains.sessions)
     return gains
