@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
@@ -31,6 +30,7 @@ from kvlane_tools.model_size.groups import (
     WINDOW,
     BlockGroup,
     groups_of,
+    hit_tokens_of,
     vllm_block_tokens,
 )
 from kvlane_tools.model_size.layers import ModelLayers
@@ -94,10 +94,12 @@ def size_of(model: ModelLayers, setup: EngineSetup) -> CacheSize:
 
 
 def _token_bytes(groups: list[BlockGroup], kind: str) -> int:
-    """Compressed layers have fractions of a byte, which count as a whole one."""
-    return sum(
-        -(-group.block_bytes // group.block_tokens) for group in groups if group.kind == kind
+    """Return the bytes that are saved for a token, rounded up."""
+    tokens = hit_tokens_of(groups)
+    saved = sum(
+        each.saved_blocks(tokens) * each.block_bytes for each in groups if each.kind == kind
     )
+    return -(-saved // tokens)
 
 
 def _obstacle(model: ModelLayers, engine: str, dtype: str) -> str:
@@ -147,8 +149,8 @@ def _stored(model: ModelLayers, setup: EngineSetup, cache: RankCache) -> StoredB
 
     # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
     ranks = 1 if model.is_latent and engine != "vllm" else setup.ranks
-    tokens = math.lcm(*(group.block_tokens for group in attention))
-    blocks = [(ranks * tokens // group.block_tokens, group.block_bytes) for group in attention]
+    tokens = hit_tokens_of(groups)
+    blocks = [(ranks * group.saved_blocks(tokens), group.block_bytes) for group in attention]
     blocks_room = sum(count * room_of(nbytes) for count, nbytes in blocks)
     state_room = ranks * sum(map(room_of, states))
     if (least := max(blocks_room + state_room, longest)) > setup.capacity_bytes:

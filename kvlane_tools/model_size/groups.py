@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size import families
@@ -13,8 +14,8 @@ FULL, WINDOW, STATE = "full", "window", "state"
 
 _COMPRESSING_WINDOW_BLOCK_TOKENS = 64
 _COMPRESSOR_BLOCK_TOKENS = {4: 4, 128: 8}
-_COMPRESSOR_VECTORS = {4: 4, 128: 2}
-"""A compressor keeps a token's vector and its scores in float32, twice where its spans overlap."""
+_COMPRESSOR_SPANS = {4: 2, 128: 1}
+"""The spans that a token is compressed into. For each, it has a vector and scores in float32."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,17 @@ class BlockGroup:
     kind: str
     block_tokens: int
     block_bytes: int
+    reach_tokens: int = 0
+    """The tokens before a hit's end whose blocks the hit needs; 0 means all."""
+
+    def saved_blocks(self, hit_tokens: int) -> int:
+        """Count the blocks that are saved between the ends of two hits."""
+        return -(-min(self.reach_tokens or hit_tokens, hit_tokens) // self.block_tokens)
+
+
+def hit_tokens_of(groups: list[BlockGroup]) -> int:
+    """A hit is a multiple of so many tokens."""
+    return math.lcm(*(group.block_tokens for group in groups))
 
 
 def groups_of(model: ModelLayers, cache: RankCache, engine: str, tokens: int) -> list[BlockGroup]:
@@ -68,9 +80,10 @@ def _paged_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[Blo
     for kind, layers, nbytes in attention:
         # A layer whose bytes do not divide the widest gets padding, which is not stored.
         own = tokens if widest % nbytes else tokens * widest // nbytes
-        groups += _split(kind, layers, most_layers, own, own * nbytes)
+        reach = _reach(model.window_tokens) if kind == WINDOW else 0
+        groups += _split(BlockGroup(kind, own, own * nbytes, reach), layers, most_layers)
     state_bytes = sum(cache.state_parts) // (model.recurrent or 1)
-    return groups + _split(STATE, model.recurrent, most_layers, tokens, state_bytes)
+    return groups + _split(BlockGroup(STATE, tokens, state_bytes), model.recurrent, most_layers)
 
 
 def _compressed_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[BlockGroup]:
@@ -81,12 +94,14 @@ def _compressed_groups(model: ModelLayers, cache: RankCache, tokens: int) -> lis
     groups = [BlockGroup(FULL, tokens, vectors * cache.full_bytes + index_bytes)]
     most_layers = _layers_with_least_padding(model)
     own = _COMPRESSING_WINDOW_BLOCK_TOKENS
-    groups += _split(WINDOW, model.windowed, most_layers, own, own * cache.window_bytes)
+    window = BlockGroup(WINDOW, own, own * cache.window_bytes, _reach(model.window_tokens))
+    groups += _split(window, model.windowed, most_layers)
     for ratio, layers in ratios.items():
         width = model.head_dim + (model.index_dim if ratio == index_ratio else 0)
-        token_bytes = _COMPRESSOR_VECTORS[ratio] * width * ELEMENT_BYTES["float32"]
-        own = _COMPRESSOR_BLOCK_TOKENS[ratio]
-        groups += _split(WINDOW, layers, most_layers, own, own * token_bytes)
+        spans, own = _COMPRESSOR_SPANS[ratio], _COMPRESSOR_BLOCK_TOKENS[ratio]
+        token_bytes = spans * 2 * width * ELEMENT_BYTES["float32"]
+        inputs = BlockGroup(WINDOW, own, own * token_bytes, _reach(spans * ratio))
+        groups += _split(inputs, layers, most_layers)
     return groups
 
 
@@ -99,10 +114,13 @@ def _layers_with_least_padding(model: ModelLayers) -> int:
     return min(sizes, key=lambda size: sum(-count % size for count in counts))
 
 
-def _split(
-    kind: str, layers: int, most_layers: int, tokens: int, layer_bytes: int
-) -> list[BlockGroup]:
+def _reach(window_tokens: int) -> int:
+    """A window includes the token that is being computed."""
+    return max(window_tokens - 1, 1)
+
+
+def _split(layer: BlockGroup, layers: int, most_layers: int) -> list[BlockGroup]:
     """Deal equal layers to as few groups as ``most_layers`` allows."""
     count = -(-layers // most_layers)
     shares = [len(range(first, layers, count)) for first in range(count)]
-    return [BlockGroup(kind, tokens, share * layer_bytes) for share in shares]
+    return [replace(layer, block_bytes=share * layer.block_bytes) for share in shares]

@@ -100,7 +100,7 @@ def layers_of(config: Mapping[str, Any]) -> ModelLayers:
         windowed=windowed,
         recurrent=recurrent,
         shared=shared,
-        window_tokens=fields.count("sliding_window") if windowed else 0,
+        window_tokens=_window_tokens(fields) if windowed else 0,
         heads=heads,
         kv_heads=full_heads.count,
         head_dim=full_heads.key_dim,
@@ -154,6 +154,12 @@ def _require_known_compression(fields: ConfigFields, compressed: dict[int, int])
             fields.refuse(name, f"kvlane knows the cache of {fields.family} only for {value}")
     if len(compressed) < len(rates):
         fields.refuse("compress_ratios", "kvlane knows only models with layers of both 4 and 128")
+
+
+def _window_tokens(fields: ConfigFields) -> int:
+    """vLLM reads MiMo's window from a field of its own, which transformers leaves as it is."""
+    has_own = fields.family in families.MIMO_2 and fields.get("sliding_window_size") is not None
+    return fields.count("sliding_window_size" if has_own else "sliding_window")
 
 
 def _quantised_caches(fields: ConfigFields, config: Mapping[str, Any]) -> list[Any]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from host_driver.integrations.vllm.groups import CacheGroup, CacheGroups
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size.blocks import size_of
 from kvlane_tools.model_size.layers import layers_of
@@ -50,7 +51,8 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
         (models.GLM_52 | {"indexer_types": ["full", "shared"] * 39},
          (78, 0, 0), 78 * 1152 + 39 * 132),
         (models.GLM_5 | {"index_topk_pattern": "FSS" * 26}, (78, 0, 0), 78 * 1152 + 26 * 132),
-        (models.DEEPSEEK_V4_FLASH, (41, 43, 0), 3851 + 43 * 584 + 21 * 10 * KIB + 20 * 4 * KIB),
+        (models.DEEPSEEK_V4_FLASH, (41, 43, 0),
+         3851 + 43 * 584 // 2 + 21 * 10 * KIB // 32 + 20 * 4 * KIB // 2),
         (models.KIMI_K3, (24, 0, 69), 24 * 1152),
         ({"model_type": "llama4", "text_config": models.LLAMA_4}, (48, 0, 0), 192 * KIB),
         (models.GEMMA4_26B, (5, 25, 0), (20 + 200) * KIB),
@@ -135,6 +137,24 @@ def test_the_capacity_holds_one_state_for_each_prompt(engine: str, prompt_tokens
     prompt_bytes = stored["prompt_tokens"] * found["token_bytes"] + found["state_bytes"]
     prompts = stored["capacity_tokens"] / stored["prompt_tokens"]
     assert prompts == pytest.approx(1024 * GIB / prompt_bytes, rel=0.002)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [models.DEEPSEEK_V4_PRO, models.MIMO_V2, models.GEMMA4_26B | {"sliding_window": 17}],
+)
+def test_the_counted_blocks_are_those_that_the_connector_saves(config: Any) -> None:
+    stored = sized(config)["stored"]
+    each = tuple(
+        CacheGroup(g["kind"], g["block_tokens"], g["reach_tokens"]) for g in stored["groups"]
+    )
+    groups = CacheGroups(each, hash_tokens=1)
+    saved = sum(
+        groups.is_needed(at, position)
+        for at, group in enumerate(each)
+        for position in range(groups.hit_tokens // group.block_tokens)
+    )
+    assert (stored["block_tokens"], stored["blocks"]) == (groups.hit_tokens, saved)
 
 
 FP8_CACHE = {"quantization_config": {"kv_cache_scheme": {"num_bits": 8, "type": "float"}}}
