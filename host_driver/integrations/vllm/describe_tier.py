@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from vllm import platforms
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content, scales_digest
-from host_driver.integrations.vllm.keyed_settings import Defaults, changed_fields, set_variables
+from host_driver.integrations.vllm.keyed_settings import Defaults, changed_fields, changed_variables
 from host_driver.integrations.vllm.layer_forms import require_causal, specs_by_layer
 from host_driver.integrations.vllm.model_identity import (
     commit_of,
@@ -32,12 +33,12 @@ KEYED_FOR_TIER: Defaults = {
     "cache_config": {"mamba_cache_dtype": "auto", "mamba_ssm_cache_dtype": "auto"},
 }
 """Settings whose outcome the connector sees in its workers. A tier has no part there."""
-VARIABLES_FOR_TIER = (
-    "VLLM_ROCM_USE_AITER",
-    "VLLM_ROCM_USE_AITER_MHA",
-    "VLLM_ROCM_USE_AITER_MLA",
-    "VLLM_ROCM_USE_AITER_UNIFIED_ATTENTION",
-)
+VARIABLES_FOR_TIER: Mapping[str, Any] = {
+    "VLLM_ROCM_USE_AITER": False,
+    "VLLM_ROCM_USE_AITER_MHA": True,
+    "VLLM_ROCM_USE_AITER_MLA": True,
+    "VLLM_ROCM_USE_AITER_UNIFIED_ATTENTION": False,
+}
 """Likewise: these choose the attention backend."""
 _OVERRIDES: Defaults = {
     "model_config": {"config_format": "auto", "hf_config_path": None, "hf_overrides": {}},
@@ -63,7 +64,7 @@ def describe_tier(offloading_spec: Any, row_bytes: int, settings: EngineSettings
     departures = {
         **departures_of(engine, named, settings.OPTION),
         **changed_fields(engine, KEYED_FOR_TIER),
-        **set_variables(VARIABLES_FOR_TIER),
+        **changed_variables(VARIABLES_FOR_TIER),
         **_model_departures(engine),
         **_cache_departures(engine, config, specs),
         **_device_departures(engine, config),

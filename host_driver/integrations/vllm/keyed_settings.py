@@ -8,7 +8,7 @@ that only round differently is not. tests/engines/vllm/judged_fields.txt lists a
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -56,36 +56,36 @@ KEYED: Defaults = {
         "target_modules": None,
     },
 }
-KEYED_VARIABLES = (
-    "VLLM_B12X_MOE_FP4_FORCE_A16",
-    "VLLM_BATCH_INVARIANT",
-    "VLLM_CPU_INT4_W4A8",
-    "VLLM_DEEPEPLL_NVFP4_DISPATCH",
-    "VLLM_FLASHINFER_MOE_A2A_LOW_PRECISION_COMBINE",
-    "VLLM_FP8_MOE_REQUANT",
-    "VLLM_FP8_MOE_REQUANT_ACT",
-    "VLLM_HUMMING_INPUT_QUANT_CONFIG",
-    "VLLM_HUMMING_ONLINE_QUANT_CONFIG",
-    "VLLM_KIMI_K3_AUX_ATTN_RES_STREAM",
-    "VLLM_MARLIN_INPUT_DTYPE",
-    "VLLM_MEDIA_CONNECTOR",
-    "VLLM_MLA_DISABLE",
-    "VLLM_MOE_ROUTING_SIMULATION_STRATEGY",
-    "VLLM_PP_LAYER_PARTITION",
-    "VLLM_ROCM_MUSE_MOE_ONLINE_QUANT",
-    "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION",
-    "VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT",
-    "VLLM_ROCM_USE_AITER_FP4BMM",
-    "VLLM_ROCM_USE_AITER_FP8BMM",
-    "VLLM_ROCM_USE_AITER_MOE_A4W4_DSV4",
-    "VLLM_ROCM_USE_AITER_MOE_SITUV2",
-    "VLLM_SSM_CONV_STATE_LAYOUT",
-    "VLLM_USE_DEEP_GEMM_E8M0",
-    "VLLM_USE_MODELSCOPE",
-    "VLLM_VIDEO_LOADER_BACKEND",
-    "VLLM_XPU_INC_WNA16_BACKEND",
-)
-"""These enter the key when they are set: their defaults differ between releases."""
+KEYED_VARIABLES: Mapping[str, Any] = {
+    "VLLM_B12X_MOE_FP4_FORCE_A16": False,
+    "VLLM_BATCH_INVARIANT": False,
+    "VLLM_CPU_INT4_W4A8": True,
+    "VLLM_DEEPEPLL_NVFP4_DISPATCH": False,
+    "VLLM_FLASHINFER_MOE_A2A_LOW_PRECISION_COMBINE": False,
+    "VLLM_FP8_MOE_REQUANT": "none",
+    "VLLM_FP8_MOE_REQUANT_ACT": "a8w4",
+    "VLLM_HUMMING_INPUT_QUANT_CONFIG": None,
+    "VLLM_HUMMING_ONLINE_QUANT_CONFIG": None,
+    "VLLM_KIMI_K3_AUX_ATTN_RES_STREAM": False,
+    "VLLM_MARLIN_INPUT_DTYPE": None,
+    "VLLM_MEDIA_CONNECTOR": "http",
+    "VLLM_MLA_DISABLE": False,
+    "VLLM_MOE_ROUTING_SIMULATION_STRATEGY": "",
+    "VLLM_PP_LAYER_PARTITION": None,
+    "VLLM_ROCM_MUSE_MOE_ONLINE_QUANT": "",
+    "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION": "NONE",
+    "VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT": False,
+    "VLLM_ROCM_USE_AITER_FP4BMM": None,
+    "VLLM_ROCM_USE_AITER_FP8BMM": None,
+    "VLLM_ROCM_USE_AITER_MOE_A4W4_DSV4": None,
+    "VLLM_ROCM_USE_AITER_MOE_SITUV2": "auto",
+    "VLLM_SSM_CONV_STATE_LAYOUT": None,
+    "VLLM_USE_DEEP_GEMM_E8M0": True,
+    "VLLM_USE_MODELSCOPE": False,
+    "VLLM_VIDEO_LOADER_BACKEND": "opencv",
+    "VLLM_XPU_INC_WNA16_BACKEND": "auto",
+}
+"""The default of each environment variable; None also where releases differ in it."""
 KEYED_OF_DRAFT = (
     "attention_backend",
     "draft_tensor_parallel_size",
@@ -108,7 +108,7 @@ def unusual_settings(engine: Any) -> dict[str, Any]:
     """Return the keyed settings of a ``VllmConfig`` that are not at their defaults."""
     return {
         **changed_fields(engine, KEYED),
-        **set_variables(KEYED_VARIABLES),
+        **changed_variables(KEYED_VARIABLES),
         **unusual_loading(getattr(engine, "load_config", None), engine.model_config),
         **_adapter_type(engine),
         **_encoder_scales(engine),
@@ -126,13 +126,14 @@ def changed_fields(engine: Any, defaults: Defaults) -> dict[str, Any]:
     return changed
 
 
-def set_variables(names: Iterable[str]) -> dict[str, Any]:
-    """Return the values of those environment variables that vLLM knows and that are set."""
+def changed_variables(defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return vLLM's environment variables that are set to other values than their defaults."""
     variables = sys.modules.get("vllm.envs")
     if variables is None:
         return {}
-    known = (name for name in names if name in variables.environment_variables)
-    return {name: getattr(variables, name) for name in known if variables.is_set(name)}
+    known = (name for name in defaults if name in variables.environment_variables)
+    values = {name: getattr(variables, name) for name in known if variables.is_set(name)}
+    return {name: value for name, value in values.items() if value != defaults[name]}
 
 
 def unusual_loading(loading: Any, model: Any) -> dict[str, Any]:

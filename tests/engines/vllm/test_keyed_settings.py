@@ -115,12 +115,22 @@ def test_a_field_whose_outcome_a_tier_cannot_see_changes_its_key(equipped, path)
 )
 def test_a_keyed_variable_changes_the_key(plain, key, name, monkeypatch):
     keys = [key(plain)]
-    for value in (False, True):
+    for value in ("one", "another"):
         # Each variable has a grammar of its own, so its parser is replaced.
         monkeypatch.setitem(envs.environment_variables, f"VLLM_{name}", lambda value=value: value)
-        monkeypatch.setenv(f"VLLM_{name}", str(value))
+        monkeypatch.setenv(f"VLLM_{name}", value)
         keys.append(key(plain))
     assert len(set(keys)) == 3
+
+
+def test_a_variable_that_is_set_to_its_default_keeps_the_keys(plain, monkeypatch):
+    # vLLM sets some of them itself, as VLLM_USE_DEEP_GEMM_E8M0 for DeepSeek-V3.1.
+    keys = connector_key(plain), tier_key(plain)
+    for name, default in {**keyed_settings.KEYED_VARIABLES, **VARIABLES_FOR_TIER}.items():
+        if default is not None and name in envs.environment_variables:
+            assert getattr(envs, name) == default, name
+            monkeypatch.setenv(name, str(int(default)) if isinstance(default, bool) else default)
+    assert (connector_key(plain), tier_key(plain)) == keys
 
 
 def test_the_verdicts_name_all_that_the_code_puts_into_keys():
@@ -138,7 +148,7 @@ def test_the_verdicts_name_all_that_the_code_puts_into_keys():
 
 def test_the_defaults_of_this_release_add_nothing_to_a_key(equipped):
     config = changed(equipped, "speculative_config", None)
-    assert departures_of(config, "", "") == keyed_settings.changed_fields(config, KEYED_FOR_TIER)
+    assert keyed_settings.changed_fields(config, KEYED_FOR_TIER) == {}
     assert departures_of(config, "", "") == {}
 
 
