@@ -107,7 +107,7 @@ class _CpuChunks:
 class _DeviceChunks:
     """Moves a batch with one kernel and one transfer, and never waits for the device.
 
-    torch reuses freed memory at once within the stream that allocated it. So each temporary is
+    torch reuses freed memory at once within the stream that allocated it. So each tensor is
     allocated and used in the calling thread's own stream only.
     """
 
@@ -115,9 +115,8 @@ class _DeviceChunks:
         self._device = device
         self._word = _WORDS[math.gcd(max(_WORDS), blocks.chunk_bytes, blocks.address)]
         self._chunks = _chunks_of(blocks, device, self._word)
-        # These two copies block, so every stream may read their results.
-        self._firsts = torch.from_numpy(blocks.firsts).to(device)
-        self._strides = torch.from_numpy(blocks.strides).to(device)
+        self._map = _pinned(np.stack([blocks.firsts, blocks.strides]))
+        self._of_thread = threading.local()
 
     def gather(self, block_ids: NDArray[np.int64], rows: NDArray[np.uint8]) -> Wait:
         with _own_stream(self._device) as stream:
@@ -136,10 +135,19 @@ class _DeviceChunks:
 
     def _index(self, block_ids: NDArray[np.int64], part: slice) -> torch.Tensor:
         """Compute the numbers of the chunks on the device, where there may be a million."""
-        pinned = torch.empty(block_ids.shape, dtype=torch.int64, pin_memory=True)
-        pinned.numpy()[:] = block_ids
-        ids = pinned.to(self._device, non_blocking=True)
-        return torch.addcmul(self._firsts[part], ids, self._strides[part]).view(-1)
+        if not hasattr(self._of_thread, "map"):
+            # Not at the start: vLLM's sleep discards whatever is allocated along with the cache.
+            self._of_thread.map = self._map.to(self._device, non_blocking=True)
+        firsts, strides = self._of_thread.map[:, part]
+        ids = _pinned(block_ids).to(self._device, non_blocking=True)
+        return torch.addcmul(firsts, ids, strides).view(-1)
+
+
+def _pinned(numbers: NDArray[np.int64]) -> torch.Tensor:
+    """Copy numbers into pinned memory, which torch keeps until its transfers have ended."""
+    pinned = torch.empty(numbers.shape, dtype=torch.int64, pin_memory=True)
+    pinned.numpy()[:] = numbers
+    return pinned
 
 
 def _chunks_of(blocks: BlockMap, device: torch.device, word: torch.dtype) -> torch.Tensor:
