@@ -13,6 +13,7 @@ POLICIES: dict[str, dict[str, int]] = {
     "FullAttention": {},
     "SlidingWindow": {"sliding_window": 64},
     "Mamba": {},
+    "CircularBuffer": {},
     "SinkFullAttention": {"sink_len": 16},
 }
 """Kinds by vLLM's names, and what each needs to be told."""
