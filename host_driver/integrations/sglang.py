@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.inventory import Inventory, Notice
-from host_driver.integrations.naming import named_by_content, of_tenant
+from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_namespace import (
     describe_pool,
@@ -266,7 +266,7 @@ class KvlaneHiCache(HiCacheStorage):
         pool, version = self._pools[name], f"{served_version()} {self._epoch}"
         known, root = pool.root
         if known != version:
-            weights = f"{pool.namespace.weights_version} {version}"
+            weights = within_limit(f"{pool.namespace.weights_version} {version}")
             namespace = replace(pool.namespace, weights_version=weights)
             root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
             pool.root = (version, root)

@@ -1,7 +1,7 @@
 """The namespace of SGLang's pages.
 
-SGLang passes a storage only the served model's name. The weights and the element type are read from
-the server that runs in this process.
+SGLang passes a storage only the served model's name. The weights, the element type and the other
+arguments are read from the server that runs in this process.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ import torch
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.naming import files_digest, within_limit
 from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sglang_arguments import argument, unusual_arguments
 from host_driver.integrations.sglang_settings import HiCacheSettings
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
 with SGLANG.fitting():
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
-    from sglang.srt.runtime_context import get_model, get_serving
+    from sglang.srt.runtime_context import get_context
 
 
 def describe_pool(
@@ -38,7 +39,7 @@ def describe_pool(
     tensor = (0, 1) if is_shared else (config.tp_rank, config.tp_size)
     return Namespace(
         model=config.model_name,
-        weights_version=f"{settings.weights_version} {_loaded_weights()}",
+        weights_version=_weights_version(pool, settings),
         kv_dtype=f"{str(pool.dtype).removeprefix('torch.')} {_element_type(pool, settings)}",
         layout=_layout(config, pool, part_bytes),
         block_tokens=pool.page_size,
@@ -103,29 +104,41 @@ def _is_split(pool: Any, group: str) -> bool:
 
 
 def served_version() -> str:
-    """Return the server's current weight version, which training may change at any time."""
-    try:
-        return str(get_serving().weight_version)
-    except ValueError:  # no server runs in this process
-        return ""
+    """Name the server's current weights, which training may change at any time."""
+    version = argument("weight_version")
+    words = ["" if version is None else str(version)]
+    if _reloads():  # which need not come with a new version
+        words += [_loaded_weights(), str(argument("load_format"))]
+    return " ".join(words)
+
+
+def _reloads() -> int:
+    """Count how often the server has replaced its weights from files."""
+    return sum("model_path" in fields for _, fields in get_context().overrides_log())
+
+
+def _weights_version(pool: Any, settings: HiCacheSettings) -> str:
+    words = [settings.weights_version, _loaded_weights()]
+    if unusual := unusual_arguments(has_raw_bytes=pool.dtype == torch.uint8):
+        words.append(unusual)
+    return within_limit(" ".join(words))
 
 
 def _loaded_weights() -> str:
-    try:
-        model = get_model()
-    except ValueError:
+    if (path := argument("model_path")) is None:  # no server runs in this process
         return ""
-    return _weights_at(str(model.model_path), str(model.revision))
+    return _weights_at(str(path), str(argument("revision")), _reloads())
 
 
 @cache
-def _weights_at(path: str, revision: str) -> str:
+def _weights_at(path: str, revision: str, _reloads: int) -> str:
+    """Name weights; their files are read again after each reload."""
     return files_digest(Path(path)) if Path(path).exists() else f"{path}@{revision}"
 
 
 def _element_type(pool: Any, settings: HiCacheSettings) -> str:
     """Return the configured element type, which a pool of raw bytes requires."""
-    named = settings.kv_dtype or _served_element_type()
+    named = settings.kv_dtype or str(argument("kv_cache_dtype") or "")
     if pool.dtype == torch.uint8 and named in ("", "auto"):
         # Two 8-bit types would silently be read as each other.
         raise ConfigError(
@@ -133,10 +146,3 @@ def _element_type(pool: Any, settings: HiCacheSettings) -> str:
             'or by "kv_dtype" in the extra config'
         )
     return named
-
-
-def _served_element_type() -> str:
-    try:
-        return str(get_model().kv_cache_dtype)
-    except ValueError:
-        return ""

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from host_driver.integrations.releases import SGLANG
 from kvlane.errors import ConfigError
 
 Part = NDArray[np.uint8]
@@ -64,12 +65,19 @@ class PagesInPlace(PoolPages):
         super().__init__(pool)
         self.memory = [octets_of(tensor) for tensor in _tensors(pool)]
         self._starts = [array.ctypes.data for array in self.memory]
-        _, sizes = pool.get_page_buffer_meta(torch.arange(self._page_indices))
-        self.part_bytes = tuple(map(int, sizes))
+        try:
+            _, sizes = pool.get_page_buffer_meta(torch.arange(self._page_indices))
+        except NotImplementedError as error:
+            raise ConfigError(
+                f"SGLang {SGLANG.version} gives no storage the pages of a {type(pool).__name__}; "
+                f"use SGLang {SGLANG.tested[-1]}, or another --kv-cache-dtype"
+            ) from error
+        self.part_bytes = tuple(_flat(sizes))
 
     def _parts(self, indices: Any) -> list[Part]:
         addresses, sizes = self._pool.get_page_buffer_meta(indices)
-        return [self._at(address, size) for address, size in zip(addresses, sizes, strict=True)]
+        ranges = zip(_flat(addresses), _flat(sizes), strict=True)
+        return [self._at(address, size) for address, size in ranges]
 
     def _at(self, address: int, size: int) -> Part:
         for start, memory in zip(self._starts, self.memory, strict=True):
@@ -101,18 +109,52 @@ class CopiedPages(PoolPages):
         return firsts
 
 
+class EmptyPages(PoolPages):
+    """Pages without bytes, as in DeepSeek-V4's first pool, whose further pools hold all data.
+
+    Each is stored as one byte, so lookups and events work as for any other pool.
+    """
+
+    part_bytes = (1,)
+
+    def split(self, page: Any) -> list[Part]:  # noqa: ARG002 - it is empty
+        """Return the byte that stands for a page."""
+        return [np.zeros(1, np.uint8)]
+
+    def _parts(self, indices: Any) -> list[Part]:
+        return list(np.zeros((len(indices) // self._page_indices, 1), np.uint8))
+
+
 def pages_of(pool: Any) -> PoolPages:
     """Choose the access to a pool's pages. An unknown layout raises ``ConfigError``."""
+    if getattr(pool, "size_per_token", None) == 0 and pool.kv_buffer is None:
+        return EmptyPages(pool)
     if getattr(pool, "get_page_buffer_meta", None) is None or pool.size_per_token == 0:
         raise ConfigError(f"kvlane does not know pages of a {type(pool).__name__}")
     if pool.layout in _IN_PLACE:
-        return PagesInPlace(pool)
+        pages = PagesInPlace(pool)
+        _require_scales(pool)
+        return pages
     if pool.layout == _SCATTERED:
         return CopiedPages(pool)
     raise ConfigError(
         f"kvlane does not know SGLang's host layout {pool.layout!r}; choose another by "
         f"--hicache-mem-layout: {', '.join((*_IN_PLACE, _SCATTERED))}"
     )
+
+
+def _require_scales(pool: Any) -> None:
+    """Refuse a pool that keeps scales outside the memory that it shows, as on Ascend's NPUs."""
+    scales = getattr(pool, "k_scale_host", None)
+    if scales is not None and not any(scales is tensor for tensor in _tensors(pool)):
+        raise ConfigError(
+            f"the pages of a {type(pool).__name__} lack their scales; use another --kv-cache-dtype"
+        )
+
+
+def _flat(numbers: Sequence[Any]) -> list[int]:
+    """Flatten addresses or sizes. An MXFP8 pool pairs those of elements and scales."""
+    return [int(n) for each in numbers for n in (each if isinstance(each, list) else (each,))]
 
 
 def _indices_of_page(pool: Any) -> int:

@@ -1,0 +1,219 @@
+"""Servers whose arguments change the pages' bytes have other keys, and plain ones keep theirs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from tests.engines.sglang.host_pools import host_pool, latent_pool  # first, for its stand-in
+
+# isort: split
+from sglang.srt.environ import envs
+from sglang.srt.lora.lora_registry import LoRARef
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+from sglang.srt.mem_cache.utils import storage_namespace_seed
+from sglang.srt.runtime_context import get_context
+from sglang.srt.server_args import ServerArgs
+
+from host_driver.emulated import EmulatedAgent, EmulatedOptions
+from host_driver.integrations.sglang_arguments import (
+    KEYED,
+    KEYED_FOR_RAW_BYTES,
+    KEYED_VARIABLES,
+    unusual_arguments,
+)
+from tests.engines.sglang.judged_arguments import JUDGED
+from tests.engines.sglang.storages import attach, page_hashes
+from tests.support.driver_calls import start_agent
+
+ARGUMENTS = set(ServerArgs.__struct_fields__)
+STORAGE_FIELDS = {
+    "in the key": "tp_rank tp_size pp_rank pp_size attn_cp_rank attn_cp_size dcp_rank dcp_size "
+    "is_mla_model rank_replicated model_name extra_config logical_page_size is_page_first_layout",
+    "refused": "tp_lcm_size should_split_heads unified_suffixes unified_chunk_spans "
+    "unified_pool_plans",
+    "no effect": "enable_storage_metrics dp_rank kv_sharded_store storage_writer_override",
+}
+YARN = {"rope_type": "yarn", "factor": 4.0}
+
+
+@pytest.fixture(scope="module")
+def agent() -> Iterator[EmulatedAgent]:
+    running = start_agent(EmulatedOptions(capacity=16 << 20))
+    yield running
+    running.close()
+
+
+@pytest.fixture
+def server() -> Iterator[Any]:
+    """Publish a server's default arguments; the result changes them, as SGLang does."""
+    with get_context().override_server_args():
+        yield lambda **changed: get_context().override("test", **changed)
+
+
+def key_of(storage: Any) -> str:
+    return storage._keys("kv", page_hashes(1, "prompt"))[0].hex()[:32]
+
+
+def new_key(agent: EmulatedAgent, pool: Any = None, **changed: Any) -> str:
+    with closing(attach(agent.control, pool or host_pool(), **changed)) as storage:
+        return key_of(storage)
+
+
+def digest(*, has_raw_bytes: bool = False) -> str:
+    return unusual_arguments(has_raw_bytes=has_raw_bytes)
+
+
+def test_every_server_argument_is_judged_once() -> None:
+    judged = [*KEYED, *KEYED_FOR_RAW_BYTES, *JUDGED]
+    assert len(judged) == len(set(judged))
+    assert ARGUMENTS - set(judged) == set()
+
+
+def test_every_field_of_the_storage_configuration_is_judged() -> None:
+    judged = " ".join(STORAGE_FIELDS.values()).split()
+    assert HiCacheStorageConfig.__dataclass_fields__.keys() - set(judged) == set()
+
+
+def test_plain_servers_keep_the_keys_of_earlier_releases(
+    agent: EmulatedAgent, tmp_path: Path
+) -> None:
+    (tmp_path / "model.safetensors").write_bytes(b"weights")
+    (tmp_path / "config.json").write_text('{"rope_scaling": {"rope_type": "llama3"}}')
+    usual = {"dtype": "bfloat16", "load_format": "safetensors", "context_length": 4096}
+    usual |= {"device": "cuda", "attention_backend": "torch_native", "enable_lora": True}
+    keys = [new_key(agent)]
+    for arguments in ({}, usual, {"model_path": str(tmp_path)}):
+        with get_context().override_server_args(**arguments):
+            keys.append(new_key(agent))
+    with get_context().override_server_args(kv_cache_dtype="fp8_e4m3", attention_backend="fa3"):
+        keys.append(new_key(agent, host_pool(dtype=torch.uint8)))
+    with get_context().override_server_args():
+        keys.append(new_key(agent, latent_pool(), is_mla_model=True, tp_size=2))
+    assert keys == [
+        "ac8f6d71678f7a700b1ee73a7b717c6c",
+        "1dd76b853367dcadeb7ff87218826618",
+        "1dd76b853367dcadeb7ff87218826618",
+        "35d6c782945983835b4e4f0d5b6a25dd",
+        "11400ee85870fdebc32a7332b07868b8",
+        "1717ec49a5844259b5bad520a200423a",
+    ]
+
+
+def test_each_keyed_argument_changes_the_digest(server: Any) -> None:
+    assert digest(has_raw_bytes=True) == ""
+    seen = set()
+    for name in ARGUMENTS & {*KEYED, *KEYED_FOR_RAW_BYTES}:
+        before = get_context().config_leaf(name)
+        for value in ("one", "two"):
+            server(**{name: [LoRARef(lora_path=value)] if name == "lora_paths" else value})
+            assert bool(digest()) == (name in KEYED), name
+            assert digest(has_raw_bytes=True) not in {"", *seen}, name
+            seen.add(digest(has_raw_bytes=True))
+        server(**{name: before})
+
+
+def test_each_keyed_variable_changes_the_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    known = [name for name in KEYED_VARIABLES if hasattr(envs, name)]
+    assert len(known) > len(KEYED_VARIABLES) // 2
+    for name in known:
+        with monkeypatch.context() as patch:
+            patch.setenv(name, "0" if getattr(envs, name).default is True else "1")
+            assert digest(), name
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"json_model_override_args": json.dumps({"rope_scaling": YARN})},
+        {"quantization": "fp8"},
+        {"load_format": "dummy"},
+        {"speculative_draft_model_path": "a/draft"},
+        {"revision": "other"},
+        {"weight_version": "2"},
+        {"kv_cache_dtype": "fp8_e5m2"},
+    ],
+    ids=lambda changed: next(iter(changed)),
+)
+def test_an_argument_reaches_the_key(agent: EmulatedAgent, server: Any, changed: Any) -> None:
+    plain = new_key(agent)
+    server(**changed)
+    assert new_key(agent) != plain
+
+
+@pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_config.json"])
+@pytest.mark.parametrize("name", ["lora_paths", "speculative_draft_model_path"])
+def test_files_that_change_under_one_path_change_the_digest(
+    server: Any, tmp_path: Path, name: str, file: str
+) -> None:
+    path = str(tmp_path)
+    server(**{name: [LoRARef(lora_path=path)] if name == "lora_paths" else path})
+    (tmp_path / file).write_text("1")
+    before = digest()
+    (tmp_path / file).write_text("2")
+    assert digest() != before
+
+
+def test_sglang_hashes_a_requests_adapter_and_names_later_adapters_at_random() -> None:
+    first, second = (LoRARef(lora_name="a", lora_path="a").lora_id for _ in range(2))
+    assert len({storage_namespace_seed(each, None) for each in (None, first, second)}) == 3
+
+
+@pytest.mark.parametrize(
+    ("config", "is_keyed"),
+    [
+        ({"model_type": "qwen3", "rope_scaling": YARN}, True),
+        ({"model_type": "qwen2", "rope_scaling": {"type": "yarn"}}, True),
+        ({"model_type": "qwen3_5", "text_config": {"rope_parameters": YARN}}, True),
+        ({"model_type": "qwen3", "rope_scaling": None}, False),
+        ({"model_type": "deepseek_v3", "rope_scaling": YARN}, False),
+    ],
+)
+def test_rope_scaling_that_a_user_adds_to_the_folder_is_keyed(
+    server: Any, tmp_path: Path, config: Any, is_keyed: bool
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    server(model_path=str(tmp_path))
+    assert bool(digest()) == is_keyed
+
+
+def test_a_checkpoints_scales_are_keyed_for_a_quantised_cache(server: Any, tmp_path: Path) -> None:
+    server(model_path=str(tmp_path))
+    digests = set()
+    for scale in (1.0, 2.0):
+        save_file({"layers.0.attn.k_scale": torch.tensor([scale])}, tmp_path / "a.safetensors")
+        digests.add(digest(has_raw_bytes=True))
+    assert len(digests) == 2
+
+
+def test_amds_generations_do_not_share_a_quantised_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    digests = {digest(has_raw_bytes=True)}
+    gpu = SimpleNamespace()
+    monkeypatch.setattr(torch.version, "hip", "7.0")
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda: gpu)
+    for name in ("gfx942", "gfx950"):
+        gpu.gcnArchName = name
+        digests.add(digest(has_raw_bytes=True))
+    assert len(digests) == 3
+    assert digest() == ""
+
+
+def test_weights_that_a_running_server_reloads_change_the_key(
+    agent: EmulatedAgent, server: Any, tmp_path: Path
+) -> None:
+    keys = set()
+    with closing(attach(agent.control, host_pool())) as storage:
+        keys.add(key_of(storage))
+        for weights in ("first", "retrained"):
+            (tmp_path / "model.safetensors").write_text(weights)
+            server(model_path=str(tmp_path), load_format="auto")
+            keys.add(key_of(storage))
+    assert len(keys) == 3
