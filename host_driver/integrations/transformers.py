@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, 
 from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, with_pipeline
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.transformers_changes import ModelWatch
 from host_driver.integrations.transformers_model import describe_model
 from host_driver.integrations.transformers_snapshots import Snapshots
 from host_driver.integrations.transformers_tensors import (
@@ -93,8 +95,10 @@ class PromptCache:
     ) -> None:
         """Connect for ``model``, which may be a configuration if ``weights_version`` is given.
 
-        Create a new ``PromptCache`` when the weights change. ``salt`` is a tenant's secret. An
-        unsupported model raises ``ConfigError``. ``pipeline`` lists steps for stored blocks.
+        Create a new ``PromptCache`` when weights or adapters change; this one then loads and saves
+        nothing. An unsupported model raises ``ConfigError``.
+
+        ``salt`` is a tenant's secret. ``pipeline`` lists steps for stored blocks.
         ``tenant`` goes before the namespace's name, for an agent's policy. ``settings`` are the
         others that all engines take, and ``config`` is a second name for their ``driver``.
         """
@@ -110,6 +114,9 @@ class PromptCache:
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
             raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")
         self._model, self._config = model, getattr(model, "config", model)
+        self._watch = ModelWatch(model)
+        self._of_changed_model: WeakSet[Any] = WeakSet()
+        """Caches that were handed out while the model was changed, and must never be saved."""
         if needs_tables(config.pipeline):
             layout = CacheLayout.of_model(self._config, block_tokens, "layer kv head token element")
             config = replace(config, cache_layout=layout)
@@ -150,10 +157,13 @@ class PromptCache:
             require_name(conversation, "conversation")
             ttl_ms_of(ttl_s or 0)
         ids = _flat(tokens)
-        saved, snapshot = self._save(self._form.states_of(cache), ids, _length_of(cache))
+        tensors = self._form.states_of(cache)
+        length = _length_of(cache) if self._may_save(cache) else 0
+        saved, snapshot = self._save(tensors, ids, length)
         if conversation is None:
             return saved
-        commit = partial(ConversationCalls.overwrite, blocks=self._listed(ids, saved, snapshot))
+        blocks = self._listed(ids, saved, snapshot)
+        commit = partial(ConversationCalls.overwrite, blocks=blocks, lease="" if ttl_s else None)
         version = self.link.converse(conversation, commit, 0)
         if ttl_s is not None:
             self.link.converse(conversation, partial(ConversationCalls.hold, ttl_s=ttl_s), None)
@@ -176,14 +186,14 @@ class PromptCache:
         ids = tokens_of(blocks_of(read.blocks)).astype(np.int64)
         if len(ids) != sum(each.tokens for each in read.conversation.versions[-1:]):
             ids = ids[:0]  # their data key is destroyed
-        tensors, found = self._load(np.append(ids, 0))
         input_ids = torch.as_tensor(ids, device=self._device)[None]
-        return ResumedPrompt(cache_of(self._config, tensors, found), found, input_ids)
+        return ResumedPrompt(*self.load(np.append(ids, 0)), input_ids)
 
     def load(self, tokens: Any) -> LoadedPrompt:
         """Return the longest stored prefix of ``tokens``, leaving the last token to compute."""
-        tensors, found = self._load(_flat(tokens))
-        return LoadedPrompt(cache_of(self._config, tensors, found), found)
+        ids, is_unchanged = _flat(tokens), self._watch.is_unchanged()
+        tensors, found = self._load(ids) if is_unchanged else ({}, 0)
+        return LoadedPrompt(self._hand_out(tensors, found, is_unchanged), found)
 
     def save_batch(self, batch: LoadedBatch, tokens: Any) -> list[int]:
         """``save`` each row of a batch; ``tokens`` is the batch with the generated tokens."""
@@ -191,6 +201,8 @@ class PromptCache:
         if rows.ndim != 2 or not np.array_equal(rows[:, : asked.shape[1]], asked):
             raise ConfigError("tokens must have the rows of input_ids; beams cannot be saved")
         tensors, saved = self._form.states_of(batch.cache, len(rows)), []
+        if not self._may_save(batch.cache):
+            return [0] * len(rows)
         for row, padding in enumerate((_array(batch.attention_mask) == 0).sum(axis=1).tolist()):
             generated = np.flatnonzero(rows[row, asked.shape[1] :] != batch.pad_token_id)
             ids = rows[row, padding : asked.shape[1] + generated.max(initial=-1) + 1]
@@ -219,13 +231,14 @@ class PromptCache:
             usual = self._model.generation_config
             named = (each for each in (usual.pad_token_id, usual.eos_token_id) if each is not None)
             pad_token_id = int(np.ravel(next(named, 0))[0])
-        hits = [self._load(row.numpy()) for row in rows]
+        is_unchanged = self._watch.is_unchanged()
+        hits = [self._load(row.numpy()) if is_unchanged else ({}, 0) for row in rows]
         rest = min(len(row) - found for row, (_, found) in zip(rows, hits, strict=True))
         caught_up = [self._compute(*hit, row[:-rest]) for row, hit in zip(rows, hits, strict=True)]
         pad = partial(torch.nn.utils.rnn.pad_sequence, batch_first=True, padding_side="left")
         ids = pad(rows, padding_value=pad_token_id).to(self._device)
         mask = pad([torch.ones_like(row) for row in rows]).to(self._device)
-        cache = cache_of(self._config, joined(caught_up), ids.shape[1] - rest)
+        cache = self._hand_out(joined(caught_up), ids.shape[1] - rest, is_unchanged)
         return LoadedBatch(cache, ids, mask, [found for _, found in hits], pad_token_id)
 
     def close(self) -> None:
@@ -237,6 +250,15 @@ class PromptCache:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _hand_out(self, tensors: Tensors, length: int, is_unchanged: bool) -> Any:
+        cache = cache_of(self._config, tensors, length)
+        if not is_unchanged:
+            self._of_changed_model.add(cache)
+        return cache
+
+    def _may_save(self, cache: Any) -> bool:
+        return cache not in self._of_changed_model and self._watch.is_unchanged()
 
     def _save(self, tensors: Tensors, ids: Any, length: int) -> tuple[int, dict[bytes, int]]:
         """Return the number of tokens that can be loaded, and the blocks of their snapshot."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any
@@ -12,6 +12,11 @@ import torch
 
 from host_driver.integrations.naming import named_by_content
 from host_driver.integrations.releases import TRANSFORMERS
+from host_driver.integrations.transformers_adapters import (
+    adapter_configs,
+    adapter_settings,
+    require_plain_adapters,
+)
 from host_driver.integrations.transformers_tensors import Tensors, new_cache, tensors_of
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
@@ -22,7 +27,7 @@ with TRANSFORMERS.fitting():
 
 _DTYPES = (torch.bfloat16, torch.float16, torch.float32)
 _LAYOUT = "layer, key or value, head, token, element"
-_IGNORED_FIELDS = ("_name_or_path", "transformers_version", "architectures", "dtype", "use_cache")
+IGNORED_FIELDS = ("_name_or_path", "transformers_version", "architectures", "dtype", "use_cache")
 """Configuration fields that do not identify the model."""
 _LENGTH_DEPENDENT_ROPE = ("dynamic", "longrope")
 _KEEPS_ALL = {
@@ -96,6 +101,7 @@ def describe_model(
     """Return a model's namespace and cache form, or raise ``ConfigError`` if it is unsupported."""
     config = getattr(model, "config", model)
     _require_told_by_tokens(config)
+    require_plain_adapters(model)
     kinds = _kinds_of(new_cache(config))
     if any("Linear" in kind for kind in kinds) and config.model_type not in _RESUMING:
         raise ConfigError(
@@ -109,8 +115,8 @@ def describe_model(
         listed = ", ".join(str(dtype).removeprefix("torch.") for dtype in _DTYPES)
         raise ConfigError(f"kvlane keeps caches of {listed}, not of {form.dtype}")
     described = Namespace(
-        model=f"{config.model_type} {_config_digest(config)}",
-        weights_version=weights_version or _weights_digest(model),
+        model=f"{config.model_type} {_digest(config_fields(config))}",
+        weights_version=weights_version or _weights_digest(_tensors(model)),
         kv_dtype=str(form.dtype).removeprefix("torch."),
         layout=_LAYOUT,
         block_tokens=block_tokens,
@@ -118,6 +124,7 @@ def describe_model(
         num_layers=len(kinds),
         num_kv_heads=heads,
         head_dim=head_dim,
+        lora=_adapters_digest(model),
     )
     return named_by_content("transformers", described), form
 
@@ -140,6 +147,11 @@ def _require_told_by_tokens(config: Any) -> None:
             f"{config.model_type} sees more than text, and tokens do not say which image or sound "
             f"a prompt has; kvlane keeps caches of models of text alone"
         )
+    if not getattr(config, "is_causal", True) or _is_bidirectional(config):
+        raise ConfigError(
+            f"this {config.model_type} attends to later tokens, so a prefix's keys differ between "
+            f"prompts; kvlane keeps caches of causal models alone"
+        )
     rope = getattr(config, "rope_parameters", None) or {}
     for parameters in (rope, *(each for each in rope.values() if isinstance(each, dict))):
         if parameters.get("rope_type") in _LENGTH_DEPENDENT_ROPE:
@@ -149,21 +161,41 @@ def _require_told_by_tokens(config: Any) -> None:
             )
 
 
-def _config_digest(config: Any) -> str:
-    told = {name: value for name, value in config.to_dict().items() if name not in _IGNORED_FIELDS}
+def _is_bidirectional(config: Any) -> bool:
+    # Gemma's "vision" applies to the tokens of images alone.
+    return getattr(config, "use_bidirectional_attention", None) in (True, "all")
+
+
+def config_fields(config: Any) -> dict[str, Any]:
+    """Return the part of a configuration that identifies the model."""
+    told = {name: value for name, value in config.to_dict().items() if name not in IGNORED_FIELDS}
+    attention = config._attn_implementation
+    if getattr(config, "attn_logit_softcapping", None) and attention not in (None, "sdpa"):
+        told["attention"] = attention  # sdpa, the default, leaves the capping out
+    return told
+
+
+def _adapters_digest(model: Any) -> str:
+    """Hash adapters' settings and weights; ``weights_version`` may name only the base model."""
+    if not isinstance(model, torch.nn.Module) or not (settings := adapter_settings(model)):
+        return ""
+    names = adapter_configs(model).keys()
+    own = [(name, tensor) for name, tensor in _tensors(model) if names & set(name.split("."))]
+    return _digest({**settings, "weights": _weights_digest(own)})
+
+
+def _digest(told: dict[str, Any]) -> str:
     text = json.dumps(told, sort_keys=True, default=str)
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
-def _weights_digest(model: Any) -> str:
+def _weights_digest(tensors: Iterable[tuple[str, Any]]) -> str:
     """Hash the weights' content, because a model's name may later mean other weights."""
-    if not isinstance(model, torch.nn.Module):
-        raise ConfigError("a configuration does not say which weights: give weights_version too")
     hasher = blake2b(digest_size=_DIGEST_BYTES)
-    for name, tensor in _tensors(model):
+    for name, tensor in tensors:
         if tensor.is_meta:
             raise ConfigError(f"{name} is not in memory; give weights_version to name the weights")
-        octets = tensor.detach().reshape(-1).view(torch.uint8)
+        octets = tensor.reshape(-1).view(torch.uint8)
         words = octets.view(torch.int32) if len(octets) % 4 == 0 else octets
         # The sum detects changed values, and the samples detect reordered ones.
         samples = words[:: max(1, len(words) // _SAMPLES)].tolist()
@@ -173,6 +205,17 @@ def _weights_digest(model: Any) -> str:
 
 def _tensors(model: Any) -> Iterator[tuple[str, Any]]:
     """Yield weights and buffers. Unsaved position buffers count: ``model.to`` rounds them."""
+    if not isinstance(model, torch.nn.Module):
+        raise ConfigError("a configuration does not say which weights: give weights_version too")
     for name, value in {**model.state_dict(), **dict(model.named_buffers())}.items():
         if isinstance(value, torch.Tensor) and value.numel():
-            yield name, value
+            yield from ((name, tensor) for tensor in plain_tensors(value))
+
+
+def plain_tensors(tensor: Any) -> list[Any]:
+    """Return a tensor's data: itself, or the elements and scales that a quantised one wraps."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor.detach()]
+    inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+    parts = (each for each in inner if isinstance(each, torch.Tensor))
+    return [plain for part in parts for plain in plain_tensors(part)]

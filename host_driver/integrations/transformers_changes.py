@@ -1,0 +1,75 @@
+"""Notices that a model no longer computes the keys and values that its namespace describes."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from typing import Any
+
+import torch
+
+from host_driver.integrations.transformers_adapters import adapter_settings
+from host_driver.integrations.transformers_model import config_fields, plain_tensors
+
+_SAMPLES = 8
+
+_logger = logging.getLogger(__name__)
+
+
+class ModelWatch:
+    """Compares a model with its state at the start, without reading all weights."""
+
+    def __init__(self, model: Any) -> None:
+        """A configuration in place of ``model`` never changes."""
+        self._model = model if isinstance(model, torch.nn.Module) else None
+        self._first = self._state()
+        self._has_warned = False
+
+    def is_unchanged(self) -> bool:
+        """Whether weights, adapters and configuration are as at the start. Warn once if not."""
+        if self._state() == self._first and not _drops_out(self._model):
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "kvlane: the model's weights, adapters or configuration have changed, or its "
+                "dropout is on, so nothing is loaded or saved; call eval(), and create a new "
+                "PromptCache for the changed model"
+            )
+        return False
+
+    def _state(self) -> object:
+        if (model := self._model) is None:
+            return None
+        fields = config_fields(model.config)
+        # Programs set these for generate, often after the start.
+        config = {name: value for name, value in fields.items() if not name.endswith("_token_id")}
+        return config, repr(adapter_settings(model)), _weights_state(model)
+
+
+def _weights_state(model: Any) -> object:
+    """Return torch's counts of writes, and samples for writes through ``data``, which it misses."""
+    writes, samples = [], defaultdict(list)
+    for parameter in model.parameters():
+        writes.append(0 if parameter.is_inference() else parameter._version)
+        for tensor in plain_tensors(parameter):
+            if tensor.is_contiguous() and not tensor.is_meta:
+                step = max(1, tensor.numel() // _SAMPLES)
+                samples[tensor.device, tensor.dtype].append(tensor.view(-1)[::step])
+    # One copy for each device and type, because each copy waits for the device.
+    joined = (torch.cat(each).view(torch.uint8).cpu() for each in samples.values())
+    return writes, [each.numpy().tobytes() for each in joined]
+
+
+def _drops_out(model: Any) -> bool:
+    """Whether the model's results are random, as in training."""
+    return model is not None and any(
+        module.training and _dropout_of(module) for module in model.modules()
+    )
+
+
+def _dropout_of(module: Any) -> bool:
+    if isinstance(module, torch.nn.Dropout):
+        return bool(module.p)
+    rates = (rate for name, rate in vars(module).items() if name.endswith("dropout"))
+    return any(isinstance(rate, float) and rate for rate in rates)
