@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import torch
 from lmcache.lmcache_native import Bitmap
 from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
@@ -44,13 +45,14 @@ class KvlaneL2Adapter(L2AdapterInterface):
         settings = AdapterSettings.from_mapping(params)
         super().__init__(int(settings.max_capacity_gb * (1 << 30)))
         namespace, pipeline = settings.namespace, settings.driver.pipeline
-        self._maker = KeyMaker(engine_root(namespace, settings.salt.encode(), pipeline))
+        root = engine_root(namespace, settings.salt.encode(), pipeline)
+        self._maker = KeyMaker(root, settings.kv_dtype)
         self._quantised_type = element_type(namespace) if quantiser_of(pipeline) else ""
         self._locks = Locks(time.monotonic_ns, int(settings.lock_s * 1e9))
         self._holdings = Holdings()
         self._stored_since_asked = 0
-        self._memory = L1Memory(l1_memory_desc)
-        self._store = ObjectStore(settings, self._memory)
+        self._store = ObjectStore(settings)
+        self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
         self._stores: Worker[Move, L2StoreResult] = Worker(
             "kvlane-store",
@@ -91,11 +93,12 @@ class KvlaneL2Adapter(L2AdapterInterface):
         return self._stores.results.fetch_all()
 
     def submit_lookup_and_lock_task(
-        self,
-        keys: list[Any],
-        group_layout_descs: dict[int, Any],  # noqa: ARG002 - sizes are compared at the load
+        self, keys: list[Any], group_layout_descs: dict[int, Any]
     ) -> int:
-        """Queue a lookup, and return the task's number."""
+        """Queue a lookup of one model's objects, and return the task's number."""
+        for group, layout in group_layout_descs.items() if keys else ():
+            if layout.dtypes:  # LMCache's benchmark names none
+                self._maker.learn_types(keys[0].model_name, group, layout.dtypes)
         number = next(self._numbers)
         self._lookups.submit(number, keys)
         return number
@@ -155,11 +158,19 @@ class KvlaneL2Adapter(L2AdapterInterface):
         if count:
             self._locks.take(key_names(packed[found]))
 
+    def _keys_of_objects(self, keys: Keys, objects: Sequence[MemoryObject]) -> KeyArray:
+        groups = [(key.model_name, key.object_group_id) for key in keys]
+        for (model, group), example in dict(zip(groups, objects, strict=True)).items():
+            # LMCache's serialisers pass raw bytes; only a lookup names the types behind them.
+            if (dtypes := _dtypes_of(example)) != [torch.uint8]:
+                self._maker.learn_types(model, group, dtypes)
+        return self._maker.keys_of(keys)
+
     def _begin_stores(self, moves: Sequence[Move]) -> Callable[[], Sequence[L2StoreResult]]:
         keys, objects = _joined(moves)
         if self._quantised_type:
             _require_elements(objects, self._quantised_type)
-        packed = self._maker.keys_of(keys)
+        packed = self._keys_of_objects(keys, objects)
         finish = self._store.begin_store(packed, self._memory.blocks_of(objects))
         # This bookkeeping overlaps with the agent's copy, so LMCache does not wait for it.
         sizes = [each.get_size() for each in objects]
@@ -183,7 +194,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
     def _begin_loads(self, moves: Sequence[Move]) -> Callable[[], Sequence[Bitmap]]:
         keys, objects = _joined(moves)
         into = self._memory.blocks_of(objects)
-        finish = self._store.begin_load(self._maker.keys_of(keys), into)
+        finish = self._store.begin_load(self._keys_of_objects(keys, objects), into)
         return lambda: self._finish_loads(moves, keys, finish())
 
     def _finish_loads(
@@ -207,10 +218,15 @@ class KvlaneL2Adapter(L2AdapterInterface):
             self._notify_keys_deleted([each.key for each in gone], [each.nbytes for each in gone])
 
 
+def _dtypes_of(memory_object: Any) -> list[Any]:
+    metadata = memory_object.metadata
+    return list(metadata.dtypes or [metadata.dtype or torch.uint8])
+
+
 def _require_elements(objects: Sequence[Any], kv_dtype: str) -> None:
     """Refuse objects of another type, which quantising would turn into noise."""
     for each in objects:
-        for dtype in each.metadata.dtypes or [each.metadata.dtype]:
+        for dtype in _dtypes_of(each):
             if str(dtype) != f"torch.{kv_dtype}":
                 raise ConfigError(
                     f"an object holds {dtype}, but the pipeline quantises {kv_dtype}; correct "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import itertools
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from host_driver.integrations.agent_link import AgentLink, LinkCall
 from host_driver.operations.buffers import Blocks
 from host_driver.sync import Begun, SyncDpu
+from kvlane.errors import KvlaneError
 
 R = TypeVar("R")
 
@@ -26,6 +28,10 @@ MOST_BYTES_AT_ONCE = 32 << 20
 others in flight, and larger batches are hardly faster."""
 _LEAST_SHARE_BYTES = 1 << 20
 """Copying this many bytes costs about as much as one more call."""
+GROWTH_BYTES = 1 << 30
+"""The least that is registered at once when LMCache's memory has grown."""
+_MOST_PARTS = 512
+"""Keeps the parts of a very large arena within a session's regions."""
 
 _logger = logging.getLogger(__name__)
 
@@ -48,21 +54,30 @@ class MemoryObject(Protocol):
 class L1Memory:
     """The arena from which LMCache allocates its objects."""
 
-    def __init__(self, description: Any) -> None:
-        """``description`` is an ``L1MemoryDesc``, or None."""
+    def __init__(self, description: Any, register: Callable[[NDArray[np.uint8]], None]) -> None:
+        """``description`` is an ``L1MemoryDesc``, or None.
+
+        LMCache may pin only the arena's beginning at first. ``register`` gets that part now, and
+        each later part when an object lies in it.
+        """
         address, nbytes = (description.ptr, description.size) if description else (0, 0)
         self._first, self._end = address, address + nbytes
         self._octets = _octets_at(address, nbytes) if nbytes else np.empty(0, np.uint8)
-        stable = getattr(description, "stable_registration_size", None)
-        self.registrable: NDArray[np.uint8] = self._octets[:stable]
-        """The part of the arena that already exists and can stay registered."""
+        pinned = self._octets[: getattr(description, "stable_registration_size", None)]
+        if len(pinned):
+            register(pinned)
+        self._register, self._registered_bytes = register, len(pinned)
+        self._lock = threading.Lock()
 
     def blocks_of(self, objects: Sequence[MemoryObject]) -> Blocks:
         """Return the objects' memory; evenly spaced objects become one array, which is faster."""
         lengths = [each.get_size() for each in objects]
         addresses = [each.data_ptr for each in objects]
-        if min(addresses) < self._first or max(map(add, addresses, lengths)) > self._end:
+        end = max(map(add, addresses, lengths))
+        if min(addresses) < self._first or end > self._end:
             return [each.byte_array for each in objects]
+        if end - self._first > self._registered_bytes:
+            self._register_up_to(end - self._first)
         count, start, length = len(objects), addresses[0], lengths[0]
         step = addresses[1] - start if count > 1 else length
         are_equal = step >= length > 0 and lengths.count(length) == count
@@ -70,6 +85,22 @@ class L1Memory:
             return as_strided(self._octets[start - self._first :], (count, length), (step, 1))
         starts = [address - self._first for address in addresses]
         return [self._octets[start : start + n] for start, n in zip(starts, lengths, strict=True)]
+
+    def _register_up_to(self, needed_bytes: int) -> None:
+        step = max(GROWTH_BYTES, len(self._octets) // _MOST_PARTS)
+        with self._lock:
+            start = self._registered_bytes
+            if needed_bytes <= start:
+                return
+            # An object that lies in two parts is copied, so few parts are better than many.
+            part = self._octets[start : max(needed_bytes, start + step)]
+            try:
+                self._register(part)
+            except KvlaneError as error:
+                _logger.warning("kvlane: objects beyond %d bytes will be copied: %s", start, error)
+                self._registered_bytes = len(self._octets)
+            else:
+                self._registered_bytes += len(part)
 
 
 def _octets_at(address: int, nbytes: int) -> NDArray[np.uint8]:

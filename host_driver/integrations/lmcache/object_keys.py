@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +16,8 @@ from kvlane.native.key_batches import adopted_keys
 
 _RANK_BYTES = 8
 _MOST_SCOPES = 1 << 16
+_USUAL_TYPES = ("uint8", "bfloat16", "float32")
+"""One element type of each size. An object's length tells them apart, so keys omit them."""
 
 
 class ObjectKey(Protocol):
@@ -45,11 +47,21 @@ class ObjectKey(Protocol):
 class KeyMaker:
     """Makes block keys from the full value of every field. Thread-safe."""
 
-    def __init__(self, root: bytes) -> None:
+    def __init__(self, root: bytes, kv_dtype: str = "") -> None:
+        """``kv_dtype`` is the element type that ``root`` names, if any."""
         self._root = root
+        self._usual_types = {*_USUAL_TYPES, kv_dtype}
+        self._types: dict[tuple[str, int], str] = {}
+        """The end of the scope of each model and group: its element types, if any is unusual."""
         self._roots: dict[str, bytes] = {}
-        """The root key of each combination of model, group, salt and hash length."""
+        """The root key of each combination of model, group, salt, hash length and types."""
         adopted_keys(root, np.zeros((1, _RANK_BYTES), np.uint8))  # compiled now, not in a lookup
+
+    def learn_types(self, model: str, group: int, dtypes: Sequence[Any]) -> None:
+        """Note a group's element types, which LMCache's keys omit."""
+        names = [str(dtype).removeprefix("torch.") for dtype in dtypes]
+        is_usual = self._usual_types.issuperset(names)
+        self._types[model, group] = "" if is_usual else "@" + ",".join(names)
 
     def keys_of(self, objects: Sequence[ObjectKey]) -> KeyArray:
         """Return a block key for each object key; ``objects`` must not be empty."""
@@ -72,7 +84,7 @@ class KeyMaker:
         return keys
 
     def _root_of(self, model: str, group: int, salt: str, length: int) -> bytes:
-        scope = f"{model}@{group}@{salt}@{length}"
+        scope = f"{model}@{group}@{salt}@{length}{self._types.get((model, group), '')}"
         root = self._roots.get(scope)
         if root is None:
             if len(self._roots) >= _MOST_SCOPES:  # each user may have a salt

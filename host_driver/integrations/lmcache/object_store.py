@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from host_driver.config import MIN_STAGING_BYTES
 from host_driver.integrations.agent_link import AgentLink, LinkCall
-from host_driver.integrations.lmcache.movement import L1Memory, Movement, TransferLinks, lengths_of
+from host_driver.integrations.lmcache.movement import Movement, TransferLinks, lengths_of
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.operations.buffers import Blocks
@@ -47,7 +47,7 @@ class ObjectStore:
     because only one lane of the agent serves each connection.
     """
 
-    def __init__(self, settings: AdapterSettings, memory: L1Memory) -> None:
+    def __init__(self, settings: AdapterSettings) -> None:
         self.figures = ObjectFigures()
         self._settings = settings
         self._asking = self._connect(MIN_STAGING_BYTES)
@@ -55,12 +55,14 @@ class ObjectStore:
             [self._connect(settings.driver.staging_bytes) for _ in range(settings.connections)]
         )
         self._links = [self._asking, *self._transfers.links]
-        if len(memory.registrable):
-            for link in self._transfers.links:
-                link.register(memory.registrable)
         self._told_too_long = False
         for _ in range(_WARM_UPS):
             self.find(np.zeros((1, KEY_BYTES), np.uint8)).result()
+
+    def register(self, memory: NDArray[np.uint8]) -> None:
+        """Let objects in ``memory`` move without a copy."""
+        for link in self._transfers.links:
+            link.register(memory)
 
     def rouse(self) -> None:
         """Wake the agent ahead of a lookup."""

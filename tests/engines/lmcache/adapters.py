@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import torch
-from lmcache.v1.distributed.api import ObjectKey
+from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
 from lmcache.v1.distributed.internal_api import L1MemoryDesc, L2StoreResult
 from lmcache.v1.distributed.l2_adapters import create_l2_adapter
 from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
@@ -36,7 +36,7 @@ def object_keys(count: int, first: int = 0, **changed: Any) -> list[ObjectKey]:
 class Adapter:
     """One adapter and its arena; a call submits a task and waits for its end."""
 
-    def __init__(self, target: str, **params: object) -> None:
+    def __init__(self, target: str, pinned_bytes: int | None = None, **params: object) -> None:
         self.arena = torch.zeros(OBJECTS * OBJECT_BYTES, dtype=torch.uint8)
         config = PluginL2AdapterConfig.from_dict(
             {
@@ -49,7 +49,7 @@ class Adapter:
                 },
             }
         )
-        described = L1MemoryDesc(self.arena.data_ptr(), self.arena.numel(), align_bytes=1)
+        described = L1MemoryDesc(self.arena.data_ptr(), self.arena.numel(), 1, pinned_bytes)
         self.plugin: Any = create_l2_adapter(config, l1_memory_desc=described)
 
     def objects(self, count: int, first: int = 0, nbytes: int = OBJECT_BYTES) -> list[Any]:
@@ -65,9 +65,10 @@ class Adapter:
         assert list(ended) == [task]
         return ended[task]
 
-    def look_up(self, keys: Sequence[ObjectKey]) -> list[int]:
+    def look_up(self, keys: Sequence[ObjectKey], dtype: torch.dtype | None = None) -> list[int]:
         """Positions of the keys that were found, which are locked now."""
-        task = self.plugin.submit_lookup_and_lock_task(list(keys), {})
+        layouts = {0: MemoryLayoutDesc([torch.Size([1])], [dtype])} if dtype else {}
+        task = self.plugin.submit_lookup_and_lock_task(list(keys), layouts)
         descriptor = self.plugin.get_lookup_and_lock_event_fd()
         found = self._wait(descriptor, lambda: self.plugin.query_lookup_and_lock_result(task))
         assert self.plugin.query_lookup_and_lock_result(task) is None

@@ -119,3 +119,16 @@ def test_what_is_locked_is_not_deleted(adapter: Adapter) -> None:  # 12
         adapter.plugin.submit_unlock(keys)
     adapter.plugin.delete(keys)
     assert adapter.look_up(keys) == []
+
+
+def test_objects_beyond_the_pinned_memory_are_registered_and_come_back(
+    new_adapter: Callable[..., Adapter],
+) -> None:
+    adapter = new_adapter(pinned_bytes=3 * OBJECT_BYTES // 2)  # the second object lies in two parts
+    keys, stored, loaded = object_keys(4), adapter.objects(4), adapter.objects(4, first=4)
+    fill(stored)
+    assert adapter.store(keys, stored).is_successful()
+    assert adapter.load(keys, loaded) == [0, 1, 2, 3]
+    assert contents(loaded) == [1, 2, 3, 4]
+    for link in adapter.plugin._store._transfers.links:
+        assert sum(map(len, link._memories)) == adapter.arena.numel()

@@ -8,8 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from host_driver.integrations.lmcache import movement
 from host_driver.integrations.lmcache.movement import L1Memory
 from host_driver.operations.buffers import block_list
+from kvlane.errors import VerbsError
 
 ARENA = np.zeros(1000, np.uint8)
 
@@ -23,8 +25,8 @@ class Object:
         return self.byte_array.nbytes
 
 
-def arena(**more: Any) -> L1Memory:
-    return L1Memory(SimpleNamespace(ptr=ARENA.ctypes.data, size=ARENA.nbytes, **more))
+def arena(register: Any = len, **more: Any) -> L1Memory:
+    return L1Memory(SimpleNamespace(ptr=ARENA.ctypes.data, size=ARENA.nbytes, **more), register)
 
 
 @pytest.mark.parametrize(
@@ -48,13 +50,41 @@ def test_blocks_are_where_the_objects_are(spans: list[tuple[int, int]]) -> None:
 
 def test_objects_elsewhere_are_taken_one_by_one() -> None:
     objects = [Object(ARENA[:8]), Object(np.zeros(8, np.uint8))]
-    for memory in (arena(), L1Memory(None)):
+    for memory in (arena(), L1Memory(None, len)):
         blocks = block_list(memory.blocks_of(objects), name="blocks", writable=True)
         assert blocks.addrs.tolist() == [each.data_ptr for each in objects]
 
 
-def test_only_what_stays_is_registered() -> None:
-    assert arena().registrable.nbytes == 1000
-    assert arena(stable_registration_size=None).registrable.nbytes == 1000
-    assert arena(stable_registration_size=300).registrable.nbytes == 300
-    assert L1Memory(None).registrable.nbytes == 0
+@pytest.mark.parametrize(("pinned", "expected"), [(None, 1000), (300, 300)])
+def test_only_the_pinned_part_is_registered_at_first(pinned: int | None, expected: int) -> None:
+    parts: list[np.ndarray] = []
+    arena(parts.append, stable_registration_size=pinned)
+    L1Memory(None, parts.append)
+    assert spans_of(parts) == [(0, expected)]
+
+
+def test_later_parts_are_registered_when_objects_lie_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(movement, "GROWTH_BYTES", 200)
+    parts: list[np.ndarray] = []
+    memory = arena(parts.append, stable_registration_size=100)
+    for end in (100, 150, 300, 900, 200, 950, 1000):
+        memory.blocks_of([Object(ARENA[end - 50 : end])])
+    assert spans_of(parts) == [(0, 100), (100, 300), (300, 900), (900, 1000)]
+
+
+def test_a_part_that_cannot_be_registered_is_copied_after_one_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def register(part: np.ndarray) -> None:
+        if part.ctypes.data != ARENA.ctypes.data:
+            raise VerbsError("cannot lock memory")
+
+    memory = arena(register, stable_registration_size=100)
+    for _ in range(2):
+        assert len(memory.blocks_of([Object(ARENA[500:600])])) == 1
+    assert caplog.text.count("beyond 100 bytes will be copied") == 1
+
+
+def spans_of(parts: list[np.ndarray]) -> list[tuple[int, int]]:
+    starts = [part.ctypes.data - ARENA.ctypes.data for part in parts]
+    return [(start, start + len(part)) for start, part in zip(starts, parts, strict=True)]
