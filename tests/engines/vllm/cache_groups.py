@@ -23,8 +23,8 @@ def cache_of(*kinds: str, blocks: int, block_tokens: int) -> KVCacheConfig:
     """A cache with a group of one layer for each kind."""
     groups = [_group(f"layer {i}", kind, block_tokens) for i, kind in enumerate(kinds)]
     cache = KVCacheConfig(blocks, [], groups, kv_cache_layout="LBHNC")
-    if hasattr(kv_cache_interface, "KVCacheStage"):
-        # Since 0.36 the planner tells the offloading how large a block is.
+    if hasattr(cache, "global_kv_cache_groups"):
+        # Since 0.36 the offloading needs the planner's account of the pipeline's stages.
         layers = frozenset(name for group in groups for name in group.layer_names)
         block_bytes = max((group.page_size_bytes for group in groups), default=0)
         cache.pipeline_stages = (kv_cache_interface.KVCacheStage(block_bytes, layers),)

@@ -12,13 +12,21 @@ from tests.engines.unpacked import unpacked
 from tests.support.repository import ROOT
 
 WITHOUT_KERNELS = (
+    "test_busy_steps.py",
+    "test_cacheable_requests.py",
     "test_engine_events.py",
+    "test_judged_fields.py",
+    "test_keyed_settings.py",
     "test_kinds_of_cache.py",
     "test_lost_blocks_policy.py",
     "test_paged_cache.py",
+    "test_planned_caches.py",
+    "test_planned_hits.py",
     "test_steps_with_faults.py",
+    "test_tier_keys.py",
     "test_tier_steps.py",
     "test_unstable_hashes.py",
+    "test_weights.py",
 )
 """Test files that need no model."""
 
