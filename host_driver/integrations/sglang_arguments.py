@@ -37,6 +37,7 @@ KEYED: dict[str, tuple[object, ...]] = {
     "model_checksum": (),
     "checkpoint_engine_wait_weights_before_ready": (),
     "lora_paths": (),
+    "lora_target_modules": (),
     "experts_shared_outer_loras": (),
     "forward_hooks": (),
     "is_embedding": (),
@@ -49,6 +50,8 @@ KEYED: dict[str, tuple[object, ...]] = {
     "enable_decoder_swa_bounded_replay": (),
     "enable_flashindexer": (),
     "hisparse_config": (),
+    "uocr_doc_split": (),
+    "uocr_doc_page_window": (1,),
     "mm_process_config": (),
     "enable_precise_embedding_interpolation": (),
     # Quantisation of weights and activations.
@@ -176,6 +179,8 @@ def _with_content(name: str, value: Any) -> Any:
     if name == "lora_paths":
         # A page's hash names these adapters by name and path, and those loaded later at random.
         return sorted(_content_of(adapter.lora_path) for adapter in value)
+    if isinstance(value, set):  # whose order differs between processes
+        return sorted(value)
     return _content_of(value) if name.endswith(_PATH_ENDINGS) else value
 
 
