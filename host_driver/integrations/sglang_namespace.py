@@ -6,7 +6,9 @@ arguments are read from the server that runs in this process.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -127,13 +129,25 @@ def _weights_version(pool: Any, settings: HiCacheSettings) -> str:
 def _loaded_weights() -> str:
     if (path := argument("model_path")) is None:  # no server runs in this process
         return ""
-    return _weights_at(str(path), str(argument("revision")), _reloads())
+    return _weights_at(str(path), argument("revision"), _reloads())
 
 
 @cache
-def _weights_at(path: str, revision: str, _reloads: int) -> str:
+def _weights_at(path: str, revision: str | None, _reloads: int) -> str:
     """Name weights; their files are read again after each reload."""
-    return files_digest(Path(path)) if Path(path).exists() else f"{path}@{revision}"
+    if Path(path).exists():
+        return files_digest(Path(path))
+    return f"{path}@{_commit_of(path, revision) or revision}"
+
+
+def _commit_of(name: str, revision: str | None) -> str:
+    """Return the commit of a hub model's download, because a branch may later mean another."""
+    with suppress(ValueError):  # no name of the hub
+        hub = import_module("huggingface_hub")
+        config = hub.try_to_load_from_cache(name, "config.json", revision=revision)
+        if isinstance(config, str):
+            return Path(config).parent.name
+    return ""
 
 
 def _element_type(pool: Any, settings: HiCacheSettings) -> str:

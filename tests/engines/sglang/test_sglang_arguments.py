@@ -24,6 +24,7 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
+from host_driver.integrations import sglang_namespace
 from host_driver.integrations.sglang_arguments import (
     KEYED,
     KEYED_FOR_RAW_BYTES,
@@ -147,6 +148,23 @@ def test_an_argument_reaches_the_key(agent: EmulatedAgent, server: Any, changed:
     plain = new_key(agent)
     server(**changed)
     assert new_key(agent) != plain
+
+
+def test_a_hub_model_whose_branch_has_moved_has_other_keys(
+    agent: EmulatedAgent, server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    download, keys = tmp_path / "models--a--model", []
+    (download / "refs").mkdir(parents=True)
+    for commit in ("1" * 40, "2" * 40):
+        (download / "snapshots" / commit).mkdir(parents=True)
+        (download / "snapshots" / commit / "config.json").write_text("{}")
+        (download / "refs" / "main").write_text(commit)
+        sglang_namespace._weights_at.cache_clear()  # as in a new server
+        server(model_path="a/model")
+        keys.append(new_key(agent))
+    server(model_path="a/model", revision="1" * 40)
+    assert keys[1] != keys[0] == new_key(agent)
 
 
 @pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_config.json"])
