@@ -72,6 +72,7 @@ def test_the_new_releases_and_their_failures_are_said(
     script: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(script, "run", lambda *_: script.Outcome(3, ("test_a::test_b",), 0))
+    monkeypatch.setattr(script, "can_be_installed", lambda *_: False)
     monkeypatch.setattr(sys, "argv", ["engines", "others", "--newest", "-x"])
     assert script.main() == 1
     said = capsys.readouterr().out
@@ -79,7 +80,8 @@ def test_the_new_releases_and_their_failures_are_said(
     for name, release in pinned.items():
         assert f"{name} {INDEX[name]} (pinned: {release})" in said
     assert "fails: test_a::test_b" in said
-    assert said.endswith("engines: 3 passed, 1 failed, 0 skipped\n")
+    assert "fails: scripts/check-requirements" in said
+    assert said.endswith("engines: 3 passed, 2 failed, 0 skipped\n")
 
 
 def test_a_release_that_needs_a_gpu_is_unpacked_for_tests_of_its_types(

@@ -44,3 +44,9 @@ else:
     def agent() -> Iterator[AgentProcess]:
         with AgentProcess("--capacity=1GiB") as process:
             yield process
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the cases that start an engine with a model, which CI leaves out."""
+    if "new_engine" in item.fixturenames:
+        item.add_marker(pytest.mark.slow)

@@ -18,7 +18,7 @@ both_caches = pytest.mark.parametrize("kinds", [PLAIN, HYBRID], ids=["plain", "h
 
 
 @pytest.fixture(params=range(3))
-def new_engine(request, model, monkeypatch):
+def new_replica(request, model, monkeypatch):
     """Makes engines that share one agent."""
     monkeypatch.setattr(scheduler, "ThreadPoolExecutor", AtOnce)
     link, rng = FakeLink(), random.Random(request.param)
@@ -40,8 +40,8 @@ def loaded_by(engine, prompt=PROMPT, **params):
 
 
 @pytest.mark.parametrize(("kinds", "by_layer"), [(PLAIN, False), (PLAIN, True), (HYBRID, False)])
-def test_requests_with_one_prefix_share_one_load(new_engine, kinds, by_layer):
-    engine = new_engine(kinds, by_layer=by_layer)
+def test_requests_with_one_prefix_share_one_load(new_replica, kinds, by_layer):
+    engine = new_replica(kinds, by_layer=by_layer)
     engine.remember(PROMPT, share=1)
     for number in range(4):
         engine.add(f"sample {number}", [*PROMPT, 100 + number])
@@ -50,8 +50,8 @@ def test_requests_with_one_prefix_share_one_load(new_engine, kinds, by_layer):
     assert together == loaded_by(engine) >= BLOCKS
 
 
-def test_requests_that_part_load_their_common_prefix_once(new_engine):
-    engine, other = new_engine(), [*PROMPT[: 3 * BLOCK_TOKENS], *PROMPT[: 2 * BLOCK_TOKENS + 1]]
+def test_requests_that_part_load_their_common_prefix_once(new_replica):
+    engine, other = new_replica(), [*PROMPT[: 3 * BLOCK_TOKENS], *PROMPT[: 2 * BLOCK_TOKENS + 1]]
     for name, prompt in (("a", PROMPT), ("b", other)):
         engine.remember(prompt)
         engine.add(name, prompt)
@@ -59,8 +59,8 @@ def test_requests_that_part_load_their_common_prefix_once(new_engine):
     assert engine.loaded_blocks == BLOCKS + 2
 
 
-def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_engine):
-    engine = new_engine(blocks=2 * BLOCKS + 4)
+def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_replica):
+    engine = new_replica(blocks=2 * BLOCKS + 4)
     engine.add("a", PROMPT, 6 * BLOCK_TOKENS)
     engine.add("b", PROMPT[::-1], 6 * BLOCK_TOKENS)
     engine.run()
@@ -70,8 +70,10 @@ def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_engine):
 
 
 @pytest.mark.parametrize(("others", "blocks"), [(4, 200), (1, 12)], ids=["slot", "blocks"])
-def test_a_queued_request_loads_blocks_that_were_stored_while_it_waited(new_engine, others, blocks):
-    engine = new_engine(blocks=blocks)
+def test_a_queued_request_loads_blocks_that_were_stored_while_it_waited(
+    new_replica, others, blocks
+):
+    engine = new_replica(blocks=blocks)
     for number in range(others):
         engine.add(f"other {number}", [150 + number] * 5 * BLOCK_TOKENS, 60)
     for _ in range(20):
@@ -85,8 +87,8 @@ def test_a_queued_request_loads_blocks_that_were_stored_while_it_waited(new_engi
 
 
 @pytest.mark.parametrize(("limit", "blocks"), [(0, 0), (31, 0), (100, 3), (10_000, BLOCKS)])
-def test_a_request_loads_and_saves_no_more_than_its_limits(new_engine, limit, blocks):
-    engine = new_engine()
+def test_a_request_loads_and_saves_no_more_than_its_limits(new_replica, limit, blocks):
+    engine = new_replica()
     loaded_by(engine, max_offload_tokens=limit)
     assert len(engine.link.stored) == blocks
     engine.remember(PROMPT)
@@ -94,16 +96,16 @@ def test_a_request_loads_and_saves_no_more_than_its_limits(new_engine, limit, bl
 
 
 @both_caches
-def test_a_request_that_may_not_offload_stores_nothing(new_engine, kinds):
-    engine = new_engine(kinds)
+def test_a_request_that_may_not_offload_stores_nothing(new_replica, kinds):
+    engine = new_replica(kinds)
     loaded_by(engine, max_offload_tokens=0)
     assert not engine.link.stored
 
 
 @both_caches
 @pytest.mark.parametrize("tokens", [len(PROMPT), BLOCKS * BLOCK_TOKENS])
-def test_a_decode_engine_waits_for_the_saves_of_a_prefill_engine(new_engine, kinds, tokens):
-    prefill, decode, prompt = new_engine(kinds), new_engine(kinds), PROMPT[:tokens]
+def test_a_decode_engine_waits_for_the_saves_of_a_prefill_engine(new_replica, kinds, tokens):
+    prefill, decode, prompt = new_replica(kinds), new_replica(kinds), PROMPT[:tokens]
     prefill.add("a", prompt, 1, do_remote_decode=True)
     while not prefill.requests["a"].is_finished():
         prefill.step()
@@ -117,11 +119,11 @@ def test_a_decode_engine_waits_for_the_saves_of_a_prefill_engine(new_engine, kin
     decode.run()
     assert decode.clock_s < 3, "the deadline has passed"
     handed = decode.loaded_blocks
-    assert handed == loaded_by(new_engine(kinds), prompt) > 0
+    assert handed == loaded_by(new_replica(kinds), prompt) > 0
 
 
-def test_a_decode_engine_waits_while_blocks_arrive_and_then_computes(new_engine):
-    engine = new_engine()
+def test_a_decode_engine_waits_while_blocks_arrive_and_then_computes(new_replica):
+    engine = new_replica()
     engine.add("a", PROMPT, kvlane_saved_tokens=BLOCKS * BLOCK_TOKENS)
     for blocks in range(1, 4):
         for _ in range(int(2 / STEP_S)):
@@ -132,16 +134,16 @@ def test_a_decode_engine_waits_while_blocks_arrive_and_then_computes(new_engine)
     assert 9 < engine.clock_s < 13
 
 
-def test_a_decode_engine_does_not_wait_for_an_agent_that_is_down(new_engine):
-    engine = new_engine()
+def test_a_decode_engine_does_not_wait_for_an_agent_that_is_down(new_replica):
+    engine = new_replica()
     engine.link.is_up = False
     engine.add("a", PROMPT, kvlane_saved_tokens=BLOCKS * BLOCK_TOKENS)
     engine.step()
     assert engine.requests["a"].num_computed_tokens
 
 
-def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_engine):
-    first, second = new_engine(), new_engine()
+def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_replica):
+    first, second = new_replica(), new_replica()
     loaded_by(first)
     second.sleep(weights=0)
     assert loaded_by(second) == BLOCKS
@@ -153,8 +155,8 @@ def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_engi
     assert loaded_by(second) == BLOCKS
 
 
-def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_engine):
-    first, second = new_engine(), new_engine()
+def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_replica):
+    first, second = new_replica(), new_replica()
     loaded_by(first)
     assert first.scheduler.reset_prefix_cache(reset_connector=True)
     assert loaded_by(first) == 0
@@ -165,8 +167,8 @@ def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_engin
 
 
 @both_caches
-def test_no_request_reads_the_blocks_of_other_weights(new_engine, kinds):
-    rng, engines = random.Random(0), [new_engine(kinds), new_engine(kinds)]
+def test_no_request_reads_the_blocks_of_other_weights(new_replica, kinds):
+    rng, engines = random.Random(0), [new_replica(kinds), new_replica(kinds)]
     for number in range(MOST_STEPS):
         engine = rng.choice(engines)
         if rng.random() < 0.08:

@@ -88,6 +88,7 @@ def faulty(way, target):
 
 
 @pytest.mark.parametrize(("name", "way"), WAYS)
+@pytest.mark.slow
 def test_tokens_equal_those_of_the_plain_engine(trials, name, way, record_property):
     trial = trials(name)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import runpy
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from urllib.request import Request, urlopen
@@ -58,7 +59,9 @@ def printed_server(command, model, target, *options):
             yield url
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/engines.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/engines.md", marks=pytest.mark.slow)]
+)
 def test_the_printed_server_loads_what_it_has_stored(page, model):
     emulate, serve = printed(page, "KvlaneConnector")
 
@@ -72,10 +75,11 @@ def test_the_printed_server_loads_what_it_has_stored(page, model):
         wait_until(lambda: loaded_tokens() == STORED_TOKENS)
 
 
-def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model):
+@pytest.mark.slow
+def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model, tmp_path):
     emulate, serve = printed("docs/engines.md", "KvlaneConnector")
-    proxy = {}
-    exec(printed_block("docs/engines.md", "do_remote_decode"), proxy)
+    (tmp_path / "proxy.py").write_text(printed_block("docs/engines.md", "do_remote_decode"))
+    proxy = runpy.run_path(str(tmp_path / "proxy.py"))
     with printed_agent(emulate) as target, ExitStack() as servers, ThreadPoolExecutor() as starts:
         options = "--dtype=float32", "--enforce-eager"
         both = [printed_server(serve, model, target, *options) for _ in range(2)]

@@ -20,6 +20,7 @@ from tests.support.waiting import wait_until
 @pytest.mark.parametrize(
     ("name", "way"), [("llama", "connector"), ("llama", "tier"), ("gemma3_text", "connector")]
 )
+@pytest.mark.slow
 def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, model, tmp_path):
     folder = model if name == "llama" else write_hybrid(name, tmp_path / "model")
     events, rng = f"ipc://{tmp_path}/events", random.Random(1)

@@ -13,6 +13,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("kind", ["llama", "qwen3_next"])
+@pytest.mark.slow
 def test_a_held_session_outlasts_a_flood_and_its_fork_outlasts_its_drop(model, tmp_path, kind):
     folder = model if kind == "llama" else write_hybrid(kind, tmp_path / "model")
     prompt = random.Random(1).choices(range(256), k=1100)

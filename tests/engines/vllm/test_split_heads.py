@@ -11,6 +11,7 @@ from tests.engines.vllm.engines import BLOCK_TOKENS, Engine, connector_options
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma3_text"])
+@pytest.mark.slow
 def test_two_ranks_feed_one_and_one_feeds_two(name, model, agent, tmp_path):
     folder = model if name == "llama" else write_hybrid(name, tmp_path / "model")
     options = connector_options(agent.control, split_heads=True)
