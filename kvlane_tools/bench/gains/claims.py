@@ -40,7 +40,7 @@ class GainsInputs:
     sessions: str = setting("", "A trace of AI agents' sessions; if empty, their rows are not run.")
     session_count: int = setting(4, "Concurrent sessions.", minimum=3, maximum=256)
     session_scale: int = setting(
-        128, "Prompts and answers shrink by this factor.", minimum=1, maximum=4096
+        64, "Prompts and answers shrink by this factor.", minimum=1, maximum=4096
     )
     session_rounds: int = setting(3, "Replays of the sessions.", minimum=1, maximum=100)
     session_rounds_without_tier: int = setting(
