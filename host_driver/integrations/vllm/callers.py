@@ -1,28 +1,42 @@
-"""Finds the objects of vLLM that call the connector, for two facts that vLLM does not pass it."""
+"""Finds objects of vLLM in the functions that call kvlane, for facts that vLLM does not pass on.
+
+Each use fails safely: without its object, nothing is shared or the engine does not start.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
+
+from host_driver.integrations.releases import VLLM
+
+
+def among_callers(class_name: str) -> Iterator[Any]:
+    """Yield the instances of a vLLM class that this thread's frames hold, the nearest first."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        for value in list(frame.f_locals.values()):
+            if any(_is_named(kind, class_name) for kind in type(value).__mro__):
+                yield value
+
+
+def callers_config(class_name: str) -> Any:
+    """Return a configuration that a tier's keys need, or raise ``ConfigError``."""
+    for found in among_callers(class_name):
+        return found
+    raise VLLM.misfit(f"it creates a tier without a {class_name}, which the tier's keys need")
 
 
 def model_getter() -> Callable[[], Any] | None:
-    """Return the function that gives the calling worker's model, if there is such a caller."""
-    getter: Callable[[], Any] | None = _attribute_of_caller("get_model")
-    return getter
+    """Return the function that gives the calling worker's model, if a worker calls."""
+    return next((worker.get_model for worker in among_callers("WorkerBase")), None)
 
 
 def is_scheduler_paused() -> bool:
-    """Whether the calling scheduler is paused, as in a sleep. False without such a caller."""
-    return bool(_attribute_of_caller("pause_state"))
+    """Whether a scheduler calls and is paused, as in a sleep."""
+    return any(scheduler.pause_state for scheduler in among_callers("SchedulerInterface"))
 
 
-def _attribute_of_caller(name: str) -> Any:
-    frame = inspect.currentframe()
-    while frame is not None:
-        caller = frame.f_locals.get("self")
-        if hasattr(type(caller), name):
-            return getattr(caller, name)
-        frame = frame.f_back
-    return None
+def _is_named(kind: type, class_name: str) -> bool:
+    return kind.__name__ == class_name and kind.__module__.startswith("vllm.")

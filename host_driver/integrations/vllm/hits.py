@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from host_driver.integrations.vllm.handover import watched_names
 from host_driver.integrations.vllm.lookup import Hit
-from host_driver.integrations.vllm.lookups import Lookups
+from host_driver.integrations.vllm.request_lookups import Lookups
 from host_driver.integrations.vllm.request_params import UNLIMITED
 from host_driver.integrations.vllm.tracked import Tracked
 

@@ -16,8 +16,8 @@ from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.hits import Hits
 from host_driver.integrations.vllm.lookup import StoredParts
-from host_driver.integrations.vllm.lookups import Lookups
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.request_lookups import Lookups
 from host_driver.integrations.vllm.request_params import SAVED_TOKENS, RequestParams, params_of
 from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.tracked import Tracked

@@ -18,8 +18,8 @@ from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.tier_callers import TierRequests
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
+from host_driver.integrations.vllm.tier_requests import TierRequests
 
 _RESULTS = {True: LookupResult.HIT, False: LookupResult.MISS, None: LookupResult.RETRY}
 _FOR_BASE = ("backpressure_detector", "access_mode")

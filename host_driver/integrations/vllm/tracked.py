@@ -9,7 +9,7 @@ from typing import Any
 from host_driver.integrations.vllm.groups import CacheGroups
 from host_driver.integrations.vllm.handover import Handover
 from host_driver.integrations.vllm.lookup import Hit, Names
-from host_driver.integrations.vllm.lookups import Lookup
+from host_driver.integrations.vllm.request_lookups import Lookup
 from host_driver.integrations.vllm.request_params import RequestParams
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from host_driver.integrations.vllm import lookups
+from host_driver.integrations.vllm import request_lookups
 from host_driver.integrations.vllm.epoch import Epoch
 from host_driver.integrations.vllm.held_blocks import UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
@@ -343,7 +343,7 @@ def test_a_slow_agent_is_waited_for_once_in_a_step(
     def wait(_: object, timeout_s: float) -> None:
         waits.append(timeout_s)
 
-    monkeypatch.setattr(lookups, "wait", wait)
+    monkeypatch.setattr(request_lookups, "wait", wait)
     monkeypatch.setattr(link, "match_each", lambda _: answer.wait(60) and np.zeros(2, int))
     requests = [FakeRequest(str(number), 9) for number in range(20)]
     for _ in range(2):
