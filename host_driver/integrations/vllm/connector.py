@@ -266,7 +266,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Return the workers' plan for this step."""
         if self._announcer:
             self._announcer.follow_reset()
-        return StepMetadata(self._scheduling().plan_step(scheduler_output))
+        plan = self._scheduling().plan_step(scheduler_output)
+        if plan.loads:
+            # vLLM then starts them before the step. Behind it, they would end one step later.
+            scheduler_output.has_sync_kv_loads = True
+        return StepMetadata(plan)
 
     @VLLM.fitting()
     def update_connector_output(self, connector_output: Any) -> None:

@@ -19,8 +19,9 @@ from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longes
 
 FRESH_S = 0.25
 """An older answer is out of date, unless it was asked for in the last step."""
-_ANSWER_WAIT_S = 0.002
-"""The wait for a lookup, ten times its usual time. A later answer is used in a later step."""
+_WAIT_SHARE, _LEAST_WAIT_S, _MOST_WAIT_S = 0.1, 0.002, 0.05
+"""A step waits for lookups for this share of the last step's time, since a later answer costs its
+request a whole step."""
 _MOST_REPEATS = 2
 """A request waits for so many repeated lookups. More could keep it from ever running."""
 _NEVER = -2
@@ -59,9 +60,9 @@ class Lookups:
         self._deadline_s, self._figures = deadline_s, figures
         self.clock_s: Callable[[], float] = time.monotonic
         self._step = 0
-        self._answered_s = 0.0
-        self._patience_s = _ANSWER_WAIT_S
-        """The wait left in this step. After one timeout, other lookups are not waited for."""
+        self._answered_s = self._scheduled_s = 0.0
+        self._patience_s: float | None = None
+        """The wait left in this step; None before its first wait."""
 
     def begin(self, names: Names, most_tokens: int) -> Lookup:
         """Start to look for a hit of at most ``most_tokens``."""
@@ -93,7 +94,7 @@ class Lookups:
     def next_step(self) -> None:
         """Note that vLLM has scheduled a step."""
         self._step += 1
-        self._patience_s = _ANSWER_WAIT_S
+        self._scheduled_s, self._patience_s = self.clock_s(), None
 
     def _is_out_of_date(self, lookup: Lookup) -> bool:
         is_old = self.clock_s() - lookup.asked_s > FRESH_S and self._step - lookup.asked_step > 1
@@ -113,10 +114,14 @@ class Lookups:
             lookup.pending.cancel()
             lookup.hit, lookup.pending = Hit(0, 0), None
             return
+        begun_s = self.clock_s()
+        if self._patience_s is None:
+            share_s = _WAIT_SHARE * (begun_s - self._scheduled_s)
+            self._patience_s = min(max(share_s, _LEAST_WAIT_S), _MOST_WAIT_S)
         wait([lookup.pending], self._patience_s)
         self._collect(lookup)
-        if lookup.hit is None:
-            self._patience_s = 0.0
+        left_s = self._patience_s - (self.clock_s() - begun_s)
+        self._patience_s = 0.0 if lookup.hit is None else max(left_s, 0.0)
 
     def _ask(self, names: Names, most_tokens: int) -> Hit:
         try:

@@ -118,6 +118,7 @@ class SimulatedEngine:
         self.loaded_blocks = 0
         self.weights = 0
         self.clock_s = 0.0
+        self.last_output: Any = None
         self.answered_params: dict[str, Any] = {}
 
     def add(self, name: str, prompt: list[int], tokens: int = ANSWER_TOKENS, **params) -> None:
@@ -130,6 +131,7 @@ class SimulatedEngine:
         """One step; each block that is due is lost with a probability, and a request is aborted
         before the scheduler hears of the outcome."""
         output = self.scheduler.schedule()
+        self.last_output = output
         outcome = self._load(output.kv_connector_metadata, loss)
         self._compute(output.num_scheduled_tokens)
         tokens = [self._sample(name) for name in output.num_scheduled_tokens]

@@ -59,6 +59,15 @@ def test_requests_that_part_load_their_common_prefix_once(new_replica):
     assert engine.loaded_blocks == BLOCKS + 2
 
 
+def test_a_load_starts_before_its_step(new_replica):
+    engine = new_replica()
+    engine.remember(PROMPT)
+    engine.add("a", PROMPT)
+    engine.step()
+    assert engine.last_output.kv_connector_metadata.plan.loads
+    assert engine.last_output.has_sync_kv_loads
+
+
 def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_replica):
     engine = new_replica(blocks=2 * BLOCKS + 4)
     engine.add("a", PROMPT, 6 * BLOCK_TOKENS)

@@ -353,6 +353,21 @@ def test_a_slow_agent_is_waited_for_once_in_a_step(
     assert [bool(wait_s) for wait_s in waits] == 2 * [True, *19 * [False]]
 
 
+@pytest.mark.parametrize(("step_s", "wait_s"), [(0.001, 0.002), (0.2, 0.02), (10, 0.05)])
+def test_a_step_waits_for_lookups_for_a_share_of_the_last_step(
+    side: SchedulerSide, link: FakeLink, monkeypatch: pytest.MonkeyPatch, step_s, wait_s
+) -> None:
+    answer, waits, now_s = threading.Event(), [], [0.0]
+    side.lookups.clock_s = lambda: now_s[0]
+    monkeypatch.setattr(request_lookups, "wait", lambda _, timeout_s: waits.append(timeout_s))
+    monkeypatch.setattr(link, "match_each", lambda _: answer.wait(60) and np.zeros(2, int))
+    side.plan_step(FakeStep())
+    now_s[0] += step_s
+    assert side.loadable_tokens(FakeRequest("a", 9), 0) is None
+    answer.set()
+    assert waits == [pytest.approx(wait_s)]
+
+
 def test_the_rank_that_got_least_decides_what_is_there(side: SchedulerSide, link: FakeLink) -> None:
     # 31: a rank that told later of a gap further on had the first one promised again.
     request = FakeRequest("a", 17)
