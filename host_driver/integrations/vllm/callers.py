@@ -1,7 +1,4 @@
-"""Finds objects of vLLM in the functions that call kvlane, for facts that vLLM does not pass on.
-
-Each use fails safely: without its object, nothing is shared or the engine does not start.
-"""
+"""Finds objects of vLLM in the functions that call kvlane, for facts that it does not pass on."""
 
 from __future__ import annotations
 
@@ -36,6 +33,21 @@ def model_getter() -> Callable[[], Any] | None:
 def is_scheduler_paused() -> bool:
     """Whether a scheduler calls and is paused, as in a sleep."""
     return any(scheduler.pause_state for scheduler in among_callers("SchedulerInterface"))
+
+
+def follow_resumes(on_resume: Callable[[], None]) -> None:
+    """Have the calling scheduler report the end of each pause. vLLM tells a connector of none."""
+    scheduler = next(among_callers("SchedulerInterface"), None)
+    if scheduler is None:
+        return
+    set_state = scheduler.set_pause_state
+
+    def set_pause_state(pause_state: int) -> None:
+        if scheduler.pause_state and not pause_state:
+            on_resume()
+        set_state(pause_state)
+
+    scheduler.set_pause_state = set_pause_state
 
 
 def _is_named(kind: type, class_name: str) -> bool:

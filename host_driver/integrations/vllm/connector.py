@@ -29,7 +29,7 @@ from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.cacheable import cacheable_under
-from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
+from host_driver.integrations.vllm.callers import follow_resumes, is_scheduler_paused, model_getter
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
@@ -110,6 +110,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             self._settings.load_whole_blocks("only a waiting request of this model can fail a load")
         if self._settings.by_layer:
             _require_steps_in_turn(vllm_config)
+        if role == KVConnectorRole.SCHEDULER:
+            follow_resumes(self._resumed)
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
@@ -281,7 +283,9 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if told.kv_connector_worker_meta:
             side.saves_ended(told.kv_connector_worker_meta.tickets)
-            side.epoch.hear(told.kv_connector_worker_meta.weights)
+            has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
+            if has_new_keys and self._announcer:
+                self._announcer.inventory.clear()
         counts = told.kv_connector_stats.data if told.kv_connector_stats else {}
         if isinstance(told.kv_connector_stats, KvlaneStats) and counts.get("loads"):
             ranks = self._vllm_config.parallel_config.world_size
@@ -354,6 +358,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             if half is not None:
                 half.close()
         self._scheduler = self._worker = None
+
+    def _resumed(self) -> None:
+        if self._scheduler:
+            self._scheduler.epoch.resume()
 
     def _connect(self, namespace: Namespace, layout: CacheLayout | None) -> AgentLink:
         settings = self._settings

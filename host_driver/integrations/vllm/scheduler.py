@@ -16,7 +16,7 @@ from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.hits import Hits
 from host_driver.integrations.vllm.lookup import StoredParts
-from host_driver.integrations.vllm.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.plan import BlockRun, StepPlan, WeightsReport
 from host_driver.integrations.vllm.request_lookups import Lookups
 from host_driver.integrations.vllm.request_params import SAVED_TOKENS, RequestParams, params_of
 from host_driver.integrations.vllm.sessions import SessionConversations
@@ -141,6 +141,7 @@ class SchedulerSide:
         step_tokens = sum(output.num_scheduled_tokens.values())
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._tracked[request_id]
+            self._ask_for_weights()
             # Only a preemption brings another query, and by then the request has saved blocks.
             tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
             start, certain = tracked.request.num_computed_tokens, _certain_tokens(tracked.request)
@@ -150,7 +151,7 @@ class SchedulerSide:
             computed = certain if self._uncertain else start + tokens
             self._save_up_to(tracked, computed, partial(block_state.get_block_ids, request_id))
         for request_id, offers in block_state.boundary_state_offloads.items():
-            if request_id in self._tracked and self._duties.saves:
+            if request_id in self._tracked and self._may_save:
                 self._save_states(self._tracked[request_id], offers)
         if self._uncertain:
             self._uncertain.begin_step()
@@ -204,7 +205,9 @@ class SchedulerSide:
 
     def _handed_tokens(self, tracked: Tracked) -> int:
         """Return the longest hit that the prompt has when the request's saves have ended."""
-        most = min(tracked.planned, tracked.request.num_prompt_tokens - 1) * self._parts.is_up
+        if not self._parts.is_up:
+            return 0
+        most = min(tracked.planned, tracked.request.num_prompt_tokens - 1)
         if any(group.kind == STATE for group in self._groups.each):
             return max(end for end in (0, tracked.stored, *tracked.states) if end <= most)
         return int(most - most % self._groups.hit_tokens)
@@ -228,11 +231,20 @@ class SchedulerSide:
             )
 
     def forget_all(self) -> None:
-        """Hide all stored blocks, because the weights may have changed.
-
-        Running requests may mix old and new weights, so they get names that no lookup will use.
-        """
+        """Hide all stored blocks, because the weights may have changed."""
         self.epoch.make_private()
+        self._isolate_requests()
+
+    def weights_reported(self, reports: Iterable[WeightsReport]) -> bool:
+        """Record the workers' checksums, and return whether the keys have changed."""
+        before = self.epoch.suffix
+        self.epoch.hear(reports)
+        if self.epoch.suffix != before:
+            self._isolate_requests()
+        return self.epoch.suffix != before
+
+    def _isolate_requests(self) -> None:
+        """Give names that no lookup will use to the requests, which may mix two sets of weights."""
         for tracked in self._tracked.values():
             tracked.epoch, tracked.lookup = private_epoch(), None
 
@@ -252,13 +264,15 @@ class SchedulerSide:
         return params
 
     def _has_epoch(self, tracked: Tracked) -> bool:
-        """Give a request the engine's epoch, or have the workers report what it depends on."""
+        """Give a request the engine's epoch, or return False while that is unknown."""
+        self._ask_for_weights()
         if tracked.awaits_epoch and self.epoch.is_known:
             tracked.epoch, tracked.awaits_epoch = self.epoch.suffix, False
-        if tracked.awaits_epoch:
-            # Only a query shows that the engine is awake, with its final weights.
-            self._plan.reset = self.epoch.take_question() or self._plan.reset
-        return not tracked.awaits_epoch
+        return self.epoch.is_known
+
+    def _ask_for_weights(self) -> None:
+        """Call this for a query or a computed request: only then are the weights final."""
+        self._plan.reset = self.epoch.take_question() or self._plan.reset
 
     def _needed(self, local_tokens: int, external_tokens: int) -> list[range]:
         """Return the positions that each group loads."""
@@ -274,11 +288,16 @@ class SchedulerSide:
         nbytes = sum(size * len(blocks) for size, blocks in sizes)
         return self.gain.is_computing_faster(end - local_tokens, nbytes)
 
+    @property
+    def _may_save(self) -> bool:
+        """False also after a pause, until the weights are known to be the same."""
+        return self._duties.saves and self.epoch.is_known
+
     def _save_up_to(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Save the new whole blocks of attention. vLLM offers the states by itself."""
         # The tokens of a last block may be unknown yet.
         end = min(tokens, tracked.named_tokens, tracked.params.max_offload_tokens)
-        if end <= tracked.planned or not self._duties.saves:
+        if end <= tracked.planned or not self._may_save:
             return
         for at, group in enumerate(self._groups.each):
             blocks = range(tracked.planned // group.block_tokens, end // group.block_tokens)

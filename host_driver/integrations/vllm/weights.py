@@ -39,15 +39,23 @@ class Weights:
 
     def _checksum(self) -> bytes:
         if self._get_model is None:
-            return private_epoch()
+            return _unknown("vLLM's model was not found")
         model = self._get_model()
         if _packed_layers(model) != self._packed:
-            return private_epoch()
+            return _unknown("vLLM has packed them anew, out of reach")
         try:
             return checksum_of(model)
         except (RuntimeError, KeyError, AttributeError) as error:
-            _logger.warning("kvlane: after a reset, no other engine shares blocks: %s", error)
-            return private_epoch()
+            return _unknown(error)
+
+
+def _unknown(cause: object) -> bytes:
+    _logger.warning(
+        "kvlane: the weights cannot be checked (%s), so after a reset or a pause this engine "
+        "shares no blocks; restart it to share again",
+        cause,
+    )
+    return private_epoch()
 
 
 def checksum_of(model: Any) -> bytes:

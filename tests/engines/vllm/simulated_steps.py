@@ -209,6 +209,7 @@ class ConnectedEngine(SimulatedEngine):
         connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
         connector._scheduler.lookups.clock_s = lambda: self.clock_s
         self._groups = connector._groups
+        self._may_mix_weights = False
 
     def remember(self, text: list[int], share: float = 0.7) -> None:
         """Have the agent hold the blocks of a text, and a share of its windows and states."""
@@ -224,6 +225,13 @@ class ConnectedEngine(SimulatedEngine):
         """Sleep as vLLM's engine does, and wake up with these weights."""
         self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
         assert self.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+        self.weights = weights
+        self.scheduler.set_pause_state(PauseState.UNPAUSED)
+
+    def pause(self, weights: int) -> None:
+        """Get these weights in a pause that keeps the requests and vLLM's own cache."""
+        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        self._may_mix_weights |= weights != self.weights
         self.weights = weights
         self.scheduler.set_pause_state(PauseState.UNPAUSED)
 
@@ -279,7 +287,8 @@ class ConnectedEngine(SimulatedEngine):
             right = self._blocks_of(self.requests[run.request_id])
             used = slice(-1 if self._kinds[run.group] == "Mamba" else 0, None)
             for name, block_id in zip(run.names, run.block_ids, strict=True):
-                assert self._cells[block_id][used] == right[name[:32]][used], (run, block_id)
+                is_right = self._cells[block_id][used] == right[name[:32]][used]
+                assert is_right or self._may_mix_weights, (run, block_id)
                 self.link.stored.setdefault(adopted_key(_ROOT, name), list(self._cells[block_id]))
         told.tickets += [run.ticket for run in runs]
 

@@ -164,6 +164,31 @@ def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_repl
     assert loaded_by(second) == BLOCKS
 
 
+@pytest.mark.parametrize("steps", range(8))
+@pytest.mark.parametrize("weights", [0, 1])
+def test_weights_that_change_in_a_pause_give_others_no_blocks(new_replica, steps, weights):
+    paused, other = new_replica(), new_replica()
+    paused.add("running", PROMPT, 2 * BLOCK_TOKENS)
+    paused.add("twin", PROMPT[::-1], 2 * BLOCK_TOKENS)
+    for _ in range(steps):
+        paused.step()
+    paused.pause(weights)
+    paused.add("later", PROMPT[5:])
+    paused.run()
+    assert loaded_by(other, PROMPT[5:]) == (0 if weights else BLOCKS - 1)
+    for name in ("running", "twin"):
+        loaded = loaded_by(other, list(paused.requests[name].all_token_ids))
+        assert loaded <= BLOCKS if weights else loaded == BLOCKS + 2
+
+
+def test_replicas_share_the_weights_of_a_pause_after_a_reset(new_replica):
+    for engine, loaded in ((new_replica(), 0), (new_replica(), BLOCKS)):
+        engine.pause(weights=1)
+        assert loaded_by(engine) == 0
+        assert engine.scheduler.reset_prefix_cache(reset_connector=True)
+        assert loaded_by(engine) == loaded
+
+
 def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_replica):
     first, second = new_replica(), new_replica()
     loaded_by(first)

@@ -88,7 +88,9 @@ def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model, tmp_pa
             if sleeper:
                 post(f"{sleeper}/sleep?level=1")
                 post(f"{sleeper}/wake_up")
-            answer = proxy["complete"](new_request(seed), prefill, decode)
+            answer = proxy["complete"](
+                new_request(seed) | {"min_tokens": 3}, prefill, decode
+            ).json()
             computed = post(f"{decode}/v1/completions", **new_request(seed), cache_salt="alone")
             assert (cached_tokens(answer), cached_tokens(computed)) == (STORED_TOKENS, 0)
             assert answer["choices"][0]["token_ids"] == computed["choices"][0]["token_ids"]

@@ -64,6 +64,8 @@ def test_nothing_wrong_is_said_or_stored(
             engine.scheduler.reset_prefix_cache(reset_connector=rng.random() < 0.03)
         if not engine.is_moving_blocks and rng.random() < 0.1:
             engine.sleep(weights=0)
+        if rng.random() < 0.03:
+            engine.pause(weights=0)
         if not waiting and not engine.scheduler.has_requests():
             break
     else:
