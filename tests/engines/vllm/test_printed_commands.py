@@ -60,9 +60,14 @@ def printed_server(command, model, target, *options):
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", pytest.param("docs/engines.md", marks=pytest.mark.slow)]
+    ("page", "options"),
+    [
+        pytest.param("README.md", ["--enforce-eager"], id="README.md, not compiled"),
+        pytest.param("README.md", [], marks=pytest.mark.slow, id="README.md"),
+        pytest.param("docs/engines.md", [], marks=pytest.mark.slow, id="docs/engines.md"),
+    ],
 )
-def test_the_printed_server_loads_what_it_has_stored(page, model):
+def test_the_printed_server_loads_what_it_has_stored(page, options, model):
     emulate, serve = printed(page, "KvlaneConnector")
 
     def loaded_tokens():
@@ -70,7 +75,7 @@ def test_the_printed_server_loads_what_it_has_stored(page, model):
             return 0
         return cached_tokens(post(f"{url}/v1/completions", **new_request(0)))
 
-    with printed_agent(emulate) as target, printed_server(serve, model, target) as url:
+    with printed_agent(emulate) as target, printed_server(serve, model, target, *options) as url:
         assert loaded_tokens() == 0
         wait_until(lambda: loaded_tokens() == STORED_TOKENS)
 
