@@ -40,12 +40,12 @@ def run_in_one_process() -> None:
 class Sizes:
     """Methods that vLLM adds to its workers."""
 
-    def least_bytes(self, tokens: int) -> int:
+    def least_bytes(self, tokens: int, pads_states: bool) -> int:
         """The bytes of keys, values and states that a model needs after so many tokens."""
         total = 0
         for spec in self.get_kv_cache_spec().values():
             if hasattr(spec, "shapes"):
-                total += spec.state_content_size_bytes
+                total += spec.page_size_bytes if pads_states else spec.state_content_size_bytes
             else:
                 kept = min(tokens, spec.sliding_window - 1) if spec.sliding_window else tokens
                 total += kept * 2 * spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
@@ -135,7 +135,7 @@ def main() -> None:
         "reset": partial(reset, engine),
         "least_lead": partial(least_lead, engine),
         "block_tokens": lambda: engine.llm_engine.vllm_config.cache_config.block_size,
-        "least_bytes": lambda tokens: engine.collective_rpc("least_bytes", args=(tokens,))[0],
+        "least_bytes": lambda **told: engine.collective_rpc("least_bytes", kwargs=told)[0],
         "figures": lambda: figures(engine),
         "ready": lambda: engine.llm_engine.vllm_config.scheduler_config.async_scheduling,
     }

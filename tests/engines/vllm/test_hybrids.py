@@ -55,7 +55,11 @@ class Trial:
             self.forks = [[*shared, *[1] * (size + 1)], clearest_prompt(plain, 1, shared)]
             plain.empty_cache()
             self.fork_answer = self.ask(plain, self.forks[1:])["tokens"]
-            self.least_bytes = plain.ask("least_bytes", tokens=self.hits[1])
+            # In a tier's rows, vLLM pads each state to a block, whose size depends on the CPU.
+            self.least_bytes = {
+                way: plain.ask("least_bytes", tokens=self.hits[1], pads_states=way == "tier")
+                for way in ("connector", "tier")
+            }
 
     def engine(self, log, **options):
         return Engine(self._model, self._folder / f"{log}.log", **self._options, **options)
@@ -109,11 +113,10 @@ def test_tokens_equal_those_of_the_plain_engine(trials, name, way, record_proper
 
         with trial.engine(f"{way}-second", **faulty(way, agent.control)) as second:
             assert run(chosen=slice(1, 2)) == trial.hits[1:2]
-            ratio = retrieved_bytes(agent) / trial.least_bytes
+            ratio = retrieved_bytes(agent) / trial.least_bytes[way]
             record_property("loaded_to_least", ratio)
             print(f"{name} by {way}: loaded / least = {ratio:.3f}")
-            # In a tier's rows, vLLM pads LFM2's small states to a block of attention.
-            assert 1 <= ratio <= (1.46 if (name, way) == ("lfm2", "tier") else 1.05)
+            assert 1 <= ratio <= 1.05
             assert run("zero", slice(1, 2)) is None
 
             assert run() == trial.hits
