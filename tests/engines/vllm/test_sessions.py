@@ -38,7 +38,7 @@ def test_a_held_session_outlasts_a_flood_and_its_fork_outlasts_its_drop(model, t
             client.drop("s")
             client.prefetch("copy")
             again, cached = turn()
-            # The hybrid model has blocks of 288 tokens, so the prompt fills three.
-            assert (again, cached > 1000 if kind == "llama" else cached == 864) == (answer, True)
+            rest = len(prompt) % engine.ask("block_tokens")
+            assert (again, cached) == (answer, len(prompt) - rest)
             client.drop("copy")
             assert turn() == (answer, 0)
