@@ -15,7 +15,7 @@ IGNORED_FIELDS = (
 )
 """Fields of an adapter's configuration that change no key or value."""
 _SWITCHES = ("active_adapters", "disable_adapters", "merged_adapters", "scaling")
-"""What a running program may change in a layer, beside its weights."""
+"""A layer's attributes that a running program may change, beside its weights."""
 
 
 def adapter_configs(model: Any) -> dict[str, Any]:

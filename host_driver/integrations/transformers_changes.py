@@ -1,4 +1,4 @@
-"""Notices that a model no longer computes the keys and values that its namespace describes."""
+"""Detects changes of a model that make its keys and values differ from its namespace."""
 
 from __future__ import annotations
 

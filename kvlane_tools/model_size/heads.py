@@ -13,7 +13,7 @@ _HARMLESS_OVERRIDES = ("num_attention_heads",)
 
 @dataclass(frozen=True, slots=True)
 class KvHeads:
-    """What a layer caches for a token. A latent vector is one head without values."""
+    """A layer's cache for one token. A latent vector is one head without values."""
 
     count: int
     key_dim: int

@@ -21,7 +21,7 @@ _SOURCE = Path(__file__).with_suffix(".cpp")
 
 
 class Counts(ctypes.Structure):
-    """What the devices have done. The C++ source explains the fields."""
+    """The devices' counters. The C++ source explains the fields."""
 
     _fields_ = (
         ("calls", ctypes.c_int64 * 2),

@@ -1,4 +1,4 @@
-"""What sets the layers of a rank apart from equal layers of whole, unscaled blocks."""
+"""The parts of a rank's key for unequal layers, cache scales and split kernel blocks."""
 
 from __future__ import annotations
 

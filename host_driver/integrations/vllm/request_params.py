@@ -18,7 +18,7 @@ _logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class RequestParams:
-    """What a client has asked of the connector. All counts are tokens."""
+    """A request's parameters for the connector. All counts are tokens."""
 
     max_load_tokens: int = UNLIMITED
     """The most that is loaded beyond the hit in vLLM's own cache."""

@@ -23,7 +23,7 @@ _logger = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class _Request:
-    """What one request has been told, or will be."""
+    """The answers to one request's lookups, given or pending."""
 
     answers: dict[bytes, bool | None] = field(default_factory=dict)
     """None while the agent is asked."""

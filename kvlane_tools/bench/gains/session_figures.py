@@ -20,14 +20,14 @@ SIDE_HEADINGS = (
 
 @dataclass(slots=True)
 class RoundFigures:
-    """What one side has done in one round."""
+    """The figures of one side in one round."""
 
     wave_s: list[float] = field(default_factory=list)
     """For each wave, the time from its first request to its last answer."""
     processor_s: dict[str, float] = field(default_factory=dict)
     """By process."""
     others_processor_s: float = 0.0
-    """What the idle sides took meanwhile."""
+    """The processor time of the idle sides meanwhile."""
     tokens: int = 0
     """Those of all prompts and answers."""
     computed_tokens: int = 0

@@ -19,7 +19,7 @@ from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.workload import UDP
 
 CONNECTORS_FOLDER = PEERS_FOLDER / "connectors"
-"""What ``scripts/install-bench-peers --connectors`` installs: a folder for each peer."""
+"""The peers' folders, which ``scripts/install-bench-peers --connectors`` fills."""
 _LMCACHE_QUIET = {"LMCACHE_TRACK_USAGE": "false", "DO_NOT_TRACK": "1"}
 _MOONCAKE_BUFFER_BYTES = 64 << 20
 

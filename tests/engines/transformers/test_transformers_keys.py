@@ -1,4 +1,4 @@
-"""Whatever changes a model's keys and values changes its namespace, or stops the caching."""
+"""A change of a model's keys and values changes its namespace, or stops the caching."""
 
 from __future__ import annotations
 

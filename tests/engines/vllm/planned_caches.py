@@ -106,7 +106,7 @@ if HAS_MANAGERS:
 
 
 class Planned(NamedTuple):
-    """What a worker's connector is given."""
+    """The cache as a worker's connector gets it."""
 
     engine: Any
     config: Any
