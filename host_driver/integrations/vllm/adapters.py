@@ -1,6 +1,6 @@
 """Identifies LoRA adapters by their files, because vLLM hashes only their names and paths.
 
-Engines share an adapter's blocks while its files stay as each engine first saw them. After a
+Engines share an adapter's blocks while its files stay as each engine first loaded them. After a
 change, the workers may have either weights, and vLLM's own cache still has the former blocks. So
 such an adapter, like one whose files cannot be read, gets a suffix that no other engine has. So
 does one that has the id of another adapter, because the workers find their weights by the id.
@@ -12,10 +12,10 @@ import logging
 import os
 from contextlib import suppress
 from hashlib import blake2b
-from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from host_driver.integrations.downloads import model_folder
 from host_driver.integrations.naming import files_digest
 
 _CONFIG_FILE = "adapter_config.json"
@@ -58,6 +58,19 @@ class AdapterSuffixes:
             return self._reused[lora.lora_int_id]
         is_fused = getattr(lora, "is_3d_lora_weight", False)
         return self._by_files(lora) + (_FUSED_EXPERTS if is_fused else b"")
+
+    def note_load(self, lora: Any) -> None:
+        """Record the files that the workers load ahead of the first request."""
+        self._note_path(lora)
+        with suppress(OSError):
+            if digest := _digest_of(_folder_of(lora.lora_path)):
+                self._digests.setdefault(lora.lora_path, set()).add(digest)
+
+    def is_unchanged(self, lora: Any, suffix: bytes) -> bool:
+        """Whether ``suffix`` still holds for a running request. Workers may read files again."""
+        if lora is None:
+            return True
+        return self._paths[lora.lora_int_id] == lora.lora_path and self.of(lora) == suffix
 
     def _note_path(self, lora: Any) -> None:
         number, path = lora.lora_int_id, lora.lora_path
@@ -103,14 +116,7 @@ class AdapterSuffixes:
 
 
 def _folder_of(path: str) -> Path:
-    """Return an adapter's folder, or its download if the path names a repository of the hub."""
-    folder = Path(os.path.expanduser(path))
-    if not folder.exists():
-        with suppress(ImportError, ValueError):
-            config = import_module("huggingface_hub").try_to_load_from_cache(path, _CONFIG_FILE)
-            if isinstance(config, str):
-                return Path(config).parent
-    return folder
+    return model_folder(os.path.expanduser(path), _CONFIG_FILE)
 
 
 def _stamp_of(folder: Path) -> Stamp:

@@ -30,24 +30,14 @@ def model_getter() -> Callable[[], Any] | None:
     return next((worker.get_model for worker in among_callers("WorkerBase")), None)
 
 
+def nearest_caller(class_name: str) -> Any:
+    """Return the nearest instance of a vLLM class, or None."""
+    return next(among_callers(class_name), None)
+
+
 def is_scheduler_paused() -> bool:
     """Whether a scheduler calls and is paused, as in a sleep."""
     return any(scheduler.pause_state for scheduler in among_callers("SchedulerInterface"))
-
-
-def follow_resumes(on_resume: Callable[[], None]) -> None:
-    """Have the calling scheduler report the end of each pause. vLLM tells a connector of none."""
-    scheduler = next(among_callers("SchedulerInterface"), None)
-    if scheduler is None:
-        return
-    set_state = scheduler.set_pause_state
-
-    def set_pause_state(pause_state: int) -> None:
-        if scheduler.pause_state and not pause_state:
-            on_resume()
-        set_state(pause_state)
-
-    scheduler.set_pause_state = set_pause_state
 
 
 def _is_named(kind: type, class_name: str) -> bool:

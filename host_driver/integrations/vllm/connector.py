@@ -29,7 +29,12 @@ from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.cacheable import cacheable_under
-from host_driver.integrations.vllm.callers import follow_resumes, is_scheduler_paused, model_getter
+from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
+from host_driver.integrations.vllm.control_calls import (
+    follow_adapters,
+    follow_weights,
+    has_no_used_blocks,
+)
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
@@ -111,7 +116,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if self._settings.by_layer:
             _require_steps_in_turn(vllm_config)
         if role == KVConnectorRole.SCHEDULER:
-            follow_resumes(self._resumed)
+            follow_weights(self._doubt_weights, self._follow_own_reset)
+            follow_adapters(self._note_adapter)
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
@@ -165,7 +171,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return self._rank
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:  # noqa: ARG002
-        """Begin this step's loads, and check the weights after a reset."""
+        """Begin this step's loads, and check the weights if the plan asks."""
         plan = self._get_connector_metadata().plan
         self._working().begin_loads(plan)
         if plan.reset and self._weights:
@@ -314,9 +320,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool:
         """Hide the stored blocks by changing the keys, unless the engine has only slept."""
-        pool = self._kv_cache_manager.block_pool
-        # vLLM has emptied its own cache if all blocks but the null block are free.
-        if pool.get_num_free_blocks() == pool.num_gpu_blocks - 1:
+        if has_no_used_blocks(self._kv_cache_manager.block_pool):
             self._scheduling().reset(hides=not is_scheduler_paused())
         else:
             self._scheduling().forget_all()
@@ -359,9 +363,20 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
                 half.close()
         self._scheduler = self._worker = None
 
-    def _resumed(self) -> None:
+    def _doubt_weights(self) -> None:
         if self._scheduler:
-            self._scheduler.epoch.resume()
+            self._scheduler.epoch.doubt()
+
+    def _follow_own_reset(self) -> None:
+        """Users reset vLLM's cache for new weights, and by default that leaves a connector out."""
+        if self._scheduler and has_no_used_blocks(self._kv_cache_manager.block_pool):
+            self._scheduler.reset(hides=False)
+        else:
+            self._doubt_weights()
+
+    def _note_adapter(self, lora: Any) -> None:
+        if self._scheduler:
+            self._scheduler.adapters.note_load(lora)
 
     def _connect(self, namespace: Namespace, layout: CacheLayout | None) -> AgentLink:
         settings = self._settings

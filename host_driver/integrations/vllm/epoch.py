@@ -1,11 +1,11 @@
 """The part of a block's name that stands for the weights, which may change while an engine runs.
 
-After a reset or a pause the workers take a checksum of their weights, and the epoch follows:
+Whenever they may have changed, the workers take a checksum of them, and the epoch follows:
 
 | weights | vLLM's cache | epoch |
 | --- | --- | --- |
-| as before | emptied by a sleep, or kept over a pause | stays |
-| as before | reset while serving | random, because the user wants the blocks hidden |
+| as before | emptied, or kept | stays |
+| as before | reset with the connector's while serving | random: the user wants the blocks hidden |
 | changed | emptied | their checksum, or empty for those of the start |
 | changed or unknown | kept | random, because requests may read blocks of the former weights |
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable
+from enum import Enum, auto
 from hashlib import blake2b
 
 from host_driver.integrations.vllm.plan import WeightsReport
@@ -24,46 +25,61 @@ _EPOCH_BYTES = 16
 _logger = logging.getLogger(__name__)
 
 
+class _State(Enum):
+    KNOWN = auto()
+    """The workers have reported since the last event."""
+    KEPT = auto()
+    """A report is due, and vLLM's cache has blocks from before it."""
+    EMPTIED = auto()
+    """A report is due, and no request runs until it has come."""
+
+
+_AFTER_DOUBT = {_State.KNOWN: _State.KEPT, _State.KEPT: _State.KEPT, _State.EMPTIED: _State.EMPTIED}
+
+
 def private_epoch() -> bytes:
     """Return an epoch that no other engine has."""
     return os.urandom(_EPOCH_BYTES)
 
 
 class Epoch:
-    """Follows the resets and pauses of one engine."""
+    """Follows the weights of one engine."""
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
         self.suffix = b""
-        self.is_known = True
-        """False from a reset or a pause until all workers have reported."""
-        self._checksum = b""
-        """That of the last report."""
+        self._state = _State.KNOWN
         self._must_hide = False
-        self._keeps_blocks = False
-        """Whether vLLM's cache has blocks from before the awaited report."""
+        """Whether the user has reset the connector's cache since the last verdict."""
+        self._has_changed = False
+        """Whether a worker has reported other weights since the last verdict."""
         self._is_mixed = False
-        """Whether this epoch may have blocks of other weights than those of the last report."""
+        """Whether this epoch may have blocks of several sets of weights."""
         self._question = self._asked = 0
-        self._reports: dict[tuple[int, int], bytes] = {}
+        self._checksums: dict[tuple[int, int], bytes] = {}
+        """The last report of each rank."""
+        self._answered: set[tuple[int, int]] = set()
+
+    @property
+    def is_known(self) -> bool:
+        """False from an event until all workers have reported."""
+        return self._state is _State.KNOWN
 
     def reset(self, *, hides: bool) -> None:
         """Note that vLLM's cache is empty. ``hides`` hides the blocks even of unchanged weights."""
         self._must_hide |= hides
-        self._keeps_blocks = False
-        self._ask_anew()
+        self._enter(_State.EMPTIED)
 
-    def resume(self) -> None:
-        """Note the end of a pause, in which the weights may have changed without a reset."""
-        self._keeps_blocks |= self.is_known
-        self._ask_anew()
+    def doubt(self) -> None:
+        """Note that the weights may have changed without a reset."""
+        self._enter(_AFTER_DOUBT[self._state])
 
     def make_private(self) -> None:
         """Note a reset that vLLM's cache has not followed."""
         self._hide("its cache was reset while blocks were in use")
-        self._question += 1
+        self._enter(_State.KNOWN)
         # No worker has seen the weights of this epoch, so it must end with the next report.
-        self.is_known = self._must_hide = True
+        self._must_hide = True
 
     def take_question(self) -> int:
         """Return the number under which the workers must report, once; else 0."""
@@ -74,26 +90,29 @@ class Epoch:
     def hear(self, reports: Iterable[WeightsReport]) -> None:
         """Record the workers' reports, and set the epoch with the last."""
         for report in reports:
+            # A late report counts too, because a step has run with its weights.
+            self._has_changed |= report.checksum != self._checksums.get(report.rank, b"")
+            self._checksums[report.rank] = report.checksum
             if report.reset == self._question:
-                self._reports[report.rank] = report.checksum
-        if self.is_known or len(self._reports) < self._workers:
-            return
-        checksum = _checksum_of([each for _, each in sorted(self._reports.items())])
-        has_changed = checksum != self._checksum
-        if has_changed and self._keeps_blocks:
+                self._answered.add(report.rank)
+        if not self.is_known and len(self._answered) == self._workers:
+            self._judge()
+
+    def _judge(self) -> None:
+        if self._state is _State.KEPT and self._has_changed:
             self._hide("its weights have changed without a reset")
             self._is_mixed = True
-        elif (has_changed or self._is_mixed) and not self._keeps_blocks:
-            self.suffix, self._is_mixed = checksum, False
+        elif self._state is _State.EMPTIED and (self._has_changed or self._is_mixed):
+            self.suffix = _checksum_of([each for _, each in sorted(self._checksums.items())])
+            self._is_mixed = False
         elif self._must_hide:
             self._hide("its cache was reset, and its weights are the same")
-        self._checksum, self.is_known = checksum, True
-        self._must_hide = self._keeps_blocks = False
+        self._state, self._must_hide, self._has_changed = _State.KNOWN, False, False
 
-    def _ask_anew(self) -> None:
+    def _enter(self, state: _State) -> None:
+        self._state = state
         self._question += 1
-        self._reports.clear()
-        self.is_known = False
+        self._answered.clear()
 
     def _hide(self, cause: str) -> None:
         self.suffix = private_epoch()

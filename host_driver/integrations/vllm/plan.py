@@ -29,7 +29,7 @@ class StepPlan:
     """A request's runs are adjacent."""
     saves: list[BlockRun] = field(default_factory=list)
     reset: int = 0
-    """If not 0, the number under which each worker reports its weights after a reset or pause."""
+    """If not 0, the number under which each worker reports its weights."""
 
 
 @dataclass(frozen=True, slots=True)

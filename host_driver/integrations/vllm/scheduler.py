@@ -72,13 +72,13 @@ class SchedulerSide:
         self._plan = StepPlan()
         self._saving: dict[int, tuple[Tracked, int, range]] = {}
         """The request, group and positions of each unfinished save, by ticket."""
-        self._adapters = AdapterSuffixes()
+        self.adapters = AdapterSuffixes()
 
     def add(self, request: Any) -> None:
         """Track a new request and start its lookup."""
         if request.request_id in self._tracked:
             return
-        params, adapter = self._params_of(request), self._adapters.of(request.lora_request)
+        params, adapter = self._params_of(request), self.adapters.of(request.lora_request)
         tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
         self._tracked[request.request_id] = tracked
         if self.epoch.is_known:
@@ -140,24 +140,31 @@ class SchedulerSide:
         block_state = output.kv_connector_block_state
         step_tokens = sum(output.num_scheduled_tokens.values())
         for request_id, tokens in output.num_scheduled_tokens.items():
-            tracked = self._tracked[request_id]
-            self._ask_for_weights()
-            # Only a preemption brings another query, and by then the request has saved blocks.
-            tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
-            start, certain = tracked.request.num_computed_tokens, _certain_tokens(tracked.request)
-            self.gain.count_computed(request_id, certain)
-            self.gain.count_scheduled(request_id, start, tracked.request.num_tokens, step_tokens)
-            # A failed load by layer makes this step's results wrong, so the next step saves them.
-            computed = certain if self._uncertain else start + tokens
-            self._save_up_to(tracked, computed, partial(block_state.get_block_ids, request_id))
+            tables = partial(block_state.get_block_ids, request_id)
+            self._plan_run(self._tracked[request_id], tokens, step_tokens, tables)
         for request_id, offers in block_state.boundary_state_offloads.items():
-            if request_id in self._tracked and self._may_save:
-                self._save_states(self._tracked[request_id], offers)
+            tracked = self._tracked.get(request_id)
+            if tracked and self._may_save and self._has_its_adapter(tracked):
+                self._save_states(tracked, offers)
         if self._uncertain:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
         self.lookups.next_step()
         return plan
+
+    def _plan_run(
+        self, tracked: Tracked, tokens: int, step_tokens: int, tables: Callable[[], BlockTables]
+    ) -> None:
+        """Plan the saves of a request that computes ``tokens`` in this step."""
+        request = tracked.request
+        self._ask_for_weights()
+        # Only a preemption brings another query, and by then the request has saved blocks.
+        tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
+        start, certain = request.num_computed_tokens, _certain_tokens(request)
+        self.gain.count_computed(request.request_id, certain)
+        self.gain.count_scheduled(request.request_id, start, request.num_tokens, step_tokens)
+        # A failed load by layer makes this step's results wrong, so the next step saves them.
+        self._save_up_to(tracked, certain if self._uncertain else start + tokens, tables)
 
     def worker_reported(
         self, missing: Collection[int], ended: Collection[str], failed: Collection[str] = ()
@@ -290,14 +297,21 @@ class SchedulerSide:
 
     @property
     def _may_save(self) -> bool:
-        """False also after a pause, until the weights are known to be the same."""
+        """False also while the weights may have changed."""
         return self._duties.saves and self.epoch.is_known
+
+    def _has_its_adapter(self, tracked: Tracked) -> bool:
+        """Whether the workers still have a request's adapter. If not, it saves nothing more."""
+        if self.adapters.is_unchanged(tracked.request.lora_request, tracked.adapter):
+            return True
+        tracked.params = replace(tracked.params, max_offload_tokens=0)
+        return False
 
     def _save_up_to(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Save the new whole blocks of attention. vLLM offers the states by itself."""
         # The tokens of a last block may be unknown yet.
         end = min(tokens, tracked.named_tokens, tracked.params.max_offload_tokens)
-        if end <= tracked.planned or not self._may_save:
+        if end <= tracked.planned or not self._may_save or not self._has_its_adapter(tracked):
             return
         for at, group in enumerate(self._groups.each):
             blocks = range(tracked.planned // group.block_tokens, end // group.block_tokens)

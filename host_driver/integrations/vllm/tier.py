@@ -18,6 +18,7 @@ from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.tier_epoch import TierEpoch
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from host_driver.integrations.vllm.tier_requests import TierRequests
 
@@ -61,6 +62,7 @@ class KvlaneTier(base.SecondaryTierManager):
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
         namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
         self._requests = TierRequests()
+        self._epoch = TierEpoch()
         salt, driver = settings.salt.encode(), settings.driver
         if events.enable_kv_cache_events and not events.self_describing_kv_events:
             _logger.warning("kvlane: routers need tokens in events; set self_describing_kv_events")
@@ -84,13 +86,18 @@ class KvlaneTier(base.SecondaryTierManager):
         return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
 
     def lookup(self, key: bytes, req_context: Any) -> LookupResult:
-        """Answer RETRY until the agent has replied."""
+        """Answer RETRY until the weights are known and the agent has replied."""
         if req_context.req_id not in self._requests:
             return LookupResult.MISS
+        if not self._epoch.is_ready():
+            return LookupResult.RETRY
         return _RESULTS[self._jobs.lookups.lookup(req_context.req_id, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         """Send this step's lookups together. A preempted request is looked up anew."""
+        self._epoch.settle()
+        if self._epoch.suffix != self._jobs.epoch:
+            self._jobs.start_epoch(self._epoch.suffix)
         self._jobs.lookups.forget([*context.new_req_ids, *context.preempted_req_ids])
         self._jobs.lookups.ask()
 
@@ -100,9 +107,9 @@ class KvlaneTier(base.SecondaryTierManager):
         self._jobs.lookups.forget([req_context.req_id])
 
     def submit_store(self, job_metadata: Any) -> None:
-        """Begin to store rows, unless their request must not be cached."""
+        """Begin to store rows, unless their request is not cached or their weights are unknown."""
         is_cacheable = job_metadata.req_context.req_id in self._requests
-        self._submit(job_metadata, is_load=False, has_rows=is_cacheable)
+        self._submit(job_metadata, is_load=False, has_rows=is_cacheable and self._epoch.is_ready())
 
     def submit_load(self, job_metadata: Any) -> None:
         """Begin to load rows, if vLLM's CPU cache has room for them."""
@@ -129,12 +136,10 @@ class KvlaneTier(base.SecondaryTierManager):
         ]
 
     def drain_jobs(self) -> None:
-        """Wait for all jobs, and hide the stored blocks: vLLM calls this only for a reset.
-
-        It tells a tier neither the reason nor the weights, so a sleep counts as new weights too.
-        """
+        """Wait for all jobs, and have the weights checked: vLLM calls this only for a reset."""
         self._jobs.wait_for_jobs()
-        self._jobs.forget_all()
+        self._epoch.reset()
+        self._jobs.start_epoch(self._epoch.suffix)
 
     def shutdown(self) -> None:
         """Finish the pending jobs, and close the connection."""

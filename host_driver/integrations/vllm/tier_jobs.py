@@ -9,7 +9,6 @@ its deadline takes the link down, and the rest of all jobs and lookups then fail
 from __future__ import annotations
 
 import gc
-import os
 import threading
 import time
 from collections import deque
@@ -28,7 +27,6 @@ from kvlane.keys import adopted_key
 
 _CALL_BYTES = 16 << 20
 """A longer job takes several calls, each with its own timeout."""
-_EPOCH_BYTES = 16
 
 
 @dataclass(slots=True)
@@ -54,7 +52,7 @@ class TierJobs:
     ) -> None:
         self._link, self._root, self._rows = link, root, rows
         link.register(rows)
-        self._epoch = b""
+        self.epoch = b""
         self.lookups = TierLookups(self._look_up, self._are_stored)
         self._threads = [CopyThread(f"kvlane-{name}", self._move) for name in ("save", "load")]
         self._ended: deque[TierJob] = deque()
@@ -84,9 +82,9 @@ class TierJobs:
         with self._idle:
             self._idle.wait_for(lambda: not self._running)
 
-    def forget_all(self) -> None:
-        """Hide all stored blocks by changing the keys, because the weights may have changed."""
-        self._epoch = os.urandom(_EPOCH_BYTES)
+    def start_epoch(self, epoch: bytes) -> None:
+        """Use the keys of this epoch, and forget all answers and announced blocks."""
+        self.epoch = epoch
         self.lookups.forget_all()
         if self.inventory:
             self.inventory.clear()
@@ -106,7 +104,7 @@ class TierJobs:
         gc.collect()
 
     def _keys(self, names: Iterable[bytes]) -> list[bytes]:
-        return [adopted_key(self._root, name + self._epoch) for name in names]
+        return [adopted_key(self._root, name + self.epoch) for name in names]
 
     def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
         return self._link.check(self._keys(names))

@@ -30,6 +30,8 @@ class Weights:
         """Without ``get_model``, the weights always count as changed."""
         self._get_model = get_model
         self._packed = _packed_layers(get_model()) if get_model else []
+        self._packing = b""
+        """Stands for packed weights that were loaded after the start."""
         self._first = self._checksum()
 
     def change(self) -> bytes:
@@ -41,18 +43,26 @@ class Weights:
         if self._get_model is None:
             return _unknown("vLLM's model was not found")
         model = self._get_model()
-        if _packed_layers(model) != self._packed:
-            return _unknown("vLLM has packed them anew, out of reach")
+        if (packed := _packed_layers(model)) != self._packed:
+            self._packed, self._packing = packed, _unknown("vLLM has packed them anew")
         try:
-            return checksum_of(model)
+            return checksum_of(model) + self._packing
         except (RuntimeError, KeyError, AttributeError) as error:
             return _unknown(error)
 
 
+def change_in(worker: Any) -> bytes:
+    """Run in a worker: ``Weights.change`` since the first call."""
+    if (weights := getattr(worker, "kvlane_weights", None)) is None:
+        worker.kvlane_weights = Weights(worker.get_model)
+        return b""
+    return bytes(weights.change())
+
+
 def _unknown(cause: object) -> bytes:
     _logger.warning(
-        "kvlane: the weights cannot be checked (%s), so after a reset or a pause this engine "
-        "shares no blocks; restart it to share again",
+        "kvlane: the weights cannot be checked (%s), so this engine shares no blocks once they "
+        "may have changed; restart it to share again",
         cause,
     )
     return private_epoch()

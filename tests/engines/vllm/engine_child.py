@@ -37,8 +37,14 @@ def run_in_one_process() -> None:
     CpuPlatform.register_triton_kernel_overrides = classmethod(lambda _: None)
 
 
-class Sizes:
+class WorkerCalls:
     """Methods that vLLM adds to its workers."""
+
+    def scale_norms(self, factor: float) -> None:
+        """Change a few weights in place, as training does."""
+        for name, parameter in self.get_model().named_parameters():
+            if name.endswith("input_layernorm.weight"):
+                parameter.data.mul_(factor)
 
     def least_bytes(self, tokens: int, pads_states: bool) -> int:
         """The bytes of keys, values and states that a model needs after so many tokens."""
@@ -128,7 +134,7 @@ def main() -> None:
     if options.pop("one_process", False):
         run_in_one_process()
     options.setdefault("dtype", "float32")
-    options["worker_extension_cls"] = "tests.engines.vllm.engine_child.Sizes"
+    options["worker_extension_cls"] = "tests.engines.vllm.engine_child.WorkerCalls"
     engine = LLM(enforce_eager=True, disable_log_stats=False, seed=0, **options)
     commands = {
         "generate": Driver(engine).generate,
@@ -136,6 +142,8 @@ def main() -> None:
         "least_lead": partial(least_lead, engine),
         "block_tokens": lambda: engine.llm_engine.vllm_config.cache_config.block_size,
         "least_bytes": lambda **told: engine.collective_rpc("least_bytes", kwargs=told)[0],
+        "scale_norms": lambda **told: engine.collective_rpc("scale_norms", kwargs=told),
+        "sleep": lambda: [engine.sleep(level=1), engine.wake_up()],
         "figures": lambda: figures(engine),
         "ready": lambda: engine.llm_engine.vllm_config.scheduler_config.async_scheduling,
     }

@@ -13,10 +13,12 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import fields
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.engine.arg_utils import EngineArgs
 from vllm.sampling_params import SamplingParams
@@ -24,6 +26,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine.core import EngineCore
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
@@ -75,12 +78,27 @@ def next_token(total: int) -> int:
     return 1 + total % (_VOCABULARY - 1)
 
 
-def answer_to(prompt: Sequence[int]) -> list[int]:
+def answer_to(prompt: Sequence[int], weights: int = 0) -> list[int]:
     """Return the simulated model's answer."""
     tokens = list(prompt)
     for _ in range(ANSWER_TOKENS):
-        tokens.append(next_token(sums_of(tokens)[-1]))
+        tokens.append(next_token(sums_of(tokens, weights)[-1]))
     return tokens[len(prompt) :]
+
+
+class OneWorker:
+    """An executor and its worker, whose model has one weight."""
+
+    def __init__(self) -> None:
+        self.model = torch.nn.Module()
+        self.model.register_buffer("weight", torch.tensor(0))
+        self._worker = SimpleNamespace(get_model=lambda: self.model)
+
+    def collective_rpc(self, method, *_: object) -> list[Any]:
+        return [method(self._worker)]
+
+    def add_lora(self, _: object) -> bool:
+        return True
 
 
 class SimulatedEngine:
@@ -110,16 +128,46 @@ class SimulatedEngine:
         caches.prefix_cache_retention_interval = interval if len(kinds) > 1 else 0
         init_none_hash(sha256)
         self._hasher = get_request_block_hasher(BLOCK_TOKENS, sha256)
-        self.scheduler = Scheduler(
+        # kvlane finds the engine's core in this frame.
+        self.core = core = EngineCore.__new__(EngineCore)
+        core.model_executor = OneWorker()
+        self.scheduler = core.scheduler = Scheduler(
             config, caches, StructuredOutputManager(config), block_size=BLOCK_TOKENS
         )
         self._cells: dict[int, list[int]] = {}
         self.requests: dict[str, Request] = {}
         self.loaded_blocks = 0
-        self.weights = 0
+        self._may_mix_weights = False
         self.clock_s = 0.0
         self.last_output: Any = None
         self.answered_params: dict[str, Any] = {}
+
+    @property
+    def weights(self) -> int:
+        return int(self.core.model_executor.model.weight)
+
+    @weights.setter
+    def weights(self, weights: int) -> None:
+        self.core.model_executor.model.weight.fill_(weights)
+
+    def sleep(self, weights: int) -> None:
+        """Sleep as vLLM's engine does, and wake up with these weights."""
+        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        assert self.core.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+        self.weights = weights
+        self.scheduler.set_pause_state(PauseState.UNPAUSED)
+
+    def pause(self, weights: int) -> None:
+        """Get these weights in a pause that keeps the requests and vLLM's own cache."""
+        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        self._may_mix_weights |= weights != self.weights
+        self.weights = weights
+        self.scheduler.set_pause_state(PauseState.UNPAUSED)
+
+    def call_workers(self, weights: int) -> None:
+        """Get these weights from a call to the workers, between two steps."""
+        self._may_mix_weights |= weights != self.weights
+        self.core.collective_rpc(lambda worker: worker.get_model().weight.fill_(weights))
 
     def add(self, name: str, prompt: list[int], tokens: int = ANSWER_TOKENS, **params) -> None:
         sampling = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True)
@@ -209,7 +257,6 @@ class ConnectedEngine(SimulatedEngine):
         connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
         connector._scheduler.lookups.clock_s = lambda: self.clock_s
         self._groups = connector._groups
-        self._may_mix_weights = False
 
     def remember(self, text: list[int], share: float = 0.7) -> None:
         """Have the agent hold the blocks of a text, and a share of its windows and states."""
@@ -220,20 +267,6 @@ class ConnectedEngine(SimulatedEngine):
             for name, cells in zip(names, self._blocks_of(request).values(), strict=True):
                 if kind == "FullAttention" or self._rng.random() < share:
                     self.link.stored[adopted_key(_ROOT, name)] = cells
-
-    def sleep(self, weights: int) -> None:
-        """Sleep as vLLM's engine does, and wake up with these weights."""
-        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
-        assert self.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
-        self.weights = weights
-        self.scheduler.set_pause_state(PauseState.UNPAUSED)
-
-    def pause(self, weights: int) -> None:
-        """Get these weights in a pause that keeps the requests and vLLM's own cache."""
-        self.scheduler.set_pause_state(PauseState.PAUSED_ALL)
-        self._may_mix_weights |= weights != self.weights
-        self.weights = weights
-        self.scheduler.set_pause_state(PauseState.UNPAUSED)
 
     @property
     def is_moving_blocks(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from vllm.lora.request import LoRARequest
 
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
@@ -166,13 +167,16 @@ def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_repl
 
 @pytest.mark.parametrize("steps", range(8))
 @pytest.mark.parametrize("weights", [0, 1])
-def test_weights_that_change_in_a_pause_give_others_no_blocks(new_replica, steps, weights):
+@pytest.mark.parametrize("change", [ConnectedEngine.pause, ConnectedEngine.call_workers])
+def test_weights_that_change_without_a_reset_give_others_no_blocks(
+    new_replica, steps, weights, change
+):
     paused, other = new_replica(), new_replica()
     paused.add("running", PROMPT, 2 * BLOCK_TOKENS)
     paused.add("twin", PROMPT[::-1], 2 * BLOCK_TOKENS)
     for _ in range(steps):
         paused.step()
-    paused.pause(weights)
+    change(paused, weights)
     paused.add("later", PROMPT[5:])
     paused.run()
     assert loaded_by(other, PROMPT[5:]) == (0 if weights else BLOCKS - 1)
@@ -187,6 +191,38 @@ def test_replicas_share_the_weights_of_a_pause_after_a_reset(new_replica):
         assert loaded_by(engine) == 0
         assert engine.scheduler.reset_prefix_cache(reset_connector=True)
         assert loaded_by(engine) == loaded
+
+
+def test_a_reset_of_vllms_cache_alone_hides_blocks_only_of_other_weights(new_replica):
+    first, second = new_replica(), new_replica()
+    loaded_by(first)
+    for engine, weights, loaded in ((first, 0, BLOCKS), (first, 1, 0), (second, 1, BLOCKS)):
+        engine.weights = weights
+        assert engine.core.reset_prefix_cache()
+        assert loaded_by(engine) == loaded
+
+
+def test_a_reset_that_vllm_refuses_has_the_weights_checked(new_replica):
+    changed, other = new_replica(), new_replica()
+    changed.add("running", PROMPT[::-1], 4 * BLOCK_TOKENS)
+    while not changed.requests["running"].num_output_tokens:
+        changed.step()
+    changed.weights, changed._may_mix_weights = 1, True
+    assert not changed.core.reset_prefix_cache()
+    changed.add("later", PROMPT)
+    changed.run()
+    assert loaded_by(other) == 0
+
+
+def test_an_adapter_whose_files_were_replaced_since_its_load_is_not_shared(new_replica, tmp_path):
+    (tmp_path / "adapter_config.json").write_text("{}")
+    lora = LoRARequest("name", 1, str(tmp_path))
+    engines = [new_replica() for _ in range(3)]
+    for engine, weights in zip(engines, ("first", "second", "second"), strict=True):
+        (tmp_path / "adapter_model.safetensors").write_text(weights)
+        assert engine.core.add_lora(lora)
+    suffixes = [engine.scheduler.connector._scheduler.adapters.of(lora) for engine in engines]
+    assert suffixes[0] != suffixes[1] == suffixes[2]
 
 
 def test_a_reset_while_serving_hides_blocks_unless_the_weights_are_new(new_replica):
@@ -210,7 +246,9 @@ def test_no_request_reads_the_blocks_of_other_weights(new_replica, kinds):
         if not engine.is_moving_blocks and rng.random() < 0.1:
             engine.sleep(weights=rng.randrange(3))
         if rng.random() < 0.01:
-            engine.scheduler.reset_prefix_cache(reset_connector=True)
+            engine.core.reset_prefix_cache(reset_connector=rng.random() < 0.5)
+        if rng.random() < 0.02:
+            engine.call_workers(engine.weights)
         engine.step()
     for engine in engines:
         engine.run()

@@ -41,9 +41,10 @@ def new_tiered(model, own_agent, caplog):
 
 def finish(engine):
     """Step until all requests and saves have ended, and check the answers."""
+    unfinished = [request for request in engine.requests.values() if not request.is_finished()]
     wait_until(lambda: engine.step() or not engine.scheduler.has_requests(), 120)
-    for request in engine.requests.values():
-        assert list(request.output_token_ids) == answer_to(request.prompt_token_ids)
+    for request in unfinished:
+        assert list(request.output_token_ids) == answer_to(request.prompt_token_ids, engine.weights)
 
 
 def loaded_blocks(engine, prompts=PROMPTS):
@@ -64,7 +65,7 @@ def test_a_second_engine_loads_what_the_first_has_offloaded(new_tiered, own_agen
     assert loaded_blocks(second := new_tiered(kinds, pipeline="zstd")) == needed
     assert loaded_blocks(new_tiered(kinds, salt="another")) == 0
     assert second.scheduler.reset_prefix_cache(reset_connector=True)
-    assert loaded_blocks(second) == 0, "the weights may have changed"
+    assert loaded_blocks(second) == 0, "the user wants the blocks hidden"
 
     losing = new_tiered(kinds)
     submit = losing.tier.submit_load
@@ -79,8 +80,48 @@ def test_a_second_engine_loads_what_the_first_has_offloaded(new_tiered, own_agen
 def test_replicas_go_on_sharing_after_a_sleep_that_keeps_the_connectors_cache(new_tiered):
     first, second = new_tiered(), new_tiered()
     for engine in (first, second):
-        assert engine.scheduler.reset_prefix_cache(True, reset_connector=False)
+        assert engine.core.reset_prefix_cache(True, reset_connector=False)
     assert (loaded_blocks(first), loaded_blocks(second)) == (0, 16)
+
+
+def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_tiered):
+    first, second = new_tiered(), new_tiered()
+    loaded_blocks(first)
+    for engine, weights, loaded in (
+        (second, 0, 16),
+        (first, 1, 0),
+        (second, 2, 0),
+        (second, 1, 16),
+    ):
+        engine.sleep(weights)
+        assert loaded_blocks(engine) == loaded
+
+
+def reset_own_cache(engine, weights):
+    engine.weights = weights
+    assert engine.core.reset_prefix_cache()
+
+
+@pytest.mark.parametrize("change", [TieredEngine.pause, TieredEngine.call_workers, reset_own_cache])
+def test_weights_that_change_beside_a_kept_cpu_cache_are_shared_with_no_engine(new_tiered, change):
+    changed, other = new_tiered(), new_tiered()
+    loaded_blocks(other, PROMPTS[:1])
+    change(changed, 0)
+    assert loaded_blocks(changed, PROMPTS[:1]) == 3
+    loaded_blocks(other, PROMPTS[1:2])
+    change(changed, 1)
+    assert loaded_blocks(changed, PROMPTS[1:]) == 0
+    assert loaded_blocks(other, PROMPTS[2:]) == 0
+
+
+def test_a_request_that_runs_on_with_new_weights_stores_nothing_for_others(new_tiered):
+    changed, other = new_tiered(), new_tiered()
+    changed.add("runs", PROMPTS[2])
+    wait_until(lambda: changed.step() or changed.requests["runs"].num_computed_tokens)
+    computed = changed.requests["runs"].num_computed_tokens // BLOCK_TOKENS
+    changed.pause(weights=1)
+    wait_until(lambda: changed.step() or not changed.scheduler.has_requests(), 120)
+    assert loaded_blocks(other, PROMPTS[2:]) <= computed < 8
 
 
 def test_a_block_that_is_lost_after_its_lookup_is_computed(new_tiered):

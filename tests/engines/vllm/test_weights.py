@@ -58,8 +58,12 @@ def test_weights_that_were_packed_anew_are_shared_with_no_engine():
     model.multiply = lambda: "first"
     watched = Weights(lambda: model)
     assert watched.change() == b""
+    other = Weights(lambda: model)
     model.multiply = lambda: "second"
-    assert len({b"", watched.change(), watched.change()}) == 3
+    second = watched.change()
+    assert watched.change() == second
+    model.multiply = lambda: "third"
+    assert len({b"", second, watched.change(), other.change()}) == 4
 
 
 def test_weights_out_of_reach_count_as_changed():

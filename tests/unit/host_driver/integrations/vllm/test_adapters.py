@@ -46,7 +46,7 @@ def test_missing_files_give_each_load_its_own_blocks(tmp_path, caplog):
 @pytest.mark.parametrize("path", ["~", "owner/adapter"])
 def test_files_are_found_at_home_and_among_downloads(folder, path, monkeypatch):
     downloads = {("owner/adapter", "adapter_config.json"): str(folder / "adapter_config.json")}
-    hub = SimpleNamespace(try_to_load_from_cache=lambda *asked: downloads.get(asked))
+    hub = SimpleNamespace(try_to_load_from_cache=lambda *asked, revision: downloads.get(asked))
     monkeypatch.setitem(sys.modules, "huggingface_hub", hub)
     monkeypatch.setenv("HOME", str(folder))
     assert AdapterSuffixes().of(loaded(path)) == AdapterSuffixes().of(loaded(folder))
@@ -72,6 +72,25 @@ def test_an_adapter_that_replaces_another_in_place_is_shared(folder, other):
     first = engine.of(loaded(folder))
     assert engine.of(loaded(other, load_inplace=True)) == AdapterSuffixes().of(loaded(other))
     assert engine.of(loaded(folder)) != first, "the workers have the other's weights"
+
+
+@pytest.mark.parametrize("is_loaded_ahead", [False, True])
+def test_a_running_request_notices_other_files_and_another_adapter_of_its_id(
+    folder, other, is_loaded_ahead
+):
+    for change in (
+        lambda engine: engine.of(loaded(other, load_inplace=True)),
+        lambda engine: engine.note_load(loaded(other, load_inplace=True)),
+        lambda _: (folder / "adapter_config.json").write_text('{"lora_alpha": 32}'),
+    ):
+        engine = AdapterSuffixes()
+        if is_loaded_ahead:
+            engine.note_load(loaded(folder))
+        suffix = engine.of(loaded(folder))
+        assert suffix == AdapterSuffixes().of(loaded(folder))
+        assert engine.is_unchanged(loaded(folder), suffix)
+        change(engine)
+        assert not engine.is_unchanged(loaded(folder), suffix)
 
 
 def test_the_form_of_an_adapters_experts_is_in_its_suffix(folder):

@@ -204,6 +204,16 @@ def test_an_epoch_with_unchecked_weights_ends_with_the_next_sleep() -> None:
     assert epoch.suffix not in (unchecked, b"")
 
 
+def test_weights_that_change_for_one_step_end_the_sharing() -> None:
+    epoch, reports = Epoch(workers=1), []
+    for checksum in (b"other", b""):
+        epoch.doubt()
+        reports.append(WeightsReport(epoch.take_question(), (0, 0), checksum))
+    epoch.hear(reports)
+    assert epoch.is_known
+    assert epoch.suffix
+
+
 def test_a_block_counts_only_with_the_parts_of_all_ranks(
     side: SchedulerSide, link: FakeLink
 ) -> None:
@@ -409,6 +419,16 @@ def test_an_adapter_that_was_loaded_anew_has_other_blocks(
     after = saved_names("b", adapter(tmp_path, number, in_place=in_place))
     assert not before & after
     assert saved_names("c", adapter(tmp_path, number, in_place=in_place)) == after
+
+
+def test_a_request_whose_adapter_is_replaced_saves_nothing(
+    side: SchedulerSide, tmp_path: Path
+) -> None:
+    (tmp_path / "adapter.safetensors").write_text("first")
+    (tmp_path / "adapter_config.json").write_text("first")
+    loadable(side, FakeRequest("a", 9, lora_request=adapter(tmp_path, 1)))
+    (tmp_path / "adapter.safetensors").write_text("second")
+    assert not side.plan_step(FakeStep({"a": 9}, {"a": [1, 2, 3]})).saves
 
 
 def test_what_was_computed_with_blocks_on_their_way_is_saved_when_they_have_come(

@@ -1,0 +1,66 @@
+"""Finds downloads of the Hugging Face hub, and the files in them that were edited since."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from hashlib import sha1, sha256
+from importlib import import_module
+from pathlib import Path
+
+CONFIG_FILE = "config.json"
+_SHAPING_FILES = (
+    CONFIG_FILE,
+    "params.json",
+    "*quant*config.json",
+    "*processor_config.json",
+    "*.py",
+)
+"""The files beside the weights that shape the KV. A tokenizer's changes show in the tokens."""
+_RECORDS = ".cache/huggingface/download"
+"""``hf download --local-dir`` writes each file's commit and hash there, one a line."""
+_HASH = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+
+
+def model_folder(name: str, file: str = CONFIG_FILE, revision: str | None = None) -> Path:
+    """Return the download with ``file`` if ``name`` is a repository of the hub, else its path."""
+    if not Path(name).exists():
+        with suppress(ImportError, ValueError):  # no name of the hub
+            hub = import_module("huggingface_hub")
+            found = hub.try_to_load_from_cache(name, file, revision=revision)
+            if isinstance(found, str):
+                return Path(found).parent
+    return Path(name)
+
+
+def edited_files(folder: Path) -> dict[str, str]:
+    """Hash the files that differ from their download. A folder that is no download has none."""
+    edited = {}
+    for path in (path for pattern in _SHAPING_FILES for path in folder.glob(pattern)):
+        if path.is_file() and (published := _published_hash(path)) is not None:
+            content = path.read_bytes()
+            # The hub names a file as git does, or a large one by its SHA-256.
+            in_git = sha1(b"blob %d\0" % len(content) + content, usedforsecurity=False)
+            if published not in (in_git.hexdigest(), whole := sha256(content).hexdigest()):
+                edited[path.name] = whole
+    return edited
+
+
+def _published_hash(path: Path) -> str | None:
+    """Return a file's hash on the hub, "" if it replaces or adds to a snapshot's, else None."""
+    if _is_blob(path):
+        return path.readlink().name
+    if path.parent.parent.name == "snapshots" and any(map(_is_blob, path.parent.iterdir())):
+        return ""
+    with suppress(OSError, ValueError):
+        _, published, *_ = (path.parent / _RECORDS / f"{path.name}.metadata").read_text().split()
+        return published if _HASH.fullmatch(published) else None
+    return None
+
+
+def _is_blob(path: Path) -> bool:
+    """Whether a file links to the hub's cache, where an editor changes it in place."""
+    if not path.is_symlink():
+        return False
+    target = path.readlink()
+    return target.parent.name == "blobs" and bool(_HASH.fullmatch(target.name))
