@@ -10,6 +10,7 @@ from typing import Any
 import vllm
 from vllm import platforms
 
+from host_driver.integrations.downloads import CONFIG_FILE
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content, scales_digest
@@ -22,6 +23,7 @@ from host_driver.integrations.vllm.model_identity import (
     departures_of,
     depends_on_length,
     digest_of,
+    edits_of,
     name_of,
     weights_of,
 )
@@ -83,7 +85,7 @@ def describe_tier(offloading_spec: Any, row_bytes: int, settings: EngineSettings
 
 def _rows_of(config: Any, model: Any, named: str) -> str:
     """Describe the groups and ranks in a row, and a local model's configuration file."""
-    parallel, file = config.parallel, Path(model.model) / "config.json"
+    parallel, file = config.parallel, Path(model.model) / CONFIG_FILE
     ranks = [parallel.tp_size, parallel.pp_size, parallel.pcp_size, parallel.dcp_size]
     told = [
         [(group.group_id, group.tokens_per_block, group.layer_names) for group in config.groups],
@@ -98,7 +100,10 @@ def _model_departures(engine: Any) -> dict[str, Any]:
     """Return what the configuration file does not say about the model."""
     model, departures = engine.model_config, {}
     configuration = configuration_of(model)
-    has_file = bool(commit_of(model)) or (Path(model.model) / "config.json").is_file()
+    if commit_of(model):
+        has_file = CONFIG_FILE not in edits_of(model)
+    else:
+        has_file = (Path(model.model) / CONFIG_FILE).is_file()
     if changed_fields(engine, _OVERRIDES) or depends_on_length(configuration) or not has_file:
         departures["configuration"] = configuration
     stored = getattr(model.hf_config, "quantization_config", None)

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+from host_driver.integrations.downloads import CONFIG_FILE, edited_files, model_folder
 from host_driver.integrations.naming import files_digest
 from host_driver.integrations.vllm.keyed_settings import (
     KEYED_OF_DRAFT,
@@ -67,6 +68,10 @@ def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
     # vLLM makes the default revision a text too, and keeps the requested one beside it.
     if named and getattr(revision, "initial", revision):
         departures["revision"] = commit_of(model) or revision
+    edits = edits_of(model)
+    edits.pop(CONFIG_FILE, None)  # the callers describe the configuration
+    if edits:
+        departures["edits"] = edits
     if (draft := draft_of(engine)) is not None:
         speculation = engine.speculative_config
         departures["draft"] = [
@@ -78,6 +83,11 @@ def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
             unusual_loading(getattr(speculation, "draft_load_config", None), draft),
         ]
     return departures
+
+
+def edits_of(model: Any) -> dict[str, str]:
+    """Hash the files of a downloaded model that were edited since."""
+    return edited_files(model_folder(str(model.model), revision=commit_of(model) or None))
 
 
 def draft_of(engine: Any) -> Any:
