@@ -25,11 +25,11 @@ from host_driver.integrations.sglang_namespace import (
     has_equal_ranks,
     require_like_first_pool,
     require_whole_drafts,
-    served_version,
 )
 from host_driver.integrations.sglang_pages import Part, PoolPages, pages_of
 from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.sglang_settings import HiCacheSettings
+from host_driver.integrations.sglang_weights import follow_updates, served_version, server_id
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
@@ -75,6 +75,7 @@ class KvlaneHiCache(HiCacheStorage):
         self._salt = self._settings.salt.encode()
         self._pools: dict[str, _Pool] = {}
         self._clearings, self._epoch = 0, ""
+        follow_updates()
         self._link: AgentLink | None = None
         self._inventory: Inventory | None = None
         if self._settings.kv_events:
@@ -115,12 +116,14 @@ class KvlaneHiCache(HiCacheStorage):
     def clear(self) -> None:
         """Hide all stored pages by changing the keys; eviction frees their indices later.
 
-        Ranks that share pages need equal keys, so they count the clearings. Other servers use a
-        random value, because two servers could reach the same count.
+        Ranks that share pages need equal keys, so they count the clearings of their server.
         """
         self._clearings += 1
         is_shared = has_equal_ranks(self._config) and self._config.tp_size > 1
-        self._epoch = str(self._clearings) if is_shared else os.urandom(_EPOCH_BYTES).hex()
+        if is_shared:
+            self._epoch = f"{server_id()} {self._clearings}"
+        else:
+            self._epoch = os.urandom(_EPOCH_BYTES).hex()
         if self._inventory is not None:
             self._inventory.clear()
 

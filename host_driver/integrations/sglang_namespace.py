@@ -6,25 +6,21 @@ arguments are read from the server that runs in this process.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import cache
-from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import torch
 
 from host_driver.integrations.engine_pipeline import quantiser_of
-from host_driver.integrations.naming import files_digest, within_limit
+from host_driver.integrations.naming import within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_arguments import argument, unusual_arguments
 from host_driver.integrations.sglang_settings import HiCacheSettings
+from host_driver.integrations.sglang_weights import loaded_weights
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
 with SGLANG.fitting():
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
-    from sglang.srt.runtime_context import get_context
 
 
 def describe_pool(
@@ -105,49 +101,11 @@ def _is_split(pool: Any, group: str) -> bool:
     return group == PoolName.MAMBA or (bool(group) and hasattr(pool, "head_num"))
 
 
-def served_version() -> str:
-    """Name the server's current weights, which training may change at any time."""
-    version = argument("weight_version")
-    words = ["" if version is None else str(version)]
-    if _reloads():  # which need not come with a new version
-        words += [_loaded_weights(), str(argument("load_format"))]
-    return " ".join(words)
-
-
-def _reloads() -> int:
-    """Count how often the server has replaced its weights from files."""
-    return sum("model_path" in fields for _, fields in get_context().overrides_log())
-
-
 def _weights_version(pool: Any, settings: HiCacheSettings) -> str:
-    words = [settings.weights_version, _loaded_weights()]
+    words = [settings.weights_version, loaded_weights()]
     if unusual := unusual_arguments(has_raw_bytes=pool.dtype == torch.uint8):
         words.append(unusual)
     return within_limit(" ".join(words))
-
-
-def _loaded_weights() -> str:
-    if (path := argument("model_path")) is None:  # no server runs in this process
-        return ""
-    return _weights_at(str(path), argument("revision"), _reloads())
-
-
-@cache
-def _weights_at(path: str, revision: str | None, _reloads: int) -> str:
-    """Name weights; their files are read again after each reload."""
-    if Path(path).exists():
-        return files_digest(Path(path))
-    return f"{path}@{_commit_of(path, revision) or revision}"
-
-
-def _commit_of(name: str, revision: str | None) -> str:
-    """Return the commit of a hub model's download, because a branch may later mean another."""
-    with suppress(ValueError):  # no name of the hub
-        hub = import_module("huggingface_hub")
-        config = hub.try_to_load_from_cache(name, "config.json", revision=revision)
-        if isinstance(config, str):
-            return Path(config).parent.name
-    return ""
 
 
 def _element_type(pool: Any, settings: HiCacheSettings) -> str:

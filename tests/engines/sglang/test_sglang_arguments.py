@@ -24,7 +24,7 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from host_driver.integrations import sglang_namespace
+from host_driver.integrations import sglang_weights
 from host_driver.integrations.sglang_arguments import (
     KEYED,
     KEYED_FOR_RAW_BYTES,
@@ -160,7 +160,7 @@ def test_a_hub_model_whose_branch_has_moved_has_other_keys(
         (download / "snapshots" / commit).mkdir(parents=True)
         (download / "snapshots" / commit / "config.json").write_text("{}")
         (download / "refs" / "main").write_text(commit)
-        sglang_namespace._weights_at.cache_clear()  # as in a new server
+        sglang_weights._weights_at.cache_clear()  # as in a new server
         server(model_path="a/model")
         keys.append(new_key(agent))
     server(model_path="a/model", revision="1" * 40)

@@ -1,0 +1,151 @@
+"""Names the weights of the SGLang server in this process, which training may change at any time.
+
+Weights from files are named by the files, and others by their ``weight_version``. An update without
+either gets a name that no other server has.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from functools import cache, wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from host_driver.integrations.downloads import edited_files, model_folder
+from host_driver.integrations.naming import files_digest
+from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sglang_arguments import argument
+
+with SGLANG.fitting():
+    from sglang.srt.runtime_context import get_context
+
+_UPDATER = "sglang.srt.managers.scheduler_components.weight_updater"
+_SERVER_ID = "kvlane/server"
+_ID_BYTES = 16
+
+_logger = logging.getLogger(__name__)
+
+
+class _Updates:
+    """The updates of this process's weights. SGLang reports none to a storage."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._reloads = _reloads()
+        self._unnamed: tuple[str, str] | None = None
+        """The version that the server went on reporting, and the name that completes it."""
+
+    def name_beside(self, version: str) -> str:
+        """Return the private name of the weights, or "" if ``version`` names them."""
+        unnamed = self._unnamed
+        return f" {unnamed[1]}" if unnamed and unnamed[0] == version else ""
+
+    def begin(self) -> None:
+        """Note that the weights change. Over RDMA they do so without a further call."""
+        self._count += 1
+        self._unnamed = _reported_version(), f"{server_id()} {self._count}"
+
+    def end(self, weight_version: str | None) -> None:
+        """Note the arrival of weights, or of a part of them."""
+        is_from_files, self._reloads = _reloads() != self._reloads, _reloads()
+        if weight_version is not None or is_from_files:
+            self._unnamed = None
+            return
+        self.begin()
+        _warn_of_unnamed_weights()
+
+
+@cache
+def _updates() -> _Updates:
+    return _Updates()
+
+
+@cache
+def _warn_of_unnamed_weights() -> None:
+    _logger.warning(
+        "kvlane: weights were updated without a weight_version, so this server shares no pages "
+        "until they get one; send a new weight_version with each update"
+    )
+
+
+def follow_updates() -> None:
+    """Wrap the methods of SGLang's weight updater, which only a server has imported."""
+    _updates()
+    if (module := sys.modules.get(_UPDATER)) is None:
+        return
+    with SGLANG.fitting():
+        updater = module.SchedulerWeightUpdaterManager
+        _wrap_once(updater, "begin_weight_update", _on_begin)
+        _wrap_once(updater, "record_weight_version_after_update", _on_update)
+
+
+def _on_begin(*_: object, **__: object) -> None:
+    _updates().begin()
+
+
+def _on_update(weight_version: str | None) -> None:
+    _updates().end(weight_version)
+
+
+@cache
+def _wrap_once(owner: type, name: str, before: Callable[..., None]) -> None:
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def followed(self: object, *args: Any, **kwargs: Any) -> Any:
+        before(*args, **kwargs)
+        return original(self, *args, **kwargs)
+
+    setattr(owner, name, followed)
+
+
+@cache
+def server_id() -> str:
+    """Return a random name on which all ranks of this server agree."""
+    proposed = os.urandom(_ID_BYTES).hex()
+    if not torch.distributed.is_initialized():
+        return proposed
+    store = torch.distributed.group.WORLD.get_group_store()
+    return bytes(store.compare_set(_SERVER_ID, "", proposed)).decode()
+
+
+def served_version() -> str:
+    """Name the server's current weights."""
+    version = _reported_version()
+    return version + _updates().name_beside(version)
+
+
+def loaded_weights() -> str:
+    """Name the weights that the server has last read from files."""
+    if (path := argument("model_path")) is None:  # no server runs in this process
+        return ""
+    return _weights_at(str(path), argument("revision"), _reloads())
+
+
+def _reported_version() -> str:
+    version = argument("weight_version")
+    words = ["" if version is None else str(version)]
+    if _reloads():  # which need not come with a new version
+        words += [loaded_weights(), str(argument("load_format"))]
+    return " ".join(words)
+
+
+def _reloads() -> int:
+    """Count how often the server has replaced its weights from files."""
+    return sum("model_path" in fields for _, fields in get_context().overrides_log())
+
+
+@cache
+def _weights_at(path: str, revision: str | None, _reloads: int) -> str:
+    """Name weights; their files are read again after each reload."""
+    folder = model_folder(path, revision=revision)
+    if Path(path).exists():
+        name = files_digest(folder)
+    else:  # by its commit, because a branch may later mean another
+        name = f"{path}@{folder.name if folder.exists() else revision}"
+    return " ".join([name, *sorted(edited_files(folder).values())])

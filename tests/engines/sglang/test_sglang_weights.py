@@ -1,0 +1,144 @@
+"""SGLang's own weight updater changes the keys, whether or not an update names its weights."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import closing
+from importlib import import_module
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from tests.engines.sglang.host_pools import host_pool  # first, for its stand-in
+
+# isort: split
+from sglang.srt.runtime_context import get_context
+
+from host_driver.integrations import sglang_weights
+from tests.engines.sglang.storages import attach, page_hashes
+
+# These modules import SGLang's whole server. No test here reads a message or checks weights.
+with pytest.MonkeyPatch.context() as _patch:
+    for _name in ("managers.io_struct", "utils.weight_checker"):
+        _patch.setitem(sys.modules, f"sglang.srt.{_name}", MagicMock())
+    weight_updater = import_module("sglang.srt.managers.scheduler_components.weight_updater")
+
+
+class Server:
+    """A storage and SGLang's updater, before a model that takes any weights."""
+
+    def __init__(self, storage):
+        self._storage, worker, scheduler = storage, MagicMock(), MagicMock()
+        self._runner = MagicMock()
+        updater = self._runner.weight_updater
+        updater.load_rejection.return_value = updater.end_weight_update.return_value = None
+        updater.update_weights_from_tensor.return_value = True, ""
+        updater.update_weights_from_ipc.return_value = True, ""
+        updater.update_weights_from_disk.side_effect = self._reload
+        worker.weight_update_runners.return_value = [("target", self._runner)]
+        scheduler.record_weight_version_change = self.name
+        self.updater = weight_updater.SchedulerWeightUpdaterManager(
+            tp_worker=worker,
+            draft_worker=None,
+            memory_saver_adapter=None,
+            flush_cache=lambda **_: True,
+            is_fully_idle=lambda **_: True,
+            scheduler=scheduler,
+        )
+
+    @property
+    def key(self):
+        return self._storage._keys("kv", page_hashes(1, "prompt"))[0]
+
+    def name(self, new_version):
+        if new_version is not None:
+            get_context().override("test", weight_version=new_version)
+
+    def send_tensors(self, *versions):
+        """One update, with a part for each version. Over RDMA it has no part."""
+        self.updater.begin_weight_update(SimpleNamespace(selector="all"))
+        for version in versions:
+            self.updater.update_weights_from_tensor(
+                MagicMock(selector="all", weight_version=version)
+            )
+        self.updater.end_weight_update(MagicMock())
+
+    def _reload(self, model_path, *_, **__):
+        get_context().override("test", model_path=model_path, load_format="auto")
+        return True, ""
+
+
+@pytest.fixture
+def keys_after(monkeypatch):
+    """Starts a server, and returns its key at the start and after each update."""
+    monkeypatch.setattr("torch.distributed.barrier", MagicMock())
+    for name in ("get_parallel", "control_request_barrier", "control_request_all_gather_object"):
+        monkeypatch.setattr(weight_updater, name, MagicMock(), raising=False)
+
+    def run(*updates):
+        sglang_weights._updates.cache_clear()
+        sglang_weights.server_id.cache_clear()
+        with (
+            get_context().override_server_args(),
+            closing(attach("127.0.0.1:1", host_pool())) as storage,
+        ):
+            server = Server(storage)
+            keys = [server.key]
+            for update in updates:
+                update(server)
+                keys.append(server.key)
+        return keys
+
+    yield run
+    sglang_weights._updates.cache_clear()
+
+
+UNNAMED = {
+    "tensors": lambda server: server.send_tensors(None, None),
+    "rdma": lambda server: server.send_tensors(),
+    "ipc": lambda server: server.updater.update_weights_from_ipc(MagicMock(weight_version=None)),
+}
+NAMED = {
+    "each part": lambda server: server.send_tensors("2", "2"),
+    "last part": lambda server: server.send_tensors(None, "2"),
+    "afterwards": lambda server: (server.send_tensors(None), server.name("2")),
+    "files": lambda server: server.updater.update_weights_from_disk(
+        MagicMock(model_path="a/model", weight_version=None)
+    ),
+}
+
+
+@pytest.mark.parametrize("way", UNNAMED)
+def test_each_unnamed_update_has_keys_that_no_other_server_has(keys_after, way):
+    first, second = (keys_after(UNNAMED[way], UNNAMED[way]) for _ in range(2))
+    assert first[0] == second[0]
+    assert len({*first, *second}) == 5
+
+
+@pytest.mark.parametrize("way", NAMED)
+def test_servers_share_named_weights_also_after_unnamed_ones(keys_after, way):
+    first, second = keys_after(NAMED[way]), keys_after(UNNAMED["tensors"], NAMED[way])
+    assert first[0] != first[-1] == second[-1]
+
+
+_RANK = """
+import sys, torch
+import tests.engines.sglang.host_pools
+from host_driver.integrations.sglang_weights import server_id
+store, rank = f"file://{sys.argv[1]}", int(sys.argv[2])
+torch.distributed.init_process_group("gloo", store, world_size=2, rank=rank)
+print("id", server_id())
+torch.distributed.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_the_ranks_of_a_server_agree_on_its_id(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    command = [sys.executable, "-c", _RANK, str(tmp_path / "store")]
+    ranks = [subprocess.Popen([*command, rank], stdout=subprocess.PIPE, text=True) for rank in "01"]
+    first, second = (rank.communicate()[0].rpartition("id ")[2].strip() for rank in ranks)
+    assert [rank.returncode for rank in ranks] == [0, 0]
+    assert first == second != sglang_weights.server_id()
