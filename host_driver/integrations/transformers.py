@@ -114,7 +114,7 @@ class PromptCache:
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
             raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")
         self._model, self._config = model, getattr(model, "config", model)
-        self._watch = ModelWatch(model)
+        self._watch = ModelWatch(model, names_hooks=bool(weights_version))
         self._of_changed_model: WeakSet[Any] = WeakSet()
         """Caches that were handed out while the model was changed, and must never be saved."""
         if needs_tables(config.pipeline):

@@ -12,6 +12,8 @@ from host_driver.integrations.transformers_adapters import adapter_settings
 from host_driver.integrations.transformers_model import config_fields, plain_tensors
 
 _SAMPLES = 8
+_OWN_HOOKS = ("accelerate", "torch", "transformers")
+"""Packages whose hooks move or record tensors, and change none."""
 
 _logger = logging.getLogger(__name__)
 
@@ -19,24 +21,36 @@ _logger = logging.getLogger(__name__)
 class ModelWatch:
     """Compares a model with its state at the start, without reading all weights."""
 
-    def __init__(self, model: Any) -> None:
-        """A configuration in place of ``model`` never changes."""
+    def __init__(self, model: Any, *, names_hooks: bool) -> None:
+        """A configuration in place of ``model`` never changes.
+
+        With ``names_hooks``, the namespace stands for the hooks that the model has now.
+        """
         self._model = model if isinstance(model, torch.nn.Module) else None
         self._first = self._state()
+        self._named_hooks = _hooks_of(self._model) if names_hooks else []
         self._has_warned = False
 
     def is_unchanged(self) -> bool:
         """Whether weights, adapters and configuration are as at the start. Warn once if not."""
-        if self._state() == self._first and not _drops_out(self._model):
+        if _hooks_of(self._model) != self._named_hooks:
+            self._warn(
+                "forward hooks in the model's layers may change its keys and values",
+                "remove them, or create a PromptCache whose weights_version names them",
+            )
+        elif self._state() != self._first or _drops_out(self._model):
+            self._warn(
+                "the model's weights, adapters or configuration have changed, or its dropout is on",
+                "call eval(), and create a new PromptCache for the changed model",
+            )
+        else:
             return True
+        return False
+
+    def _warn(self, cause: str, remedy: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            _logger.warning(
-                "kvlane: the model's weights, adapters or configuration have changed, or its "
-                "dropout is on, so nothing is loaded or saved; call eval(), and create a new "
-                "PromptCache for the changed model"
-            )
-        return False
+            _logger.warning("kvlane: %s, so nothing is loaded or saved; %s", cause, remedy)
 
     def _state(self) -> object:
         if (model := self._model) is None:
@@ -59,6 +73,23 @@ def _weights_state(model: Any) -> object:
     # One copy for each device and type, because each copy waits for the device.
     joined = (torch.cat(each).view(torch.uint8).cpu() for each in samples.values())
     return writes, [each.numpy().tobytes() for each in joined]
+
+
+def _hooks_of(model: Any) -> list[Any]:
+    """Return the users' hooks in the layers and after the embeddings, as steering has them."""
+    hooks: list[Any] = []
+    for module in model.modules() if model is not None else ():
+        if isinstance(module, torch.nn.Embedding):
+            hooks += module._forward_hooks.values()
+        elif isinstance(module, torch.nn.ModuleList):
+            for inner in module.modules():
+                hooks += (*inner._forward_pre_hooks.values(), *inner._forward_hooks.values())
+    return [hook for hook in hooks if _package_of(hook) not in _OWN_HOOKS]
+
+
+def _package_of(hook: Any) -> str:
+    function = getattr(hook, "func", hook)  # of a partial
+    return str(getattr(function, "__module__", "")).partition(".")[0]
 
 
 def _drops_out(model: Any) -> bool:

@@ -234,6 +234,43 @@ def test_a_model_that_changes_in_place_neither_loads_nor_saves(
     assert caplog.text.count("create a new PromptCache") == 1
 
 
+HOOKS = {
+    "embeddings": lambda model: model.model.embed_tokens.register_forward_hook(lambda *t: t[2] * 2),
+    "layer": lambda model: model.model.layers[0].register_forward_hook(lambda *t: t[2] * 2),
+    "inside": lambda model: model.model.layers[0].mlp.register_forward_pre_hook(
+        lambda _, inputs: (inputs[0] * 2,)
+    ),
+}
+
+
+@pytest.mark.parametrize("place", HOOKS)
+def test_a_hooked_model_is_cached_only_under_a_weights_version(
+    agent: EmulatedAgent, place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    model, other = llama(), PROMPT[::-1]
+    with opened(agent, model, place) as prompts:
+        with HOOKS[place](model):
+            assert prompts.load(PROMPT).tokens == 0
+            cache = filled(model, prompts.load(other).cache, other)
+            for version, saved in (("", 0), ("steered", 32)):
+                with PromptCache(agent.control, model, weights_version=version) as later:
+                    wait_until(lambda later=later: later.link.is_up)
+                    assert later.save(cache, other) == saved
+        assert prompts.save(cache, other) == 0
+        assert prompts.load(PROMPT).tokens == 32
+    assert "weights_version names them" in caplog.text
+
+
+def test_hooks_that_record_outputs_or_watch_the_whole_model_are_no_change(
+    agent: EmulatedAgent,
+) -> None:
+    model = llama()
+    with opened(agent, model, "recorded") as prompts:
+        model.register_forward_pre_hook(lambda *_: None)
+        model(torch.tensor([PROMPT]), output_hidden_states=True)
+        assert prompts.load(PROMPT).tokens == 32
+
+
 def test_a_cache_of_a_disabled_adapter_is_not_saved_later(agent: EmulatedAgent) -> None:
     model, other = adapted(), PROMPT[::-1]
     with opened(agent, model, "disabled") as prompts:
