@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.engines.lmcache.servers import CHUNKS_PER_REQUEST, REQUESTS, LmcacheServer
 from tests.engines.manual import aimed_at, printed, printed_agent
 
 OBJECTS = CHUNKS_PER_REQUEST * REQUESTS
 
 
+@pytest.mark.slow
 def test_a_new_server_has_what_the_last_one_stored() -> None:
     emulate, serve = printed("docs/engines.md", "--l2-adapter")
     with printed_agent(emulate) as target:

@@ -32,6 +32,7 @@ def folder(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_compare_lists_each_step_and_draws_a_chart(folder):
     steps = "zstd,int4,fast,fast:9,strong,fast+strong,differences,sensing"
     options = f"--tables={folder}/tiny.kvtables", f"--chart={folder}/chart.svg", f"--steps={steps}"

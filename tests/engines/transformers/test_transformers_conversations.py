@@ -43,6 +43,7 @@ def test_a_name_gives_back_tokens_and_cache(tmp_path, name):
         assert prompts.resume("s").input_ids.numel() == 0
 
 
+@pytest.mark.slow
 def test_the_example_goes_on_after_a_kill_with_equal_tokens(tmp_path):
     make_model(tmp_path)
     said = run_example("conversation.py", str(tmp_path))

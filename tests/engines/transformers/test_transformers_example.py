@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.engines.examples import run_example
 from tests.engines.make_model import main as make_model
 
@@ -17,6 +19,7 @@ def test_a_second_process_goes_on(tmp_path: Path) -> None:
     assert loaded[1] > 1000
 
 
+@pytest.mark.slow
 def test_codecs_are_compared_by_their_text(tmp_path: Path) -> None:
     make_model(tmp_path)
     said = run_example("codec_quality.py", str(tmp_path), "--tokens=4")
