@@ -20,6 +20,7 @@ import numpy as np
 
 from dpu_agent import descriptors
 from dpu_agent import part_figures as parts
+from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.conditions import Conditions
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
@@ -116,7 +117,8 @@ class Agent:
         self._gid_of: dict[int, bytes] = {}
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
         self._without_descriptors, files = 0, lower.nvme if lower else None
-        self.conditions = Conditions(files.health if files else None)
+        self.supervisor = Supervisor()
+        self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.count_members: Callable[[], dict[str, int]] = dict

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from dpu_agent import descriptors
+from dpu_agent.base.supervisor import Supervisor
 from kvlane.errors import CapacityError
 from kvlane.system.memory_left import memory_left_bytes
 
@@ -26,6 +27,7 @@ REMEDIES = {
     "and scrub again",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
+    "loop_failed": "the agent restarts it; see the log, and report a failure that repeats",
     "nic_port_down": "check the cable, the switch and the interface's address",
     "nic_failed": "see `dmesg`, and restart the agent",
     "nic_error": "see `dmesg`, the log and the NIC's counters",
@@ -104,8 +106,11 @@ class Vitals:
 class Conditions:
     """The present conditions of one agent."""
 
-    def __init__(self, disks: Callable[[], DiskHealth] | None = None) -> None:
+    def __init__(
+        self, disks: Callable[[], DiskHealth] | None = None, supervisor: Supervisor | None = None
+    ) -> None:
         self._disks = disks or DiskHealth
+        self._supervisor = supervisor or Supervisor()
         self._offset_ns: int | None = None
         self._seen: dict[str, tuple[int, str]] = {}
         """The last time and cause of each condition; it is replaced, and never changed."""
@@ -117,6 +122,7 @@ class Conditions:
     def present(self) -> dict[str, str]:
         """Cause and remedy by name. Any thread may ask."""
         causes = {name: cause for name, (_, cause) in self._seen.items()}
+        causes |= self._supervisor.causes()  # no source, because the failed loop may be ``watch``
         if self.reload_refusal:
             causes["reload_refused"] = self.reload_refusal
         texts = {name: f"{cause}; {REMEDIES[name]}" for name, cause in causes.items()}

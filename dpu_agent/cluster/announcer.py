@@ -43,7 +43,11 @@ class BlockAnnouncer:
         """Announce for ever."""
         while True:
             begin_s = time.monotonic()
-            await self.announce()
+            try:
+                await self.announce()
+            except Exception:
+                self.is_withdrawn = True  # the changes of this look are lost, so all is told again
+                raise
             rest_s = min(_REST_FACTOR * (time.monotonic() - begin_s), 1.0)
             await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
 

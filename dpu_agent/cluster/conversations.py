@@ -470,8 +470,10 @@ class ConversationMembers(Members):
                 self.uncompared.discard(member.address)
                 try:
                     await self._compare_with(member)
-                except KvlaneError:
+                except Exception as error:
                     self.uncompared.add(member.address)
+                    if not isinstance(error, KvlaneError):
+                        raise
             if self._heads is not None:
                 await self._delete_heads(self._heads)
                 with contextlib.suppress(KvlaneError):  # a condition tells of it

@@ -133,14 +133,14 @@ class Copies:
                 continue
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1
+            lacking = max(schedule.lacking, 1)  # after any failure
             try:
                 lacking = await repair_conversations() + await self._repair_blocks()
             except KvlaneError as error:
                 _log.warning("a repair has failed, and is tried again: %s", error)
-                lacking = max(schedule.lacking, 1)
             finally:
                 self._is_running = False
-            schedule.end(lacking, time.monotonic_ns())
+                schedule.end(lacking, time.monotonic_ns())
 
     async def _repair_blocks(self) -> int:
         if self._node.settings.copies == 1 or not keeps_copies(self._node.roster.me):

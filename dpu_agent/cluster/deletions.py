@@ -63,11 +63,14 @@ class Deletions:
             part = self._journal.take_unsaved(kept_ms, whole=(whole := file.is_behind))
             if part is None:
                 return True
-            if not whole and (
-                whole := await asyncio.to_thread(file.needs_whole, self._journal.nbytes)
-            ):
-                part = self._journal.take_unsaved(kept_ms, whole=True) or part
-            return await asyncio.to_thread(file.write, part, whole=whole)
+            try:
+                if not whole and await asyncio.to_thread(file.needs_whole, self._journal.nbytes):
+                    whole = True
+                    part = self._journal.take_unsaved(kept_ms, whole=True) or part
+                return await asyncio.to_thread(file.write, part, whole=whole)
+            except Exception:  # Linux has refused memory or a thread
+                file.fall_behind()
+                raise
 
     async def note(self, deletion: Deletion) -> bool:
         """Note a deletion; return whether the members that miss it will ask for it here."""

@@ -94,6 +94,10 @@ class JournalFile:
             self._nbytes = -1
         return len(errors) < len(self._paths)
 
+    def fall_behind(self) -> None:
+        """Note a change that was not written, so that the next write has the whole journal."""
+        self._nbytes = -1
+
     @property
     def is_behind(self) -> bool:
         """True until a write has succeeded, and after one has failed everywhere."""

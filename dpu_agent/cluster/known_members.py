@@ -67,9 +67,14 @@ class KnownMembers:
         while self._paths:
             await self.changed.wait()
             self.changed.clear()
-            if not await self.save(roster):
+            is_saved = False
+            try:
+                is_saved = await self.save(roster)
+            finally:
+                if not is_saved:
+                    self.changed.set()
+            if not is_saved:
                 await asyncio.sleep(_RETRY_S)
-                self.changed.set()
 
     async def save(self, roster: Roster) -> bool:
         """Write the files if their content has changed; return False if no copy took that."""

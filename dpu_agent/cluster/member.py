@@ -13,6 +13,7 @@ from functools import partial
 from random import Random, SystemRandom
 
 from dpu_agent.agent import Agent
+from dpu_agent.base.supervisor import Loop
 from dpu_agent.cluster.advisor import Advisor
 from dpu_agent.cluster.announcer import BlockAnnouncer
 from dpu_agent.cluster.checkup import Checkup
@@ -178,20 +179,8 @@ class ClusterMember:
         lane, board = self._lane, self._routes.board
         lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
         await self._agent.defer_to(self._defer, board)
-        for work in (
-            self._announcer.keep_announcing,
-            self.advisor.keep_advising,
-            self._checkup.keep_checking,
-            self._settings.follow_key_file,
-            self._settings.follow_etcd,
-            self._conversations.keep_comparing,
-        ):
-            edge.spawn(work())
-        edge.spawn(self._known.follow(self.node.roster))
-        edge.spawn(self.deletions.keep_learning(self._conversations.compare_first))
-        repair = self._conversations.copies.repair
-        edge.spawn(self._copies.keep_repairing(lambda: self.deletions.is_settled, repair))
-        edge.spawn(follow_rejections(self._agent.guard, self._packet_counters))
+        for name, loop in self._loops().items():
+            edge.spawn(self._agent.supervisor.keep(name, loop))
         _log.info("member %s of a cluster", self.node.mail.address)
         joins = [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]
         if self._config.cluster.etcd:
@@ -200,6 +189,23 @@ class ClusterMember:
             await asyncio.wait(joins, timeout=_FIRST_JOIN_S)
         if not self.deletions.serves.is_set():
             await asyncio.wait([edge.spawn(self.deletions.serves.wait())], timeout=_FIRST_JOIN_S)
+
+    def _loops(self) -> dict[str, Loop]:
+        conversations, deletions = self._conversations, self.deletions
+        repairs = lambda: deletions.is_settled, conversations.copies.repair
+        rejections = self._agent.guard, self._packet_counters, Counter[str]()
+        return {
+            "announcements": self._announcer.keep_announcing,
+            "recommended size": self.advisor.keep_advising,
+            "checkup": self._checkup.keep_checking,
+            "cluster keys": self._settings.follow_key_file,
+            "etcd": self._settings.follow_etcd,
+            "forked conversations": conversations.keep_comparing,
+            "list of members": partial(self._known.follow, self.node.roster),
+            "deletions": partial(deletions.keep_learning, conversations.compare_first),
+            "repairs": partial(self._copies.keep_repairing, *repairs),
+            "rejected gossip": partial(follow_rejections, *rejections),
+        }
 
     async def stop(self) -> None:
         """Leave the cluster; the agent's tiers must still be open."""

@@ -10,13 +10,14 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.durability.checkpoint import AgentParts, TierReader, key_array
 from dpu_agent.durability.manifests import Entries
 from dpu_agent.offload.frames import Bytes
@@ -64,19 +65,20 @@ class Recoder:
     async def keep_recoding(self) -> None:
         """Look for cold blocks until the agent stops."""
         rest_s = min(self._terms.cold_after_s / _LOOKS_IN_IDLE_TIME, _LONGEST_REST_S)
-        try:
-            while True:
-                self._woken.clear()
-                outside, self._outside = self._outside, set()
-                reader, pause_s = TierReader(self._parts), rest_s
-                due = await self._within_budget(partial(self._due, reader, outside))
-                for at in range(len(due)):
-                    if await self._recode(reader, due[at : at + 1].copy()):
-                        pause_s = min(rest_s, _TRY_AGAIN_S)
-                with suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self._woken.wait(), pause_s)
-        finally:
-            self._blocks.close()
+        while True:
+            self._woken.clear()
+            outside, self._outside = self._outside, set()
+            reader, pause_s = TierReader(self._parts), rest_s
+            due = await self._within_budget(partial(self._due, reader, outside))
+            for at in range(len(due)):
+                if await self._recode(reader, due[at : at + 1].copy()):
+                    pause_s = min(rest_s, _TRY_AGAIN_S)
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._woken.wait(), pause_s)
+
+    def close(self) -> None:
+        """Release the tiers."""
+        self._blocks.close()
 
     async def _within_budget(self, work: Callable[[], T]) -> T:
         """Do work in a thread, and rest for as long as its processor time demands."""
@@ -144,12 +146,13 @@ def _ids_under(name: str, tenants: Mapping[str, TenantConfig]) -> NDArray[np.uin
     return np.array([tenant_id(each) for each in tenants if deciding(each) == name], np.uint64)
 
 
-def start_recoders(parts: AgentParts, is_draining: Callable[[], bool]) -> list[asyncio.Task[None]]:
+def start_recoders(
+    parts: AgentParts, supervisor: Supervisor, is_draining: Callable[[], bool], undo: AsyncExitStack
+) -> None:
     """Start a recoder for each tenant with a ``cold_step``."""
-    tasks = []
     for name in parts.offload.cold_steps:
         recoder = Recoder(parts, name, is_draining)
+        undo.callback(recoder.close)
         parts.offload.on_use[name] = recoder.note_use
         parts.keeper.on_outside[name] = recoder.note_outside
-        tasks.append(asyncio.create_task(recoder.keep_recoding()))
-    return tasks
+        supervisor.start(f"recoding of {name}", recoder.keep_recoding)

@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, replace
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from dpu_agent import descriptors
 from dpu_agent.agent import Agent
+from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
 from dpu_agent.conversations.keeper import Keeper
@@ -278,7 +280,7 @@ async def _serve(
         fairness=opened.fairness,
     )
     agent.watch_entries(config)
-    upkeep = _begin_upkeep(config, agent, opened.learnt)
+    _begin_upkeep(config, agent, opened.learnt)
     undo = AsyncExitStack()
     after_stop = undo.enter_context(ExitStack())
     undo.push_async_callback(agent.stop)
@@ -286,12 +288,13 @@ async def _serve(
         target = _open_nvmeof(config, agent, opened, after_stop) if config.nvmeof.listen else None
         keeper = _open_conversations(config, agent, opened, undo)
         warden = await _open_warden(agent, keeper, opened, undo)
-        upkeep += start_recoders(warden.parts, agent.is_draining)
+        start_recoders(warden.parts, agent.supervisor, agent.is_draining, undo)
         control, member, ready = await _listen(config, agent, warden, opened, undo)
         undo.push_async_callback(warden.tasks.stop)  # before the member, which a restore uses
-        reloads = opened.reloader.follow(signals, agent, opened.tiers.ports[0], member, keeper)
-        upkeep += map(asyncio.create_task, (reloads, keeper.keep_collecting(agent.has_session)))
-        upkeep.append(asyncio.create_task(warden.follow_schedule()))
+        reloaded = agent, opened.tiers.ports[0], member, keeper
+        agent.supervisor.start("reloads", partial(opened.reloader.follow, signals, *reloaded))
+        agent.supervisor.start("collection", partial(keeper.keep_collecting, agent.has_session))
+        agent.supervisor.start("backups", warden.follow_schedule)
         if target is not None:
             ready = replace(ready, nvmeof=target.start())
         descriptors.warn_of_few(config.sessions.max_sessions)
@@ -308,27 +311,26 @@ async def _serve(
         await control.stop(_STOP_GRACE_S)
     finally:
         signals.note_stop()
-        for task in upkeep:
-            task.cancel()
+        agent.supervisor.cancel()
         await undo.aclose()
     return 1 if agent.worker_death.done() else 0
 
 
-def _begin_upkeep(
-    config: AgentConfig, agent: Agent, learnt: PolicyMemory
-) -> list[asyncio.Task[None]]:
-    works = (
-        _save_now_and_then(learnt),
-        descriptors.watch(),
-        agent.conditions.watch(),
-        agent.load.watch(),
-        agent.watch_ports(),
-        follow_policy(agent.guard, agent.apply_policy),
-        follow_certificate(agent.guard),
-        follow_rejections(agent.guard, agent.nic_counters),
-        agent.conditions.watch_switch(config.device.options.get("switch"), agent.nic_counters),
-    )
-    return list(map(asyncio.create_task, works))
+def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> None:
+    switch = config.device.options.get("switch")
+    loops: dict[str, Loop] = {
+        "saved policies": partial(_save_now_and_then, learnt),
+        "descriptors": descriptors.watch,
+        "conditions": agent.conditions.watch,
+        "load": agent.load.watch,
+        "ports": agent.watch_ports,
+        "security policy": partial(follow_policy, agent.guard, agent.apply_policy),
+        "certificate": partial(follow_certificate, agent.guard),
+        "rejected packets": partial(follow_rejections, agent.guard, agent.nic_counters, Counter()),
+        "switch": partial(agent.conditions.watch_switch, switch, agent.nic_counters),
+    }
+    for name, loop in loops.items():
+        agent.supervisor.start(name, loop)
 
 
 def _open_nvmeof(config: AgentConfig, agent: Agent, opened: _Opened, undo: ExitStack) -> NvmeTarget:

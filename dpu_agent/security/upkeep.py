@@ -36,12 +36,15 @@ async def follow_policy(guard: Guard, apply: Callable[[], Awaitable[None]]) -> N
         try:
             if isinstance(seen, str):
                 raise ConfigError(seen)
-            guard.policy = await asyncio.to_thread(parse_policy, seen, path)
+            policy = await asyncio.to_thread(parse_policy, seen, path)
         except ConfigError as error:
             _log.error("the former policy stays in force: %s", error)
             guard.note("refused_reloads", _ITSELF, "ReloadPolicy", str(error), "invalid")
         else:
+            # If ``apply`` fails, this loop's next start must load any content again.
+            guard.policy, guard.policy_content = policy, b""
             await apply()
+            guard.policy_content = seen
             _log.info("the changed policy of %s is in force", path)
             guard.note("reloads", _ITSELF, "ReloadPolicy", path, OK)
 
@@ -71,12 +74,17 @@ async def follow_certificate(guard: Guard) -> None:
         known, reported = files, problem
 
 
-async def follow_rejections(guard: Guard, read: Callable[[], Awaitable[Mapping[str, int]]]) -> None:
-    """Audit the growth of rejection counters, so that a flood costs few records a second."""
-    known: Counter[str] = Counter()
+async def follow_rejections(
+    guard: Guard, read: Callable[[], Awaitable[Mapping[str, int]]], audited: Counter[str]
+) -> None:
+    """Audit the growth of rejection counters, so that a flood costs few records a second.
+
+    ``audited`` has the counts so far, and outlasts a restart of this loop.
+    """
     while guard.is_active:
         await asyncio.sleep(_COUNT_EVERY_S)
         now = Counter({name: n for name, n in (await read()).items() if REJECTED.search(name)})
-        for name, count in (now - known).items():
+        for name, count in (now - audited).items():
             guard.note("refused_packets", ANONYMOUS, "Receive", name, "rejected", count=count)
-        known = now
+        audited.clear()
+        audited.update(now)

@@ -58,6 +58,7 @@ class AgentProcess:
         self.control: str = ready["control"]
         self.boot_id = bytes.fromhex(ready["boot_id"])
         self.device: str = ready["device"]
+        self.cluster: str = ready.get("cluster", "")
         self.metrics: str = ready.get("metrics", "")
         self.nvmeof: list[str] = ready.get("nvmeof", "").split(",")
         return self
