@@ -20,6 +20,7 @@ import numpy as np
 
 from dpu_agent import descriptors
 from dpu_agent import part_figures as parts
+from dpu_agent.base.mirrored_file import MirroredFiles
 from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.conditions import Conditions
@@ -121,6 +122,9 @@ class Agent:
         self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
+        self.mirrored = MirroredFiles()
+        self.mirrored.each.append(self._offload.needed_keys.file)
+        self.conditions.sources.append(self.mirrored.causes)
         self.count_members: Callable[[], dict[str, int]] = dict
         """Counts the members of the agent's cluster by state."""
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once

@@ -25,6 +25,7 @@ REMEDIES = {
     "storage rebuild` has filled a directory",
     "files_damaged": "check the devices, restore the backup that `kvlane storage scrub` names, "
     "and scrub again",
+    "mirror_missing": "the agent tries again every 5 s; check the disk and its room",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",
     "loop_failed": "the agent restarts it; see the log, and report a failure that repeats",

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from dpu_agent.offload.key_files import sync_directory
+from dpu_agent.base.durable_files import sync_directory
 from kvlane.cluster.v1.gossip_pb2 import Journal
 from kvlane.errors import StorageError
 

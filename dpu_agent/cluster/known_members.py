@@ -6,24 +6,20 @@ So a restart hides no member that is away, and changes no setting while etcd is 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.config import AgentConfig
-from dpu_agent.offload.key_files import write_durably
 from dpu_agent.tiers.nvme import readable_directories
 from kvlane.cluster.limits import MAX_COPIES
 from kvlane.cluster.roster import LEFT, Roster, rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member
-from kvlane.errors import StorageError
+from kvlane.errors import StorageError, StorageFormatError
 
-_NAME, _FORMAT = "members.json", 2
+_FORMAT = FileFormat("members.json", version=3, first_with_checksum=3)
 _FORMAT_WITHOUT_SETTINGS = 1
 _RETRY_S = 5.0
-_log = logging.getLogger(__name__)
 
 
 class EtcdSettings(NamedTuple):
@@ -43,13 +39,16 @@ class _Saved(NamedTuple):
 
 
 class KnownMembers:
-    """Each directory of the agent has a copy of the file; without one, nothing is noted."""
+    """Each directory of the agent has a mirror of the file; without one, nothing is noted."""
 
     def __init__(self, config: AgentConfig) -> None:
         """Read the files, or raise ``StorageError``."""
         folders = [*readable_directories(config.nvme).split(":"), config.state.directory]
-        self._paths = [Path(folder, _NAME) for folder in folders if folder]
-        copies = [_read(path) for path in self._paths]
+        self.file = MirroredFile(_FORMAT, folders, _parse)
+        try:
+            copies = self.file.read()
+        except StorageFormatError as error:
+            raise StorageError(f"{error}; delete it while all other members run") from None
         # A crash or a failed write leaves older copies, which would bring back forgotten members.
         newest = max(copies, key=lambda copy: copy.serial, default=_Saved())
         self._serial = newest.serial
@@ -60,11 +59,12 @@ class KnownMembers:
         self.rumors = [rumor for copy in current for rumor in copy.rumors]
         """The noted members as away, in an incarnation that any word of them outranks."""
         self.changed, self._saving = asyncio.Event(), asyncio.Lock()
+        self.changed.set()  # the first write repairs the mirrors
         self._written: Mapping[str, object] | None = None
 
     async def follow(self, roster: Roster) -> None:
         """Write the files whenever ``changed`` is set."""
-        while self._paths:
+        while self.file.paths:
             await self.changed.wait()
             self.changed.clear()
             is_saved = False
@@ -83,46 +83,26 @@ class KnownMembers:
             listed = [(each.address, each.boot, each.member.files_id) for each in others]
             counted = sorted({each.address for each in others}.intersection(self.counted))
             content = {"members": listed, "etcd": self.etcd, "counted": counted}
-            if self._paths and content != self._written:
+            if self.file.paths and content != self._written:
                 self._serial, self._written = self._serial + 1, None
-                text = json.dumps({"format": _FORMAT, "serial": self._serial, **content})
-                if not await asyncio.to_thread(_write, self._paths, text):
+                numbered = {"serial": self._serial, **content}
+                if not await asyncio.to_thread(self.file.write, numbered):
                     return False
                 self._written = content
             return True
 
 
-def _write(paths: Sequence[Path], text: str) -> bool:
-    """Return whether some copy is written."""
-    errors = []
-    for path in paths:
-        try:
-            write_durably(path, text)
-        except OSError as error:
-            errors.append(error)
-    if len(errors) == len(paths):
-        _log.warning("the list of members is not saved (%s); check the disk", errors[0])
-    return len(errors) < len(paths)
-
-
-def _read(path: Path) -> _Saved:
-    """Read one copy. Earlier releases left out the serial number."""
-    try:
-        saved = json.loads(path.read_bytes())
-        revision, document, copies = saved["etcd"] if saved["format"] == _FORMAT else EtcdSettings()
-        if saved["format"] in (_FORMAT_WITHOUT_SETTINGS, _FORMAT) and 0 <= copies <= MAX_COPIES:
-            # Without a files_id, a member that has left counts as away.
-            rumors = [
-                rumor_of(Member(address=at, boot=boot, state=LEFT, files_id=files or None)).raw
-                for at, boot, files in saved["members"]
-            ]
-            etcd = EtcdSettings(int(revision), str(document), int(copies))
-            counted = list(map(str, saved.get("counted", ())))
-            return _Saved(int(saved.get("serial", 0)), rumors, etcd, counted)
-    except FileNotFoundError:
-        return _Saved()
-    except (OSError, ValueError, LookupError, TypeError, OverflowError):
-        pass
-    raise StorageError(
-        f"{path} is unreadable, damaged or of a newer release; delete it while all others run"
-    )
+def _parse(saved: dict[str, Any]) -> _Saved:
+    """Read one mirror. Earlier releases left out the serial number."""
+    has_settings = saved["format"] != _FORMAT_WITHOUT_SETTINGS
+    revision, document, copies = saved["etcd"] if has_settings else EtcdSettings()
+    if not 0 <= copies <= MAX_COPIES:
+        raise ValueError("the number of copies is out of range")
+    # Without a files_id, a member that has left counts as away.
+    rumors = [
+        rumor_of(Member(address=at, boot=boot, state=LEFT, files_id=files or None)).raw
+        for at, boot, files in saved["members"]
+    ]
+    etcd = EtcdSettings(int(revision), str(document), int(copies))
+    counted = list(map(str, saved.get("counted", ())))
+    return _Saved(int(saved.get("serial", 0)), rumors, etcd, counted)

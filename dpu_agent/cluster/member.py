@@ -96,6 +96,7 @@ class ClusterMember:
         self.node = node = self._new_node(resources, saved)
         node.on_change, node.may_return, node.keeps = self._note_member, own.may_return, own.keeps
         self._known = KnownMembers(config)
+        agent.mirrored.each.append(self._known.file)
         node.roster.hear(self._known.rumors, time.monotonic_ns())
         self.edge = edge = Edge(node, resources.sockets, self._transfer, _secure_of(agent.guard))
         self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)

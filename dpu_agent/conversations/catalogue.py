@@ -13,7 +13,7 @@ from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
-from dpu_agent.offload.key_files import sync_directory
+from dpu_agent.base.durable_files import sync_directory
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE

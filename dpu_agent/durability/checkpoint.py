@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from dpu_agent.base.mirrored_file import MirroredFiles
 from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.cache.index import key_words
@@ -59,6 +60,7 @@ class AgentParts:
     learnt: PolicyMemory
     offload: Offload
     sources: Sources
+    mirrored: MirroredFiles
     config: Callable[[], AgentConfig]
     loop: asyncio.AbstractEventLoop
     rewriting: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.conditions import REMEDIES
 from dpu_agent.conversations.catalogue import remove_copy
 from dpu_agent.durability.checkpoint import AgentParts
-from dpu_agent.offload.key_files import sync_directory, write_durably
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.lower_tier import key_rows
@@ -18,13 +18,14 @@ from kvlane.errors import ConfigError
 
 UNRESTORED = "unrestored"
 """This file marks new directories until a restore has ended, so that a kill makes it go on."""
-_COPIED_FILES = ("needed-keys.json", "members.json")
 
 
 def scrub(parts: AgentParts, log: SegmentLog, advance: Advance) -> TaskOutcome:
-    """Check and mend the log and the catalogue. The caller judges the figures of damage."""
+    """Check and mend the log, the catalogue and the mirrored files. The caller judges damage."""
     counts = log.scrub(advance, lambda keys: parts.on_loop(_renew(parts, key_rows(keys))))
     counts["repaired_catalogues"] = parts.in_ledger(parts.keeper.ledger.catalogue.scrub)
+    lost = _lost_paths(log)
+    counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.mirrored.each)
     notes = _lost_directories(log)
     return TaskOutcome(figures=counts, notes=notes, is_flawed=bool(notes))
 
@@ -39,7 +40,7 @@ async def _renew(parts: AgentParts, keys: KeyArray) -> None:
             blocks.unpin(slots)
 
 
-def rebuild(log: SegmentLog, advance: Advance) -> TaskOutcome:
+def rebuild(parts: AgentParts, log: SegmentLog, advance: Advance) -> TaskOutcome:
     """Fill the lost directories that can be opened."""
     if (stripes := log.stripes) is None:
         raise ConfigError("this agent's files have no parity; see nvme.parity")
@@ -47,9 +48,8 @@ def rebuild(log: SegmentLog, advance: Advance) -> TaskOutcome:
     def prepare(path: Path) -> None:
         remove_copy(path)
         (path / UNRESTORED).unlink(missing_ok=True)
-        for name in _COPIED_FILES:
-            if (source := stripes.sound_paths()[0] / name).exists():
-                write_durably(path / name, source.read_text())
+        for file in parts.mirrored.each:
+            file.add_folder(path)
         sync_directory(path)
 
     filled, unreadable = stripes.rebuild(prepare, advance)
@@ -63,8 +63,14 @@ def rebuild(log: SegmentLog, advance: Advance) -> TaskOutcome:
     )
 
 
-def _lost_directories(log: SegmentLog) -> list[str]:
+def _lost_paths(log: SegmentLog) -> dict[Path, str]:
+    """Return the directories for which parity stands in, each with its cause."""
     if log.stripes is None:
-        return []
-    paths, lost = log.stripes.directories.paths, log.stripes.directories.lost
-    return [f"{paths[at]} {cause}; {REMEDIES['parity_degraded']}." for at, cause in lost.items()]
+        return {}
+    directories = log.stripes.directories
+    return {directories.paths[at]: cause for at, cause in directories.lost.items()}
+
+
+def _lost_directories(log: SegmentLog) -> list[str]:
+    remedy = REMEDIES["parity_degraded"]
+    return [f"{path} {cause}; {remedy}." for path, cause in _lost_paths(log).items()]

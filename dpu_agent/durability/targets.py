@@ -18,8 +18,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.config import BackupConfig
-from dpu_agent.offload.key_files import sync_directory
 from kvlane.errors import ConfigError, StorageError
 from kvlane.text.saved_files import UnreadableFileError, read_text
 

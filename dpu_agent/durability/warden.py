@@ -12,6 +12,7 @@ from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
+from dpu_agent.base.durable_files import sync_directory, write_durably
 from dpu_agent.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
 from dpu_agent.conversations.keeper import now_ms
@@ -22,7 +23,6 @@ from dpu_agent.durability.repository import SPARED, VERIFIED, Repository, made_m
 from dpu_agent.durability.restore import restore
 from dpu_agent.durability.targets import ImpatientTarget, open_target
 from dpu_agent.durability.tasks import LongTask, LongTasks, StoppedTaskError, Work
-from dpu_agent.offload.key_files import sync_directory, write_durably
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import MANIFEST_FILE
@@ -80,7 +80,8 @@ class Warden:
         """Begin a task."""
         name, config = request.task, self.parts.config().backup
         if name in ("scrub", "rebuild"):
-            work: Work = partial(self._scrub if name == "scrub" else file_tasks.rebuild, self.log)
+            mend = self._scrub if name == "scrub" else partial(file_tasks.rebuild, self.parts)
+            work: Work = partial(mend, self.log)
             return self.tasks.start(name, name, work, request.bytes_per_s)
         if request.tenant:
             require_name(request.tenant, "the tenant")

@@ -17,9 +17,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dpu_agent.base.durable_files import create_private, sync_directory, write_durably
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import KEY_ID_BYTES
-from dpu_agent.offload.key_files import create_private, sync_directory, write_durably
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service, wrap_with
 from dpu_agent.tenant_names import names_of
 from kvlane.errors import ConfigError, StorageError

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import keywrap
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from dpu_agent.base.durable_files import write_durably
 from dpu_agent.offload.config import OffloadConfig
-from dpu_agent.offload.key_files import write_durably
 from kvlane.cluster.key_ring import SECRET_BYTES, key_line, parse_keys
 from kvlane.errors import ConfigError
 from kvlane.text.saved_files import UnreadableFileError, read_text

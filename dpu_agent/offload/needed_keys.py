@@ -6,34 +6,34 @@ takes long, and a host can store a block that looks like one.
 
 from __future__ import annotations
 
-import json
-import logging
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from dpu_agent.offload.key_files import write_durably
-from kvlane.errors import ConfigError, StorageError
+from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
+from kvlane.errors import ConfigError, StorageError, StorageFormatError
 
 if TYPE_CHECKING:
     from dpu_agent.offload.key_directory import KeyDirectory
 
-_FILE = "needed-keys.json"
-_FORMAT = 1
-_log = logging.getLogger(__name__)
+_FORMAT = FileFormat("needed-keys.json", version=2, first_with_checksum=2)
 
 
 class NeededKeys:
     """The ids by namespace. Any thread may call."""
 
     def __init__(self, directories: str = "") -> None:
-        """``directories`` is the setting of the nvme tier; a damaged list raises ConfigError."""
+        """``directories`` is the setting of the nvme tier; no sound list raises ConfigError."""
         self._directories = directories
-        self._files = [Path(part, _FILE) for part in directories.split(":") if part]
-        used = [file for file in self._files if any(file.parent.glob("segment-*"))]
-        lists = [ids for ids in map(_read, used) if ids is not None]
+        self.file = MirroredFile(_FORMAT, directories.split(":"), _parse)
+        used = [path for path in self.file.paths if any(path.parent.glob("segment-*"))]
+        try:
+            lists = self.file.read(used)
+        except StorageFormatError as error:
+            raise ConfigError(
+                f"{error}; check its owner and the release, or remove it from all directories"
+            ) from None
         self._has_blocks = bool(used)
         self.has_earlier_blocks = bool(used and not lists)
         """True if the files are from an agent that kept no list."""
@@ -104,13 +104,7 @@ class NeededKeys:
             ids = {name: self.ids.get(name, frozenset()).union(own) for name, own in more.items()}
             ids = {**self.ids, **{name: own for name, own in ids.items() if own}}
             listed = {name: sorted(each.hex() for each in own) for name, own in ids.items()}
-            for file in self._files:
-                try:
-                    write_durably(file, json.dumps({"format": _FORMAT, "keys": listed}) + "\n")
-                except FileNotFoundError:
-                    pass  # the tier creates or refuses the directory
-                except OSError as error:  # such a disk takes no blocks either
-                    _log.warning("%s cannot be written (%s); check the disk", file, error.strerror)
+            self.file.write({"keys": listed})  # a disk that refuses it takes no blocks either
             self.ids = ids
 
 
@@ -121,15 +115,5 @@ def _with_remedy(cause: str) -> str:
     )
 
 
-def _read(file: Path) -> dict[str, list[bytes]] | None:
-    try:
-        saved = json.loads(file.read_bytes())
-        if saved["format"] == _FORMAT:
-            return {name: list(map(bytes.fromhex, ids)) for name, ids in saved["keys"].items()}
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise ConfigError(f"{file} cannot be read ({error.strerror}); check its owner") from None
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        pass
-    raise ConfigError(f"{file} is damaged or of a newer release; remove it, or upgrade")
+def _parse(saved: dict[str, Any]) -> dict[str, list[bytes]]:
+    return {name: list(map(bytes.fromhex, ids)) for name, ids in saved["keys"].items()}

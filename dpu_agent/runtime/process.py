@@ -322,6 +322,7 @@ def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> No
         "saved policies": partial(_save_now_and_then, learnt),
         "descriptors": descriptors.watch,
         "conditions": agent.conditions.watch,
+        "mirrored files": agent.mirrored.keep_retrying,
         "load": agent.load.watch,
         "ports": agent.watch_ports,
         "security policy": partial(follow_policy, agent.guard, agent.apply_policy),
@@ -355,7 +356,7 @@ async def _open_warden(
     agent: Agent, keeper: Keeper, opened: _Opened, undo: AsyncExitStack
 ) -> Warden:
     """Prepare the tasks, and recover a new agent from its backup."""
-    parts = opened.tiers, keeper, opened.learnt, opened.offload, opened.sources
+    parts = opened.tiers, keeper, opened.learnt, opened.offload, opened.sources, agent.mirrored
     warden = Warden(AgentParts(*parts, lambda: opened.reloader.config, asyncio.get_running_loop()))
     undo.push_async_callback(warden.tasks.stop)
     agent.conditions.sources.append(warden.causes)

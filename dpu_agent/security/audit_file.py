@@ -19,7 +19,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from dpu_agent.offload.key_files import sync_directory
+from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.security import audit_records as records
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_keys import read_signing_key

@@ -10,7 +10,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from dpu_agent.offload.key_files import create_private, sync_directory
+from dpu_agent.base.durable_files import create_private, sync_directory
 from kvlane.errors import ConfigError
 from kvlane.text.saved_files import UnreadableFileError, read_text
 

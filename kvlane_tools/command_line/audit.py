@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from dpu_agent.offload.key_files import write_durably
+from dpu_agent.base.durable_files import write_durably
 from dpu_agent.security.audit_keys import make_key_pair, read_public_key
 from dpu_agent.security.audit_records import Record, line_of
 from dpu_agent.security.audit_verify import MAX_PROBLEMS, AuditVerdict, read_head, verify_log

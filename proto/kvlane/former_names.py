@@ -24,6 +24,7 @@ MOVED = {
     "dpu_agent.cache.policy.two_q": "dpu_agent.cache.policy.classic",
     "dpu_agent.cache.policy.w_tinylfu": "dpu_agent.cache.policy.classic",
     "dpu_agent.durability.policy_memory": "dpu_agent.tiers.policy_memory",
+    "dpu_agent.offload.key_files": "dpu_agent.base.durable_files",
     "dpu_agent.segments.usage": "dpu_agent.segments.state",
     "dpu_agent.planning.sweep": "kvlane_tools.planning.sizing",
     "dpu_agent.planning.threads": "kvlane_tools.planning.planner",

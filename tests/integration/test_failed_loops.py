@@ -39,7 +39,7 @@ async def keep_failing(supervisor, name, loop):
 
 Supervisor.keep = keep_failing
 """
-LEAST_LOOPS = 22
+LEAST_LOOPS = 23
 
 
 @pytest.mark.slow

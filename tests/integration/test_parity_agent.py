@@ -1,12 +1,15 @@
 """A real agent above six directories: blocks and conversations outlast any two."""
 
 import shutil
+from pathlib import Path
 
 import pytest
+from kvlane.key_file import add_key
 
 from host_driver import KeyStatus, errors
 from tests.support.backups import delete, disks, found, run, running, store
 from tests.support.chats import heard, host, say, stats
+from tests.support.pipelines import KeyPlace
 from tests.support.waiting import wait_until
 
 
@@ -76,3 +79,37 @@ def test_a_damaged_copy_of_the_catalogue_is_outvoted(tmp_path):
     (folder / "disk-0/conversations.db").write_bytes(sound[:5000])
     with running(*options) as agent, host(agent) as dpu:
         assert heard(dpu.conversation("a-long-name")) == said
+
+
+@pytest.mark.slow
+def test_the_lists_of_keys_and_members_outlast_damage_and_a_new_directory(tmp_path):
+    add_key(tmp_path / "cluster.keys")
+    options = *disks(folder := tmp_path / "files", 4, 2, "16MiB"), *KeyPlace(tmp_path).agent_options
+    options += "--set=offload.pipeline=aes-256-gcm", "--set=cluster.listen=127.0.0.1:0"
+    options += (f"--set=cluster.key_file={tmp_path}/cluster.keys",)
+    paths = [folder / "disk-2" / name for name in ("needed-keys.json", "members.json")]
+
+    def flip_bits():
+        for path in paths:
+            damaged = bytearray(path.read_bytes())
+            damaged[-5] ^= 1
+            path.write_bytes(damaged)
+
+    def are_mirrored():
+        mirrors = [list(folder.glob(f"*/{path.name}")) for path in paths]
+        return all(len(some) == 4 and len({*map(Path.read_text, some)}) == 1 for some in mirrors)
+
+    with running(*options) as agent:
+        store(agent, range(5))
+        wait_until(are_mirrored)
+        flip_bits()
+        assert run(agent, "storage scrub")["repaired_mirrors"] == 2
+        assert are_mirrored()
+    flip_bits()
+    shutil.rmtree(folder / "disk-3")
+    with running(*options) as agent:
+        assert found(agent, range(5)) == list(range(5))
+        (folder / "disk-3").mkdir()
+        assert run(agent, "storage rebuild")["rebuilt_directories"] == 1
+        store(agent, range(5), "team-b")
+        wait_until(are_mirrored)

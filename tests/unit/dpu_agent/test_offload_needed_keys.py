@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -129,8 +130,22 @@ def test_files_without_a_list_get_one(files: Files, caplog: pytest.LogCaptureFix
         files.agent()
 
 
+def test_a_list_of_version_1_still_names_its_keys(files: Files) -> None:
+    version_1 = '{"format": 1, "keys": {"c": ["00112233aabbccdd"]}}\n'
+    for each in files.nvme:
+        (each / "needed-keys.json").write_text(version_1)
+    with pytest.raises(ConfigError, match="lacks keys of the stored blocks of 'c'"):
+        files.agent()
+
+
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "keys": {"a": [1]}}'])
-def test_a_damaged_list_is_named(files: Files, text: str) -> None:
-    (files.nvme[1] / "needed-keys.json").write_text(text)
+def test_a_damaged_list_is_repaired_or_else_named(files: Files, text: str) -> None:
+    paths = [each / "needed-keys.json" for each in files.nvme]
+    sound = paths[0].read_text()
+    paths[1].write_text(text)
+    assert files.agent().needed_keys.ids == files.running.needed_keys.ids
+    assert json.loads(paths[1].read_text()) == json.loads(sound)
+    for path in paths:
+        path.write_text(text)
     with pytest.raises(ConfigError, match=r"needed-keys\.json is damaged"):
         files.agent()

@@ -1,4 +1,4 @@
-"""Writes files with keys so that a crash leaves either the old content or the new."""
+"""Writes private files so that a crash leaves either the old content or the new."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def create_private(path: Path, like: os.stat_result) -> int:
 
 
 def write_durably(path: Path, text: str, *, keeps_access: bool = False) -> None:
-    """Create or replace a file. The caller holds the key directory's lock.
+    """Create or replace a file. Only one writer may do so at a time.
 
     With ``keeps_access``, a file that its group may read stays so.
     """

@@ -1,0 +1,170 @@
+"""A small JSON file with a checksum, of which each of several directories has a mirror.
+
+A reader takes the sound mirrors. A write replaces all of them, and so repairs the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from dpu_agent.base.durable_files import write_durably
+from kvlane.errors import StorageFormatError
+
+T = TypeVar("T")
+MAX_FILE_BYTES = 256 << 20
+_RETRY_S = 5.0
+_MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+
+_log = logging.getLogger(__name__)
+
+
+class FileFormat(NamedTuple):
+    """The name and the versions of one mirrored file."""
+
+    name: str
+    version: int
+    first_with_checksum: int
+
+
+class MirroredFile(Generic[T]):
+    """Reads, writes and repairs the mirrors. Any thread may call."""
+
+    def __init__(
+        self, form: FileFormat, folders: Iterable[str], parse: Callable[[dict[str, Any]], T]
+    ) -> None:
+        """``parse`` reads a document of any known version, and raises for a malformed one."""
+        self._form, self._parse = form, parse
+        self.paths = [Path(folder, form.name) for folder in folders if folder]
+        self._lock = threading.Lock()
+        self._text: str | None = None
+        """The content that each mirror should have."""
+        self._failed: dict[Path, OSError] = {}
+
+    def read(self, paths: Sequence[Path] | None = None) -> list[T]:
+        """Return the sound mirrors among ``paths``, by default among all.
+
+        Raise ``StorageFormatError``, which has no remedy, if mirrors exist and none is sound, or
+        if one is of a newer release.
+        """
+        sound, faults = [], []
+        for path in self.paths if paths is None else paths:
+            try:
+                document = self._checked(path)
+                sound.append(self._parse(document))
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                faults.append(f"{path} is unreadable ({error.strerror})")
+            except _MALFORMED:
+                faults.append(f"{path} is damaged")
+        if faults and not sound:
+            raise StorageFormatError(faults[0])
+        for fault in faults:
+            _log.warning("%s, so its mirrors are used; check the disk", fault)
+        return sound
+
+    def write(self, content: Mapping[str, object]) -> bool:
+        """Replace all mirrors, and return whether some mirror has the content durably."""
+        document = json.loads(json.dumps({"format": self._form.version, **content}))
+        with self._lock:
+            self._text = json.dumps(document | {"sha256": _checksum_of(document)}) + "\n"
+            return sum(map(self._write_mirror, self.paths)) > 0
+
+    def scrub(self, lost: Collection[Path] = ()) -> int:
+        """Replace and count the mirrors that differ, except in ``lost`` directories."""
+        with self._lock:
+            paths = [path for path in self.paths if path.parent not in lost]
+            return sum(self._write_mirror(path) for path in paths if self._differs(path))
+
+    def add_folder(self, folder: Path) -> None:
+        """Put a mirror into a rebuilt directory and keep it current, or raise ``OSError``."""
+        with self._lock:
+            if (path := folder / self._form.name) not in self.paths:
+                self.paths.append(path)
+            if self._text is None:
+                path.unlink(missing_ok=True)
+            elif not self._write_mirror(path):
+                raise self._failed[path]
+
+    def retry(self) -> None:
+        """Write the mirrors whose last write has failed."""
+        with self._lock:
+            for path in list(self._failed):
+                self._write_mirror(path)
+
+    def failures(self) -> list[str]:
+        """Name the mirrors that are behind. A directory that is gone has its own condition."""
+        failed = self._failed.copy().items()
+        return [
+            f"{path} cannot be written ({error.strerror})"
+            for path, error in failed
+            if not isinstance(error, FileNotFoundError)
+        ]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``retry`` has work."""
+        return bool(self._failed)
+
+    def _checked(self, path: Path) -> dict[str, Any]:
+        document: dict[str, Any] = json.loads(_head_of(path))
+        checksum, version = document.pop("sha256", None), document["format"]
+        if checksum is None and version in range(1, self._form.first_with_checksum):
+            return document
+        if checksum != _checksum_of(document):
+            raise ValueError("the checksum differs")
+        if version > self._form.version:
+            raise StorageFormatError(f"{path} is of a newer release")
+        return document
+
+    def _differs(self, path: Path) -> bool:
+        try:
+            return self._text is not None and _head_of(path) != self._text.encode()
+        except OSError:
+            return self._text is not None
+
+    def _write_mirror(self, path: Path) -> bool:
+        assert self._text is not None
+        try:
+            write_durably(path, self._text)
+        except OSError as error:
+            self._failed[path] = error
+            return False
+        self._failed.pop(path, None)
+        return True
+
+
+class MirroredFiles:
+    """All mirrored files of an agent."""
+
+    def __init__(self) -> None:
+        self.each: list[MirroredFile[Any]] = []
+
+    async def keep_retrying(self) -> None:
+        """Write the mirrors that are behind, for ever."""
+        while True:
+            await asyncio.sleep(_RETRY_S)
+            for file in self.each:
+                if file.is_behind:
+                    await asyncio.to_thread(file.retry)
+
+    def causes(self) -> dict[str, str]:
+        """Return the condition while a mirror is behind."""
+        failures = [failure for file in self.each for failure in file.failures()]
+        return {"mirror_missing": failures[0]} if failures else {}
+
+
+def _head_of(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(min(path.stat().st_size, MAX_FILE_BYTES))
+
+
+def _checksum_of(document: Mapping[str, object]) -> str:
+    return sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
