@@ -61,6 +61,7 @@ REMEDIES = {
     "then `etcdctl defrag` and `etcdctl alarm disarm`, and start etcd with "
     "--auto-compaction-retention=10m",
     "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
+    "backup_age_unknown": "check the clock, and run `kvlane backup create`",
     "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",

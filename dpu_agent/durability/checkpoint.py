@@ -172,7 +172,9 @@ class TierReader:
         return is_read
 
 
-def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskOutcome:
+def create(
+    parts: AgentParts, log_id: bytes, repository: Repository, advance: Advance
+) -> TaskOutcome:
     """Send a checkpoint to the target."""
     with repository.locked("shared") as renew, closing(PackWorkers()) as workers:
 
@@ -203,7 +205,7 @@ def create(parts: AgentParts, repository: Repository, advance: Advance) -> TaskO
             "unreadable_blocks": len(reader.unreadable),
         }
         summary = BackupSummary(host=socket.gethostname()[:_HOST_CHARS], **figures)
-        summary.log_id = parts.files.log_id if parts.files else b""
+        summary.log_id = log_id
         (backup := Backup(summary, contents, entries)).name_packs(packer.packs)
         renew(True)
         repository.target.put(BACKUPS, name, manifest := backup.emit())

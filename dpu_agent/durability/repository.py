@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
 
@@ -21,7 +21,7 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BACKUPS
 
 BACKUPS, PACKS, VERIFIED, DAMAGED, LOCKS = "backups", "packs", "verified", "damaged", "locks"
-SPARED = "spared"
+SPARED, SUCCEEDED = "spared", "succeeded"
 PACK_NAME = re.compile(r"[0-9a-f]{64}")
 _ID = re.compile(r"[0-9]{8}-[0-9]{6}-[0-9]{3}")
 _LOCK = re.compile(r"(\w+)\.(shared|alone)\.([0-9]{1,12})")
@@ -77,6 +77,20 @@ class Repository:
                 except StorageFormatError as error:
                     backups[-1].damage = str(error).partition("; ")[0]
         return backups
+
+    def log_ids(self, known: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the log's id of each backup; it is empty for an unusable one.
+
+        Only the summaries of backups that are not ``known`` are read.
+        """
+        return {each: known.get(each) or self._log_id_of(each) for each in self.ids()}
+
+    def _log_id_of(self, backup: str) -> bytes:
+        head = memoryview(bytearray(HEAD_BYTES))
+        try:
+            return parse_summary(head[: max(self.target.read(BACKUPS, backup, head), 0)])[0].log_id
+        except StorageFormatError:
+            return b""
 
     def spared(self) -> list[str]:
         """Return the backups that may be the last with some lost blocks; no prune takes them."""

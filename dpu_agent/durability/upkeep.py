@@ -26,6 +26,7 @@ from dpu_agent.durability.repository import (
     PACK_NAME,
     PACKS,
     SPARED,
+    SUCCEEDED,
     VERIFIED,
     Repository,
 )
@@ -87,9 +88,9 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     target = repository.target
     with repository.locked("alone") as renew:
         ids = repository.ids()
-        listed = repository.listed()
+        listed = _without_succeeded_logs(repository)
         reasons = dict.fromkeys(_last_whole_of_logs(repository, listed), "that is whole")
-        reasons |= dict.fromkeys(_last_of_logs(listed), "of other directories")
+        reasons |= dict.fromkeys(_last_of_logs(listed), "of other directories, or of another run")
         reasons |= dict.fromkeys(repository.spared(), "from before a loss, until it is restored")
         spared = reasons.keys() & (old := ids[:-keep] if keep else [])
         gone = {*old} - spared | {*([repository.chosen(remove)] if remove else ())}
@@ -121,10 +122,18 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     return TaskOutcome(figures=figures, notes=notes)
 
 
-def _last_of_logs(listed: list[ListedBackup]) -> set[str]:
-    """Return each log's newest backup, so that an agent with new disks cannot prune its past."""
+def _without_succeeded_logs(repository: Repository) -> list[ListedBackup]:
+    """List the backups, but for logs whose last one was restored and then backed up anew."""
+    listed, succeeded = repository.listed(), repository.ids(SUCCEEDED)
     newest = {each.summary.log_id: each.id for each in listed}
-    return {backup for log_id, backup in newest.items() if log_id}
+    return [each for each in listed if newest[each.summary.log_id] not in succeeded]
+
+
+def _last_of_logs(listed: list[ListedBackup]) -> set[str]:
+    """Return each log's newest backup, so that an agent that has lost all cannot prune its past."""
+    # A backup without a readable summary belongs to no log.
+    newest = {each.summary.log_id: each.id for each in listed if each.HasField("summary")}
+    return set(newest.values())
 
 
 def _last_whole_of_logs(repository: Repository, listed: list[ListedBackup]) -> set[str]:
@@ -157,7 +166,7 @@ def _sweep(
     """Remove unused packs, their marks and drafts. Objects of other names are not ours."""
     target = repository.target
     renew(True)
-    for folder in (VERIFIED, SPARED):
+    for folder in (VERIFIED, SPARED, SUCCEEDED):
         for each in set(repository.ids(folder)) - set(ids):
             target.delete(folder, each)
     for folder in (PACKS, DAMAGED, BACKUPS, TABLES):

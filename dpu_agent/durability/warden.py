@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import secrets
 import socket
+import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -14,12 +17,13 @@ from pathlib import Path
 
 from dpu_agent.base.durable_files import sync_directory, write_durably
 from dpu_agent.conditions import REMEDIES
-from dpu_agent.config import AgentConfig
+from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.conversations.keeper import now_ms
 from dpu_agent.durability import file_tasks, upkeep
 from dpu_agent.durability.checkpoint import AgentParts, create
 from dpu_agent.durability.file_tasks import UNRESTORED
-from dpu_agent.durability.repository import SPARED, VERIFIED, Repository, made_ms
+from dpu_agent.durability.own_backups import OwnBackups, is_due
+from dpu_agent.durability.repository import SPARED, SUCCEEDED, VERIFIED, Repository
 from dpu_agent.durability.restore import restore
 from dpu_agent.durability.targets import ImpatientTarget, open_target
 from dpu_agent.durability.tasks import LongTask, LongTasks, StoppedTaskError, Work
@@ -32,6 +36,7 @@ from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError
 
 _LOOK_EVERY_S, _MOST_TOLD = 60, 8
+_LOG_ID_BYTES = 16
 _log = logging.getLogger(__name__)
 
 
@@ -56,7 +61,12 @@ class Warden:
         self._failures: dict[str, str] = {}
         self._flaws: dict[str, str] = {}
         """The conditions that a scrub or a recovery has left, each with its cause."""
-        self._backups = self._newest_ms = self._verified_ms = 0
+        # Without files, all data ends with the run.
+        log_id = parts.files.log_id if parts.files else secrets.token_bytes(_LOG_ID_BYTES)
+        self._own = OwnBackups(log_id, now_ms, lambda: time.monotonic_ns() // 1_000_000)
+        self._log_ids: dict[str, bytes] = {}
+        """The log of each backup in the target, at the last look."""
+        self._looking = threading.Lock()
         self._spared_losses = self._scrubbed_losses = 0
         """The log's count of losses when a backup was last spared, and at the last scrub."""
         config = parts.config()
@@ -89,7 +99,13 @@ class Warden:
 
         def create_one(at: Repository, told: Advance) -> TaskOutcome:
             self._spare_backup(at)
-            return create(self.parts, at, told)
+            return self._create(at, told)
+
+        def restore_one(at: Repository, told: Advance) -> TaskOutcome:
+            outcome = restore(self.parts, at, request.backup, request.tenant, told)
+            if not request.tenant:
+                self._own.restored.add(outcome.backup)
+            return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
             if keep:  # a full target may take no mark, and must let one backup be removed
@@ -100,9 +116,7 @@ class Warden:
             "create": create_one,
             "verify": lambda at, told: upkeep.verify(at, backup, request.is_quick, told),
             "prune": prune,
-            "restore": lambda at, told: restore(
-                self.parts, at, request.backup, request.tenant, told
-            ),
+            "restore": restore_one,
         }
         if name not in works:
             raise ConfigError(f"the task is unknown; name scrub, rebuild, {', '.join(works)}")
@@ -112,6 +126,17 @@ class Warden:
         return self.tasks.start(
             "backup", name, partial(self._in_target, name, works[name], url), rate
         )
+
+    def _create(self, repository: Repository, advance: Advance) -> TaskOutcome:
+        """Make a backup. Without files, it releases the last backups of the restored runs."""
+        restored = set(self._own.restored) if self.parts.files is None else set()
+        outcome = create(self.parts, self._own.log_id, repository, advance)
+        self._own.note_made(outcome.backup)
+        if restored and not outcome.is_flawed:
+            with suppress(StorageError):  # the next backup tries again
+                for backup in restored.intersection(repository.ids()):
+                    repository.target.put(SUCCEEDED, backup, b"")
+        return outcome
 
     def _in_target(
         self,
@@ -141,13 +166,13 @@ class Warden:
         self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
 
     def _look(self, made: str = "") -> None:
-        """Read the times of the newest and the newest verified backup; spare one after a loss."""
+        """List the target for this agent's newest backups; spare one after a loss."""
         try:
             if self.parts.config().backup.target:
-                ids = (repository := self.repository()).ids()
-                verified = set(ids).intersection(repository.ids(VERIFIED))
-                self._backups, self._newest_ms = len(ids), max(map(made_ms, ids), default=0)
-                self._verified_ms = max(map(made_ms, verified), default=0)
+                repository = self.repository()
+                with self._looking:
+                    self._log_ids = repository.log_ids(self._log_ids)
+                    self._own.follow(self._log_ids, repository.ids(VERIFIED))
                 self._spare_backup(repository, made)
             self._note("look", None)
         except KvlaneError as error:
@@ -157,15 +182,22 @@ class Warden:
         """Return the present conditions."""
         causes = list(self._failures.values()) * bool(self.parts.config().backup.target)
         own = {name: cause for name, cause in self._flaws.copy().items() if cause}
+        if self.parts.config().backup.target:
+            own |= self._own.causes()
         if self._losses() > self._scrubbed_losses:
             own["files_damaged"] = "blocks are lost to damage that no scrub has seen yet"
         return own | ({"backup_failed": causes[0]} if causes else {})
 
     def figures(self) -> dict[str, int]:
-        """Return the number of backups, and the ages of the newest ones that exist."""
-        times = {"backup_age_s": self._newest_ms, "backup_verified_age_s": self._verified_ms}
-        ages = {name: max(now_ms() - made, 0) // 1000 for name, made in times.items() if made}
-        return {"backups": self._backups, **ages} if self.parts.config().backup.target else {}
+        """Return the number of backups, and the known ages of this agent's newest ones."""
+        if not self.parts.config().backup.target:
+            return {}
+        ages_ms = {
+            "backup_age_s": self._own.age_ms,
+            "backup_verified_age_s": self._own.verified_age_ms,
+        }
+        ages = {name: age_ms // 1000 for name, age_ms in ages_ms.items() if age_ms is not None}
+        return {"backups": len(self._log_ids), **ages}
 
     # Losses
 
@@ -173,12 +205,13 @@ class Warden:
         return self.parts.files.log.losses if self.parts.files else 0
 
     def _spare_backup(self, repository: Repository, made: str = "") -> None:
-        """Spare the newest backup after a loss, because the next ones lack the lost blocks.
+        """Spare this agent's newest backup after a loss, because the next ones lack the lost blocks.
 
         ``made`` is a backup that has only just ended, and may lack them too.
         """
         if self._spared_losses < (losses := self._losses()):
-            for newest in [each for each in repository.ids() if each != made][-1:]:
+            own = self._own.among(repository.log_ids(self._log_ids))
+            for newest in [each for each in own if each != made][-1:]:
                 repository.target.put(SPARED, newest, b"")
             self._spared_losses = losses
 
@@ -246,7 +279,7 @@ class Warden:
                 cause = cause or str(error)
             else:
                 return backup, cause
-        _log.warning("%s has no backup yet, so the agent starts empty", url)
+        _log.warning("%s has no backup yet, so the agent starts empty", repository.target.url)
         return "", ""
 
     async def follow_schedule(self) -> None:
@@ -256,13 +289,17 @@ class Warden:
             config = self.parts.config().backup
             # The next restore must not take the empty backup of an agent that has lost all.
             has_blocks = any(store.stats().blocks for store in self.parts.tiers.ports[0].stores)
-            if (
-                config.every_s
-                and has_blocks
-                and now_ms() >= self._newest_ms + 1000 * config.every_s
-            ):
-                is_due = 0 < config.verify_every_s <= (now_ms() - self._verified_ms) / 1000
-                with suppress(Exception):  # the task has logged it
-                    for name in ("create", *["verify"] * is_due, *["prune"] * bool(config.keep)):
-                        await asyncio.shield(self.start(RunTaskRequest(task=name)).ended)
+            if has_blocks and is_due(self._own.age_ms, config.every_s):
+                with suppress(KvlaneError):  # the task has logged it, and it is a condition
+                    await self._back_up(config)
             await asyncio.sleep(min(config.every_s or _LOOK_EVERY_S, _LOOK_EVERY_S))
+
+    async def _back_up(self, config: BackupConfig) -> None:
+        async def run(task: str, backup: str = "") -> TaskOutcome:
+            return await asyncio.shield(self.start(RunTaskRequest(task=task, backup=backup)).ended)
+
+        made = await run("create")
+        if is_due(self._own.verified_age_ms, config.verify_every_s):
+            await run("verify", made.backup)
+        if config.keep:
+            await run("prune")

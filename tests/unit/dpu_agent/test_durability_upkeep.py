@@ -6,20 +6,20 @@ import numpy as np
 import pytest
 
 from dpu_agent.durability.manifests import ENTRY, Backup
-from dpu_agent.durability.repository import BACKUPS, PACKS, Repository
+from dpu_agent.durability.repository import BACKUPS, PACKS, SUCCEEDED, Repository
 from dpu_agent.durability.targets import FolderTarget
 from dpu_agent.durability.upkeep import prune
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 
 
-def add_backup(repository, flaw=""):
+def add_backup(repository, flaw="", log_id=b"log"):
     """Add a backup of one block in a pack of its own, and return its id."""
     name = repository.next_id()
     content = name.encode()
     pack = sha256(content).hexdigest()
     entries = np.zeros(1, ENTRY)
     entries["length"] = entries["stored_length"] = len(content)
-    summary = BackupSummary(log_id=b"log", unreadable_blocks=int(flaw == "unreadable blocks"))
+    summary = BackupSummary(log_id=log_id, unreadable_blocks=int(flaw == "unreadable blocks"))
     backup = Backup(summary, BackupContents(), entries)
     backup.name_packs([(pack, len(content))])
     if flaw != "missing pack":
@@ -40,3 +40,14 @@ def test_the_last_whole_backup_stays_until_a_newer_one_is_whole(tmp_path, flaw):
     newest = add_backup(repository)
     prune(repository, 1, "", lambda *_: None)
     assert repository.ids() == [newest]
+
+
+@pytest.mark.parametrize("former", [b"another log", b""])
+def test_the_last_backup_of_a_former_log_stays_until_it_is_succeeded(tmp_path, former):
+    repository = Repository(FolderTarget(str(tmp_path)), "writer")
+    older, last, own = (add_backup(repository, log_id=each) for each in (former, former, b"log"))
+    for marked, left in ((older, [last, own]), (last, [own])):
+        repository.target.put(SUCCEEDED, marked, b"")
+        prune(repository, 1, "", lambda *_: None)
+        assert repository.ids() == left
+    assert repository.ids(SUCCEEDED) == []
