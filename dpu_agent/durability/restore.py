@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 
@@ -25,7 +25,7 @@ from dpu_agent.durability.repository import SPARED, Repository
 from dpu_agent.durability.restored_conversations import RestoredConversations
 from dpu_agent.durability.restored_room import fitting
 from dpu_agent.nvmeof.keys import KeyMap
-from dpu_agent.offload.frames import KEY_ID_BYTES
+from dpu_agent.offload.frames import KEY_ID_BYTES, data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenant_names import names_of
 from dpu_agent.tenants.sources import tenant_id
@@ -154,22 +154,30 @@ def restore(
             raise ConfigError(f"backup {name} has nothing of tenant {tenant!r}; check the name")
     is_needed = are_persistent(entries) | _are_among(entries, held)
     chosen = entries[fitting(parts, entries, is_needed, is_listed)]
-    _adopt_key_ids(parts, backup.contents, tenant)
+    lacking_ids = _adopt_key_ids(parts, backup.contents, tenant)
     lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
     is_present = blocks.is_readable(key_array(chosen))
     with _protected(parts, held), parts.files.sparing() if parts.files else nullcontext():
         parts.on_loop(blocks.secure(chosen[is_present]))
-        damaged = _copy(parts, repository, backup, chosen[~is_present], blocks, advance)
+        copier = _Copier(parts, repository, blocks, lacking_ids)
+        copier.copy(backup, chosen[~is_present], advance)
     if parts.files is None:
         parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
+    locked_chats = chats.leave_out(copier.locked, lacking_ids)
     for record in chats.records:
         parts.on_loop(chats.add(record))
         advance(0, 0)
     parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
     if lost_tables:
         raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
-    if damaged:
+    if copier.locked or locked_chats:
+        raise StorageFormatError(
+            f"{len(copier.locked)} blocks and {locked_chats} conversations of backup {name} need "
+            f"data keys that this agent lacks, and all else is restored; restore a later copy of "
+            f"the key directory, and then this backup again"
+        )
+    if damaged := sum(copier.damaged.values()):
         raise StorageFormatError(
             f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
             f"restore an older backup too, which may have them"
@@ -208,22 +216,28 @@ def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
     return np.array([*map(tenant_id, names)], np.uint64)
 
 
-def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> None:
-    """Raise ``ConfigError`` unless each data key is there or destroyed; then note them all."""
-    wanted = {
-        namespace: {raw[at : at + KEY_ID_BYTES] for at in range(0, len(raw), KEY_ID_BYTES)}
-        for namespace, raw in contents.key_ids.items()
-        if not tenant or tenant in names_of(namespace)
-    }
-    for namespace, ids in sorted(wanted.items()):
-        directory = parts.offload.key_directory
-        keys = directory.read(namespace) if directory else None
-        if keys is None or not ids <= {*keys.wrapped, *keys.destroyed}:
-            raise ConfigError(
-                f"the backup has encrypted blocks of {namespace!r}, whose data keys this agent "
-                f"lacks; restore its key directory and master key first, or other tenants only"
-            )
-    parts.offload.needed_keys.add(wanted)
+def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> set[bytes]:
+    """Note the backup's data keys that are here or destroyed, and return the ids of the others.
+
+    A backup lists every key that was ever used, so a lacking one may have no block. Raise
+    ``ConfigError`` if all are lacking, because the key directory is then not restored yet.
+    """
+    directory = parts.offload.key_directory
+    known: dict[str, set[bytes]] = {}
+    lacking: set[bytes] = set()
+    for namespace, raw in sorted(contents.key_ids.items()):
+        if not tenant or tenant in names_of(namespace):
+            ids = {raw[at : at + KEY_ID_BYTES] for at in range(0, len(raw), KEY_ID_BYTES)}
+            keys = directory.read(namespace) if directory else None
+            known[namespace] = ids & {*keys.wrapped, *keys.destroyed} if keys else set()
+            lacking |= ids - known[namespace]
+    if lacking and not any(known.values()):
+        raise ConfigError(
+            f"the backup has encrypted blocks of {min(known)!r}, whose data keys this agent "
+            f"lacks; restore its key directory and master key first, or other tenants only"
+        )
+    parts.offload.needed_keys.add(known)
+    return lacking
 
 
 @contextmanager
@@ -241,37 +255,53 @@ def _protected(parts: AgentParts, held: Sized) -> Iterator[None]:
         parts.in_ledger(change, -1)
 
 
-def _copy(
-    parts: AgentParts,
-    repository: Repository,
-    backup: Backup,
-    entries: Entries,
-    blocks: RestoredBlocks,
-    advance: Advance,
-) -> int:
-    """Store the blocks of these entries, and return the number of damaged ones."""
-    packs, damaged = list(backup.packs.items()), dict[str, int]()
+class _Copier:
+    """Stores the sound blocks of a backup that the agent's keys open."""
 
-    def copy(name: str, nbytes: int, some: Entries, memory: Bytes) -> None:
-        pack = read_pack(repository, name, nbytes, memory)
-        sound = some[are_right(some, pack)]
-        found = list(_decoded(sound, pack))
-        sound = sound[[block is not None for block in found]]
-        if len(sound) < len(some):
-            damaged[name] = len(some) - len(sound)
-        decoded = [block for block in found if block is not None]
-        parts.on_loop(blocks.put(sound, decoded, parts.sources.owner_of_id))
+    def __init__(
+        self,
+        parts: AgentParts,
+        repository: Repository,
+        blocks: RestoredBlocks,
+        lacking_ids: Container[bytes],
+    ) -> None:
+        self._parts, self._repository, self._blocks = parts, repository, blocks
+        self._lacking_ids = lacking_ids
+        self.damaged: dict[str, int] = {}
+        """The number of damaged blocks in each pack."""
+        self.locked: set[bytes] = set()
+        """The keys of the blocks whose data key is lacking."""
 
-    done, total = 0, int(entries["stored_length"].sum(dtype=np.uint64))
-    with closing(PackWorkers()) as workers:
-        for number, some in by_pack(entries):
-            memory = workers.memory(packs[number][1])
-            workers.start(partial(copy, *packs[number], some, memory), memory)
-            advance(done := done + int(some["stored_length"].sum(dtype=np.uint64)), total)
-        workers.wait()
-    if damaged:
-        repository.distrust(damaged)
-    return sum(damaged.values())
+    def copy(self, backup: Backup, entries: Entries, advance: Advance) -> None:
+        """Store the blocks of these entries, and mark the damaged packs."""
+        packs = list(backup.packs.items())
+        done, total = 0, int(entries["stored_length"].sum(dtype=np.uint64))
+        with closing(PackWorkers()) as workers:
+            for number, some in by_pack(entries):
+                memory = workers.memory(packs[number][1])
+                workers.start(partial(self._copy_pack, *packs[number], some, memory), memory)
+                done += int(some["stored_length"].sum(dtype=np.uint64))
+                advance(done, total)
+            workers.wait()
+        if self.damaged:
+            self._repository.distrust(self.damaged)
+
+    def _copy_pack(self, name: str, nbytes: int, entries: Entries, memory: Bytes) -> None:
+        pack = read_pack(self._repository, name, nbytes, memory)
+        sound = entries[are_right(entries, pack)]
+        damaged, rows, blocks = len(entries) - len(sound), [], []
+        for row, block in enumerate(_decoded(sound, pack)):
+            key = sound["key"][row].tobytes()
+            if block is None:
+                damaged += 1
+            elif data_key_id(key, block) in self._lacking_ids:
+                self.locked.add(key)
+            else:
+                rows.append(row)
+                blocks.append(block)
+        if damaged:
+            self.damaged[name] = damaged
+        self._parts.on_loop(self._blocks.put(sound[rows], blocks, self._parts.sources.owner_of_id))
 
 
 def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
+
+import numpy as np
 
 from dpu_agent.conversations.keeper import Keeper, now_ms
 from dpu_agent.conversations.tree import StoredBlock, root_of
+from dpu_agent.offload.frames import data_key_id
 from dpu_agent.tenant_names import names_of
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
@@ -44,6 +47,26 @@ class RestoredConversations:
                     own = found.setdefault(record.facts.namespace, [])
                     own += [(node.stored_key, node.stored_length) for node in nodes]
         return found
+
+    def leave_out(self, locked: Container[bytes], lacking_ids: Collection[bytes]) -> int:
+        """Drop and count those with a ``locked`` block, or with tokens under a lacking data key.
+
+        A later restore, with all keys, would not replace a part of one.
+        """
+        if not lacking_ids:
+            return 0
+        is_locked: dict[int, bool] = {}
+        for tip in (tip for record in self.records for tip in record.tips):
+            for node in reversed(list(self._upwards(tip, is_locked))):
+                tokens = np.frombuffer(node.tokens, np.uint8)
+                is_locked[node.id] = (
+                    is_locked.get(node.parent, False)
+                    or node.stored_key in locked
+                    or data_key_id(node.key or node.stored_key, tokens) in lacking_ids
+                )
+        count = len(self.records)
+        self.records = [each for each in self.records if not any(map(is_locked.get, each.tips))]
+        return count - len(self.records)
 
     def _upwards(self, tip: int, known: Container[int]) -> Iterator[BackupNode]:
         for _ in range(len(self._nodes) + 1):

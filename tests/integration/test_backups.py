@@ -238,6 +238,36 @@ def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_restore_brings_all_that_saved_keys_open_and_the_rest_later(tmp_path):
+    keys, target = KeyPlace(tmp_path), target_in(tmp_path / "target")
+    options = target, *keys.agent_options, f"--set=offload.pipeline={AES}"
+    with running(*disks(tmp_path / "old"), *options) as agent, host(agent, "team-a") as dpu:
+        store(agent, ALL[:5])
+        early, late = (say(dpu.conversation(name), at, 40) for name, at in (("a", 0), ("b", 500)))
+        saved = shutil.copytree(keys.directory, tmp_path / "saved")
+        store(agent, [0], "trial")
+        delete(agent, [0], "trial")
+        unneeded = run(agent, "backup create")["backup"]
+        keys.run("rotate", "team-a")
+        with host(agent, "team-a") as rotated:
+            late += say(rotated.conversation("b"), 540, 40)
+        store(agent, ALL[5:9])
+        run(agent, "backup create")
+    latest = keys.directory.rename(tmp_path / "latest")
+    saved.rename(keys.directory)
+    with running(*options) as agent:
+        assert run(agent, f"backup restore {unneeded}")["conversations"] == 2
+    with running(*disks(tmp_path / "new"), *options) as agent, host(agent, "team-a") as dpu:
+        assert "and 1 conversations of backup" in run(agent, "backup restore", 2)
+        assert (found(agent, ALL[:9]), heard(dpu.conversation("a"))) == (ALL[:5], early)
+    shutil.rmtree(keys.directory)
+    latest.rename(keys.directory)
+    with running(*disks(tmp_path / "new"), *options) as agent, host(agent, "team-a") as dpu:
+        run(agent, "backup restore")
+        assert (found(agent, ALL[:9]), heard(dpu.conversation("b"))) == (ALL[:9], late)
+
+
+@pytest.mark.slow
 def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
     (manifest,), pack = copy.glob("backups/*"), max(copy.glob("packs/*"), key=os.path.getsize)
     whole, packed = manifest.read_bytes(), pack.read_bytes()
