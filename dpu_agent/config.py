@@ -223,6 +223,9 @@ class BackupConfig:
     s3_key_file: str = setting(
         "", "File with the lines aws_access_key_id = ... and aws_secret_access_key = ..."
     )
+    s3_ca_file: str = setting(
+        "", "PEM file of a private authority that signs the S3 server's certificate."
+    )
 
     def validate(self) -> None:
         """Raise ``ConfigError`` if a schedule has no target, or a bucket no keys."""

@@ -205,7 +205,7 @@ class Warden:
         return self.parts.files.log.losses if self.parts.files else 0
 
     def _spare_backup(self, repository: Repository, made: str = "") -> None:
-        """Spare this agent's newest backup after a loss, because the next ones lack the lost blocks.
+        """Spare the newest own backup after a loss, because the next ones lack the lost blocks.
 
         ``made`` is a backup that has only just ended, and may lack them too.
         """
