@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
+from itertools import islice
 from typing import Any
 
 import torch
@@ -12,8 +13,8 @@ from host_driver.integrations.transformers_adapters import adapter_settings
 from host_driver.integrations.transformers_model import config_fields, plain_tensors
 
 _SAMPLES = 8
-_OWN_HOOKS = ("accelerate", "torch", "transformers")
-"""Packages whose hooks move or record tensors, and change none."""
+_OWN_HOOKS = ("accelerate", "kernels", "torch", "transformers")
+"""Packages whose hooks move or record tensors, or only round differently."""
 
 _logger = logging.getLogger(__name__)
 
@@ -35,7 +36,7 @@ class ModelWatch:
         """Whether weights, adapters and configuration are as at the start. Warn once if not."""
         if _hooks_of(self._model) != self._named_hooks:
             self._warn(
-                "forward hooks in the model's layers may change its keys and values",
+                "hooks or replaced forward methods in the model may change its keys and values",
                 "remove them, or create a PromptCache whose weights_version names them",
             )
         elif self._state() != self._first or _drops_out(self._model):
@@ -58,7 +59,8 @@ class ModelWatch:
         fields = config_fields(model.config)
         # Programs set these for generate, often after the start.
         config = {name: value for name, value in fields.items() if not name.endswith("_token_id")}
-        return config, repr(adapter_settings(model)), _weights_state(model)
+        modules = [type(module) for module in model.modules()]
+        return config, modules, repr(adapter_settings(model)), _weights_state(model)
 
 
 def _weights_state(model: Any) -> object:
@@ -76,20 +78,26 @@ def _weights_state(model: Any) -> object:
 
 
 def _hooks_of(model: Any) -> list[Any]:
-    """Return the users' hooks in the layers and after the embeddings, as steering has them."""
-    hooks: list[Any] = []
-    for module in model.modules() if model is not None else ():
-        if isinstance(module, torch.nn.Embedding):
-            hooks += module._forward_hooks.values()
-        elif isinstance(module, torch.nn.ModuleList):
-            for inner in module.modules():
-                hooks += (*inner._forward_pre_hooks.values(), *inner._forward_hooks.values())
+    """Return the users' hooks and replaced ``forward`` methods inside a model, as for steering.
+
+    Those of the model as a whole see only what the caller passes and gets.
+    """
+    if model is None:
+        return []
+    of_all = torch.nn.modules.module
+    hooks = [*of_all._global_forward_pre_hooks.values(), *of_all._global_forward_hooks.values()]
+    decoder = [each for each in model.modules() if hasattr(type(each), "config_class")][-1]
+    for module in islice(decoder.modules(), 1, None):
+        hooks += (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+        hooks += [vars(module)["forward"]] if "forward" in vars(module) else []
     return [hook for hook in hooks if _package_of(hook) not in _OWN_HOOKS]
 
 
 def _package_of(hook: Any) -> str:
+    """Name the package of a hook's code. ``functools.wraps`` falsifies its ``__module__``."""
     function = getattr(hook, "func", hook)  # of a partial
-    return str(getattr(function, "__module__", "")).partition(".")[0]
+    home = getattr(function, "__globals__", {}).get("__name__", type(function).__module__)
+    return str(home).partition(".")[0]
 
 
 def _drops_out(model: Any) -> bool:

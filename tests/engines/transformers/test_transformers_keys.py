@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from dataclasses import fields
+from functools import wraps
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -214,6 +216,9 @@ CHANGES = {
     "new adapter": lambda model: (model.add_adapter("new", lora()), model.set_adapter("new")),
     "merged": lambda model: model.merge_adapter(),
     "unloaded": lambda model: model.unload(),
+    "wrapped module": lambda model: setattr(
+        layer := model.get_decoder().layers[0], "mlp", torch.nn.Sequential(layer.mlp)
+    ),
     "dropout": lambda model: model.train(),
 }
 
@@ -234,12 +239,19 @@ def test_a_model_that_changes_in_place_neither_loads_nor_saves(
     assert caplog.text.count("create a new PromptCache") == 1
 
 
+def doubled(module: Any) -> Any:
+    original = module.forward
+    return patch.object(module, "forward", wraps(original)(lambda rows: 2 * original(rows)))
+
+
 HOOKS = {
-    "embeddings": lambda model: model.model.embed_tokens.register_forward_hook(lambda *t: t[2] * 2),
-    "layer": lambda model: model.model.layers[0].register_forward_hook(lambda *t: t[2] * 2),
-    "inside": lambda model: model.model.layers[0].mlp.register_forward_pre_hook(
-        lambda _, inputs: (inputs[0] * 2,)
-    ),
+    "embeddings": lambda inner: inner.embed_tokens.register_forward_hook(lambda *t: t[2] * 2),
+    "tokens": lambda inner: inner.embed_tokens.register_forward_pre_hook(lambda _, t: t[0] // 2),
+    "positions": lambda inner: inner.rotary_emb.register_forward_hook(lambda *t: t[2][::-1]),
+    "layer": lambda inner: inner.layers[0].register_forward_hook(lambda *t: t[2] * 2),
+    "inside": lambda inner: inner.layers[0].mlp.register_forward_pre_hook(lambda _, t: t[0] * 2),
+    "all modules": lambda _: torch.nn.modules.module.register_module_forward_hook(lambda *_: None),
+    "forward": lambda inner: doubled(inner.layers[0].mlp),
 }
 
 
@@ -249,7 +261,7 @@ def test_a_hooked_model_is_cached_only_under_a_weights_version(
 ) -> None:
     model, other = llama(), PROMPT[::-1]
     with opened(agent, model, place) as prompts:
-        with HOOKS[place](model):
+        with HOOKS[place](model.model):
             assert prompts.load(PROMPT).tokens == 0
             cache = filled(model, prompts.load(other).cache, other)
             for version, saved in (("", 0), ("steered", 32)):
@@ -266,7 +278,8 @@ def test_hooks_that_record_outputs_or_watch_the_whole_model_are_no_change(
 ) -> None:
     model = llama()
     with opened(agent, model, "recorded") as prompts:
-        model.register_forward_pre_hook(lambda *_: None)
+        for whole in (model, model.model):
+            whole.register_forward_pre_hook(lambda *_: None)
         model(torch.tensor([PROMPT]), output_hidden_states=True)
         assert prompts.load(PROMPT).tokens == 32
 
