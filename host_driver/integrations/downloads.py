@@ -8,6 +8,8 @@ from hashlib import sha1, sha256
 from importlib import import_module
 from pathlib import Path
 
+from host_driver.integrations.naming import files_digest, weight_files
+
 CONFIG_FILE = "config.json"
 _SHAPING_FILES = (
     CONFIG_FILE,
@@ -43,6 +45,9 @@ def edited_files(folder: Path) -> dict[str, str]:
             in_git = sha1(b"blob %d\0" % len(content) + content, usedforsecurity=False)
             if published not in (in_git.hexdigest(), whole := sha256(content).hexdigest()):
                 edited[path.name] = whole
+    for path in weight_files(folder):
+        if _replaces_blob(path):
+            edited[path.name] = files_digest(path)
     return edited
 
 
@@ -50,12 +55,18 @@ def _published_hash(path: Path) -> str | None:
     """Return a file's hash on the hub, "" if it replaces or adds to a snapshot's, else None."""
     if _is_blob(path):
         return path.readlink().name
-    if path.parent.parent.name == "snapshots" and any(map(_is_blob, path.parent.iterdir())):
+    if _replaces_blob(path):
         return ""
     with suppress(OSError, ValueError):
         _, published, *_ = (path.parent / _RECORDS / f"{path.name}.metadata").read_text().split()
         return published if _HASH.fullmatch(published) else None
     return None
+
+
+def _replaces_blob(path: Path) -> bool:
+    """Whether a user has put a file among the links of a snapshot."""
+    is_in_snapshot = path.parent.parent.name == "snapshots"
+    return is_in_snapshot and not _is_blob(path) and any(map(_is_blob, path.parent.iterdir()))
 
 
 def _is_blob(path: Path) -> bool:

@@ -11,13 +11,14 @@ import os
 import sys
 from collections.abc import Callable
 from functools import cache, wraps
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from host_driver.integrations.downloads import edited_files, model_folder
-from host_driver.integrations.naming import files_digest
+from host_driver.integrations.naming import files_digest, name_if_replaced
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_arguments import argument
 
@@ -25,6 +26,7 @@ with SGLANG.fitting():
     from sglang.srt.runtime_context import get_context
 
 _UPDATER = "sglang.srt.managers.scheduler_components.weight_updater"
+_SCHEDULER = "sglang.srt.managers.scheduler"
 _SERVER_ID = "kvlane/server"
 _ID_BYTES = 16
 
@@ -141,11 +143,14 @@ def _reloads() -> int:
 
 
 @cache
-def _weights_at(path: str, revision: str | None, _reloads: int) -> str:
+def _weights_at(path: str, revision: str | None, reloads: int) -> str:
     """Name weights; their files are read again after each reload."""
     folder = model_folder(path, revision=revision)
     if Path(path).exists():
         name = files_digest(folder)
+        if not reloads and _SCHEDULER in sys.modules:  # the server has started this process
+            began_s = import_module("psutil").Process().create_time()
+            name += name_if_replaced(folder, int(began_s * 1e9))
     else:  # by its commit, because a branch may later mean another
         name = f"{path}@{folder.name if folder.exists() else revision}"
     return " ".join([name, *sorted(edited_files(folder).values())])

@@ -39,6 +39,7 @@ from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.model_identity import private_if_replaced
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import StepPlan, WeightsReport
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
@@ -156,6 +157,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             tensor_rank=rank,
             tensors=kv_caches,
         )
+        namespace = private_if_replaced(namespace, engine, self._settings.weights_version)
         root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
         roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
         layout = None

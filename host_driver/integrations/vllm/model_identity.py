@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
 from host_driver.integrations.downloads import CONFIG_FILE, edited_files, model_folder
-from host_driver.integrations.naming import files_digest
+from host_driver.integrations.naming import files_digest, name_if_replaced, named_by_content
 from host_driver.integrations.vllm.keyed_settings import (
     KEYED_OF_DRAFT,
     unusual_loading,
     unusual_settings,
 )
 from kvlane.errors import ConfigError
+from kvlane.namespace import Namespace
 
 _IGNORED_FIELDS = ("_name_or_path", "transformers_version")
 """Configuration fields that do not identify the model."""
@@ -45,6 +47,18 @@ def weights_of(model: Any, named: str, option: str) -> str:
         f"cannot determine the version of the weights of {model.model}; give one as "
         f'"weights_version" in {option}'
     )
+
+
+def private_if_replaced(namespace: Namespace, engine: Any, named: str) -> Namespace:
+    """Give an engine its own namespace if its model's files have changed during its start."""
+    # vLLM's id of an engine begins with the time at which it was configured.
+    began = re.match(r"[0-9]{19}", getattr(engine, "instance_id", ""))
+    model = engine.model_config.model
+    if named or not began or _SNAPSHOT.search(model):  # vLLM downloads during its start
+        return namespace
+    if not (name := name_if_replaced(Path(model), int(began[0]))):
+        return namespace
+    return named_by_content(namespace.name.split()[0], replace(namespace, weights_version=name))
 
 
 def configuration_of(model: Any) -> str:

@@ -17,7 +17,9 @@ from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
+from host_driver.integrations.vllm.callers import callers_config
 from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.model_identity import private_if_replaced
 from host_driver.integrations.vllm.tier_epoch import TierEpoch
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from host_driver.integrations.vllm.tier_requests import TierRequests
@@ -61,6 +63,8 @@ class KvlaneTier(base.SecondaryTierManager):
         rows = parent_ctx.kv_view if parent_ctx else primary_kv_view
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
         namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
+        engine = callers_config("VllmConfig")
+        namespace = private_if_replaced(namespace, engine, settings.weights_version)
         self._requests = TierRequests()
         self._epoch = TierEpoch()
         salt, driver = settings.salt.encode(), settings.driver

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
 from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.model_identity import private_if_replaced
 from host_driver.integrations.vllm.tier import TierSettings
 from kvlane.errors import ConfigError
 from tests.engines.vllm.engines import BLOCK_TOKENS
@@ -48,6 +50,16 @@ def test_a_named_hub_model_has_the_key_of_earlier_releases(plain, monkeypatch):
     config = changed(plain, "model_config.model", "somebody/model")
     config = changed(config, "model_config.revision", SimpleNamespace(initial=None, resolved="c0"))
     assert tier_key(config, weights_version="1").name == "vllm-tier somebody/model af740fd6"
+
+
+def test_an_engine_whose_weights_were_replaced_during_its_start_has_its_own_keys(in_folder):
+    """The fixture has written the files after vLLM's configuration was made."""
+    plain = tier_key(in_folder)
+    first, second = (private_if_replaced(plain, in_folder, "") for _ in range(2))
+    assert len({plain.name, first.name, second.name}) == 3
+    assert private_if_replaced(plain, in_folder, "named") == plain
+    restarted = changed(in_folder, "instance_id", f"{time.time_ns()}_dp1")
+    assert private_if_replaced(plain, restarted, "") == plain
 
 
 def test_a_tier_that_finds_no_engine_is_refused():
