@@ -374,7 +374,8 @@ class ConversationCopies:
             nbytes = record.facts.row_bytes * (
                 record.facts.versions[-1].tokens if record.tips else 0
             )
-            await asyncio.sleep(nbytes * (not current) / self._node.settings.handover_bytes_per_s)
+            async with self._edge.paced(0 if current else nbytes):
+                pass  # the rest comes after the conversation's turn, so that no host waits for it
         return lacking
 
 

@@ -8,9 +8,10 @@ import functools
 import logging
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, cast
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets, reason_of
 from dpu_agent.cluster.troubles import ADDRESS_SHARED, REFUSED, Troubles
 from kvlane.capsule import KeyArray
@@ -65,6 +66,7 @@ class Edge:
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
         self.before_flush: Callable[[], None] = lambda: None
         self.troubles = Troubles()
+        self._limiter = RateLimiter(self._loop.time())
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
         """Is told the answer of each exchange, and None for a failed exchange or transfer."""
 
@@ -105,6 +107,15 @@ class Edge:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             _log.error("a task of the cluster has failed", exc_info=task.exception())
+
+    @contextlib.asynccontextmanager
+    async def paced(self, nbytes: int) -> AsyncIterator[None]:
+        """Send bytes inside, and then rest. All senders share ``handover_bytes_per_s``."""
+        rate = self.node.settings.handover_bytes_per_s
+        paid_s = self._limiter.charge(nbytes, rate, self._loop.time())
+        yield
+        if nbytes:
+            await asyncio.sleep(paid_s - self._loop.time())
 
     def warn(self, message: str, *arguments: object) -> None:
         """Log a warning, each kind at most twice a minute."""

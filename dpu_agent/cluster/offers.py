@@ -18,7 +18,7 @@ from dpu_agent.cluster.fetcher import Fetcher
 from dpu_agent.cluster.own_blocks import OK, OwnBlocks
 from dpu_agent.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import FETCH_BYTES
 from kvlane.cluster.placement import rows_of
@@ -68,8 +68,12 @@ class Offers:
 
     def batch_blocks(self, block_bytes: int = 0) -> int:
         """The most blocks of this length, or of the usual one, for one offer."""
-        nbytes = min(FETCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
-        return max(1, min(_BATCH_BLOCKS, nbytes // (block_bytes or self._own.usual_bytes)))
+        fitting = self._batch_bytes // (block_bytes or self._own.usual_bytes)
+        return max(1, min(_BATCH_BLOCKS, fitting))
+
+    @property
+    def _batch_bytes(self) -> int:
+        return min(FETCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
 
     def has_failed(self, boot: int) -> bool:
         """Return whether a member has lately left an offer unanswered."""
@@ -79,6 +83,21 @@ class Offers:
         self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
     ) -> Mask | None:
         """Return which blocks a member has taken; None when it does not answer."""
+        if not terms.is_paced:
+            return await self._offer(taker, source, keys, terms)
+        taken, lengths, first = np.zeros(len(keys), np.bool_), self._own.lengths(keys), 0
+        while first < len(keys):  # the caller has cut the batch by the mean length
+            piece = slice(first, first + max(1, fitting_count(lengths[first:], self._batch_bytes)))
+            async with self._edge.paced(int(lengths[piece].sum())):
+                answer = await self._offer(taker, source, keys[piece], terms)
+            if answer is None:
+                return None
+            taken[piece], first = answer, piece.stop
+        return taken
+
+    async def _offer(
+        self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
+    ) -> Mask | None:
         edge = self._edge
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent
@@ -86,8 +105,6 @@ class Offers:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
             offer.tenant = self._sources.id_of(owner_number(ANYBODY, source))
-        nbytes = terms.is_paced * len(keys) * self._own.usual_bytes
-        until_s = time.monotonic() + nbytes / edge.node.settings.handover_bytes_per_s
         asked = edge.ask_again(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + terms.persistent * _SYNC_S
         self._failed_at_s = {b: at for b, at in self._failed_at_s.items() if self.has_failed(b)}
@@ -98,8 +115,6 @@ class Offers:
             self._failed_at_s[taker.boot] = time.monotonic()
             return None
         self._failed_at_s.pop(taker.boot, None)
-        if (rest_s := until_s - time.monotonic()) > 0:
-            await asyncio.sleep(rest_s)
         taken: Mask = np.frombuffer(answer.found, np.uint8) == OK
         return taken if len(taken) == len(keys) else None
 

@@ -6,9 +6,11 @@ import asyncio
 import secrets
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._presence_kernels import Changes
-from dpu_agent.cache.index import SEED_BYTES
+from dpu_agent.cache.index import SEED_BYTES, key_words
 from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.access import NOT_FOUND as NOT_FOUND
@@ -70,6 +72,13 @@ class OwnBlocks(TierAccess):
     def usual_bytes(self) -> int:
         """The mean room of a block in the tier that has the most."""
         return max(self.stores, key=lambda store: store.evictable_blocks).usual_bytes
+
+    def lengths(self, keys: KeyArray) -> NDArray[np.int64]:
+        """The bytes of each block, or 0 if it has gone. This counts no use."""
+        words = key_words(keys)
+        by_tier = [peek(store.arrays, words)[:, 1] for store in self.stores]
+        lengths: NDArray[np.int64] = np.max(by_tier, axis=0, initial=0)
+        return lengths
 
     def may_be_persistent(self, keys: KeyArray) -> Mask:
         """True for each block that was stored as persistent, or stems from files of version 1."""

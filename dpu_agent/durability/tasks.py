@@ -8,11 +8,13 @@ import threading
 import time
 from collections.abc import Callable
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.segments.requests import Advance
 from kvlane.control.v1.durability_pb2 import TaskOutcome, TaskProgress
 from kvlane.errors import CapacityError, KvlaneError, StorageError
 
 Work = Callable[[Advance], TaskOutcome]
+_BURST_S = 1.0
 _log = logging.getLogger(__name__)
 
 
@@ -26,7 +28,8 @@ class LongTask:
     def __init__(self, name: str, work: Work, bytes_per_s: int) -> None:
         self.name, self._bytes_per_s = name, bytes_per_s
         self._done_bytes = self._total_bytes = 0
-        self._stop, self._due_s = threading.Event(), time.monotonic()
+        self._stop = threading.Event()
+        self._limiter = RateLimiter(time.monotonic(), _BURST_S)
         loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[TaskOutcome] = loop.create_future()
         self.ended.add_done_callback(self._log_end)
@@ -42,13 +45,13 @@ class LongTask:
 
     def _advance(self, done_bytes: int, total_bytes: int) -> None:
         """Note progress, and wait for the rate limit; without a total, only look for a stop."""
-        now_s = time.monotonic()
+        moved_bytes = 0
         if total_bytes:
-            if self._bytes_per_s:
-                moved_s = max(done_bytes - self._done_bytes, 0) / self._bytes_per_s
-                self._due_s = max(self._due_s, now_s - 1) + moved_s
+            moved_bytes = max(done_bytes - self._done_bytes, 0)
             self._done_bytes, self._total_bytes = done_bytes, total_bytes
-        if self._stop.wait(max(self._due_s - now_s, 0)):
+        now_s = time.monotonic()
+        paid_s = self._limiter.charge(moved_bytes, self._bytes_per_s, now_s)
+        if self._stop.wait(max(paid_s - now_s, 0)):
             raise StoppedTaskError(f"the task {self.name} was stopped; run it again")
 
     def stop(self) -> None:

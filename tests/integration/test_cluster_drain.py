@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -94,3 +95,23 @@ def test_a_drain_without_an_heir_is_refused_and_a_running_one_can_be_cancelled()
             wait_until(lambda: not dpu.draining and not heir_sees_a_drain())
         with host_of(giver) as dpu:
             assert all(retrieved(dpu, PLAIN))
+
+
+@pytest.mark.slow
+def test_a_drain_charges_large_blocks_their_own_bytes() -> None:
+    """By the mean length, all large blocks would pass in the first batch, within the rate."""
+    large, small = keys_of(1, 48), keys_of(2, 3000)
+    options = shared(handover_bytes_per_s=1 << 18), "--capacity=32MiB", "--block-bytes=256KiB"
+    with cluster_of(2, *options) as cluster, ThreadPoolExecutor(1) as threads:
+        heir, giver = cluster.agents
+        with host_of(giver) as dpu, host_of(heir) as at_heir:
+            assert dpu.store(large, [bytes(1 << 18)] * len(large)).ok.all()
+            assert dpu.store(small, [bytes(16)] * len(small)).ok.all()
+            cluster.settle()
+            began_s = time.monotonic()
+            draining = threads.submit(ClusterClient(giver.control).drain)
+            wait_until(lambda: at_heir.stats().store.blocks >= 32)
+            command(giver, "drain", "--cancel")
+            assert draining.exception() is not None
+            batch_bytes, paid_bytes = 8 << 20, (time.monotonic() - began_s) * (1 << 18)
+            assert at_heir.stats().store.bytes <= batch_bytes + paid_bytes
