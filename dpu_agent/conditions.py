@@ -64,6 +64,8 @@ REMEDIES = {
     "backup_age_unknown": "check the clock, and run `kvlane backup create`",
     "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",
+    "conversations_lost": "restore the backup that `kvlane backup list` marks as spared, or "
+    "accept the loss and restart the agent after its next commit",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
 }
 """Every condition, with the text that follows its cause."""

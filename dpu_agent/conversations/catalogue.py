@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.base.durable_files import sync_directory
+from dpu_agent.conversations.serial_file import note_serial, noted_serial
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
@@ -44,6 +45,11 @@ CREATE INDEX by_key ON nodes (stored_key, parent);
 CREATE INDEX garbage ON nodes (id) WHERE refs = 0;
 COMMIT;
 """
+_SERIAL = (
+    "CREATE TABLE IF NOT EXISTS serial (number INT)",
+    "INSERT INTO serial SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM serial)",
+)
+"""Each transaction counts it up. Earlier releases made the table only with parity."""
 _SETTINGS = (
     "locking_mode = EXCLUSIVE",  # so it maps no file, which a full disk would answer with SIGBUS
     "auto_vacuum = FULL",
@@ -111,6 +117,19 @@ def connect(path: Path | None, source: sqlite3.Connection | None = None) -> sqli
     return db
 
 
+def add_serial(db: sqlite3.Connection) -> None:
+    """Give a database the table of its serial, if it has none."""
+    for statement in _SERIAL:
+        db.execute(statement)
+
+
+def serial_of(db: sqlite3.Connection) -> int:
+    """Return the number of a database's transactions."""
+    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'serial'").fetchall():
+        return 0
+    return int(db.execute("SELECT coalesce(max(number), 0) FROM serial").fetchone()[0])
+
+
 @contextmanager
 def transaction_of(db: sqlite3.Connection, *, durable: bool) -> Iterator[None]:
     """Commit the changes inside, or none of them."""
@@ -131,8 +150,14 @@ class Catalogue:
         """Raise ``StorageError`` if the file is unusable."""
         self._path = path = catalogue_path(directories)
         self._lacks_file = path is not None and not path.exists()
+        self._directories, self._has_serial = directories, False
+        self.losses = 0
+        """How often the catalogue was found older than its last acknowledged change."""
+        self.lost_changes = 0
+        """The changes that it then lacked, until a restore has brought what it can."""
         with self.explained():
             self._db = connect(None if self._lacks_file else path)
+            self._check_serial()
 
     @property
     def has_file(self) -> bool:
@@ -149,6 +174,21 @@ class Catalogue:
     def scrub(self) -> int:
         """Replace the copies that are damaged, and count them."""
         return 0
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions. Any thread may ask."""
+        if not self.lost_changes:
+            return {}
+        return {"conversations_lost": f"{FILE} lacks its last {self.lost_changes} changes"}
+
+    def _check_serial(self) -> None:
+        if (lost := noted_serial(self._directories) - serial_of(self._db)) > 0:
+            self.lost_changes = lost
+            self.losses += 1
+
+    def _note_synced(self) -> None:
+        if self.has_file:
+            note_serial(self._directories, serial_of(self._db))
 
     def snapshot(self) -> sqlite3.Connection:
         """Return a copy in memory, which any thread may read."""
@@ -173,7 +213,13 @@ class Catalogue:
             empty, self._db, self._lacks_file = self._db, connect(self._path), False
             empty.close()
         with transaction_of(self._db, durable=durable and self._path is not None):
+            if not self._has_serial:
+                add_serial(self._db)
             yield
+            self.run("UPDATE serial SET number = number + 1")
+        self._has_serial = True
+        if durable:
+            self._note_synced()
 
     def run(self, statement: str, *values: object) -> list[Any]:
         """Run one statement, and return its rows."""
@@ -202,6 +248,7 @@ class Catalogue:
     def wipe_journal(self) -> None:
         """Remove the earlier states of pages, which may have dropped tokens."""
         self.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._note_synced()
 
     # Records
 

@@ -428,6 +428,7 @@ class Keeper:
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         causes = {"conversations_failed": self._failure} if self._failure else {}
+        causes |= self.ledger.catalogue.causes()
         if rivals := ", ".join(map(repr, self.ledger.rivals)):
             causes["conversation_forked"] = f"a partition has forked conversations, as in {rivals}"
         return causes

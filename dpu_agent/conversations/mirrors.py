@@ -1,7 +1,7 @@
 """The catalogue above a log with parity: a copy in one directory more than may be lost.
 
 Each transaction is repeated on all copies, and counts up their serial. The copy with the highest
-serial is the newest. A failed copy is replaced in another sound directory.
+serial is the newest. A failed copy is replaced in another sound directory, or tried again later.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import marshal
 import sqlite3
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ from dpu_agent.conversations.catalogue import (
     DRAFT,
     FILE,
     Catalogue,
+    add_serial,
     catalogue_path,
     connect,
     remove_copy,
@@ -29,10 +31,7 @@ from dpu_agent.conversations.catalogue import (
 from kvlane.errors import StorageError
 
 _FAULTS = (sqlite3.DatabaseError, OSError, StorageError, UnicodeError, MemoryError)
-_SERIAL = (
-    "CREATE TABLE IF NOT EXISTS serial (number INT)",
-    "INSERT INTO serial SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM serial)",
-)
+_RETRY_S = 5.0
 _log = logging.getLogger(__name__)
 
 
@@ -45,9 +44,13 @@ class MirroredCatalogue(Catalogue):
         self._sound, self._wanted = sound, parity + 1
         self._copies: dict[Path, sqlite3.Connection] = {}
         self._changes: list[tuple[str, Sequence[Sequence[object]]]] | None = None
-        self._is_suspect, self._placed_among = False, sound()
+        self._is_suspect, self._directories = False, sound()
+        self._lack, self._retry_at_s = "", 0.0
+        """The cause for which a sound directory has no copy, and the time of the next try."""
         with self.explained():
             self.scrub()
+            if not self._copies:
+                self._check_serial()
 
     def scrub(self) -> int:
         """Read all copies from the disks, keep the newest that most agree on, replace others."""
@@ -67,18 +70,25 @@ class MirroredCatalogue(Catalogue):
                 db.close()
         self._is_suspect, replaced = False, len(paths) - len(self._copies)
         self._place()
+        self._check_serial()
         return replaced
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions. Any thread may ask."""
+        return super().causes() | ({"mirror_missing": self._lack} if self._lack else {})
 
     def follow_directories(self) -> None:
         """Replace the copies that lay in lost directories, or have failed."""
         if self._is_suspect:
             self.scrub()
-        if self._copies and self._placed_among != self._sound():
+        is_due = bool(self._lack) and time.monotonic() >= self._retry_at_s
+        if self._copies and (is_due or self._directories != self._sound()):
             self._place()
 
     def _place(self) -> None:
         """Close the copies in lost directories, make the missing ones, and remove all others."""
-        self._placed_among = sound = self._sound()
+        self._directories = sound = self._sound()
+        failures = []
         kept = {path: db for path, db in self._copies.items() if path in sound}
         source = next(iter((kept or self._copies).values()), self._db)
         for path in [each for each in sound if each not in kept]:
@@ -89,7 +99,11 @@ class MirroredCatalogue(Catalogue):
                     connect(path / DRAFT, source).close()
                     kept[path] = connect((path / DRAFT).replace(path / FILE))
             except _FAULTS as error:
-                _log.warning("%s cannot be copied to %s (%s); check the disk", FILE, path, error)
+                failures.append(f"{FILE} cannot be copied to {path} ({error})")
+                with suppress(OSError):
+                    remove_copy(path)  # the draft takes room
+        self._lack = failures[0] if failures and len(kept) < self._wanted else ""
+        self._retry_at_s = time.monotonic() + _RETRY_S
         if not kept:
             raise OSError("no directory takes a copy")
         for db in {self._db, *self._copies.values()} - {*kept.values()}:
@@ -117,8 +131,7 @@ class MirroredCatalogue(Catalogue):
     def transaction(self, *, durable: bool = True) -> Iterator[None]:
         """Change the first copy, and then all others."""
         if not self._copies and not self._is_suspect:
-            for each in _SERIAL:
-                self._db.execute(each)
+            add_serial(self._db)
             self._place()
         self.follow_directories()
         changes = self._changes = []
@@ -139,6 +152,8 @@ class MirroredCatalogue(Catalogue):
                 self._copies.pop(path).close()
         if len(self._copies) <= len(mirrors):
             self._place()
+        if durable:
+            self._note_synced()
 
     def run(self, statement: str, *values: object) -> list[Any]:
         """Run one statement, and note a change for the other copies."""
@@ -156,6 +171,7 @@ class MirroredCatalogue(Catalogue):
         """Remove the earlier states of pages from all copies."""
         for db in self._copies.values():
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._note_synced()
 
 
 def _examined(directory: Path) -> tuple[sqlite3.Connection, tuple[int, bytes]] | None:

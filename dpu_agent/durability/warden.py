@@ -68,7 +68,7 @@ class Warden:
         """The log of each backup in the target, at the last look."""
         self._looking = threading.Lock()
         self._spared_losses = self._scrubbed_losses = 0
-        """The log's count of losses when a backup was last spared, and at the last scrub."""
+        """All losses when a backup was last spared, and the log's at the last scrub."""
         config = parts.config()
         own = f"{socket.gethostname()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
@@ -105,6 +105,7 @@ class Warden:
             outcome = restore(self.parts, at, request.backup, request.tenant, told)
             if not request.tenant:
                 self._own.restored.add(outcome.backup)
+                self.parts.keeper.ledger.catalogue.lost_changes = 0
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
@@ -184,7 +185,7 @@ class Warden:
         own = {name: cause for name, cause in self._flaws.copy().items() if cause}
         if self.parts.config().backup.target:
             own |= self._own.causes()
-        if self._losses() > self._scrubbed_losses:
+        if self.parts.files and self.parts.files.log.losses > self._scrubbed_losses:
             own["files_damaged"] = "blocks are lost to damage that no scrub has seen yet"
         return own | ({"backup_failed": causes[0]} if causes else {})
 
@@ -202,7 +203,8 @@ class Warden:
     # Losses
 
     def _losses(self) -> int:
-        return self.parts.files.log.losses if self.parts.files else 0
+        of_blocks = self.parts.files.log.losses if self.parts.files else 0
+        return of_blocks + self.parts.keeper.ledger.catalogue.losses
 
     def _spare_backup(self, repository: Repository, made: str = "") -> None:
         """Spare the newest own backup after a loss, because the next ones lack the lost blocks.

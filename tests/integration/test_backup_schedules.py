@@ -6,6 +6,7 @@ import pytest
 
 from host_driver.control import ControlClient
 from tests.support.backups import disks, found, run, running, store, target_in
+from tests.support.chats import heard, host, say
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -64,3 +65,20 @@ def test_the_last_backup_of_a_run_without_files_stays_until_it_is_restored(tmp_p
         run(agent, "backup create")
         run(agent, "backup prune")
         assert block_counts(agent) == [8]
+
+
+def test_an_emptied_catalogue_is_reported_and_spares_the_last_backup(tmp_path):
+    options = *disks(files := tmp_path / "files"), target_in(tmp_path / "target")
+    with running(*options) as agent, host(agent) as dpu:
+        store(agent, range(3))
+        said = say(dpu.conversation("a"), 0, 40)
+        last = run(agent, "backup create")["backup"]
+    for path in files.glob("*/conversations.db*"):
+        path.write_bytes(b"")
+    with running(*options) as agent, host(agent) as dpu:
+        wait_until(lambda: "conversations_lost" in stats_of(agent).conditions)
+        run(agent, "backup create")
+        run(agent, "backup prune --keep 1")
+        run(agent, f"backup restore {last}")
+        assert heard(dpu.conversation("a")) == said
+        wait_until(lambda: "conversations_lost" not in stats_of(agent).conditions)
