@@ -25,6 +25,8 @@ REMEDIES = {
     "storage rebuild` has filled a directory",
     "files_damaged": "check the devices, restore the backup that `kvlane storage scrub` names, "
     "and scrub again",
+    "blocks_discarded": "raise nvme.capacity_bytes or store.block_bytes again and restore the "
+    "spared backup, or accept the loss and restart the agent",
     "mirror_missing": "the agent tries again every 5 s; check the disk and its room",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
     "descriptors_short": "raise the limit of open files",

@@ -23,7 +23,7 @@ from dpu_agent.tiers.gpu_memory import gpu_arena
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.nvme import NvmeTier, longest_block_for
+from dpu_agent.tiers.nvme import HeldKeysOf, NvmeTier, longest_block_for
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.errors import ConfigError
@@ -129,6 +129,7 @@ def open_tiers(
     tenants: Tenants,
     learnt: PolicyMemory,
     clock: Clock,
+    held_keys: HeldKeysOf = lambda _log: (),
 ) -> OpenedTiers:
     """Open the tiers from the top down; raise ``ConfigError`` or ``StorageError`` on failure."""
     policies = partial(policies_of, tenants=tenants, learnt=learnt)
@@ -159,7 +160,14 @@ def open_tiers(
             seed, policy = _index_seed(), policies(_NVME)
             ids = TenantIds(tenants.sources.id_of, tenants.sources.owner_of_id)
             nvme = NvmeTier(
-                config.nvme, store, address, seed=seed, clock=clock, new_policy=policy, tenants=ids
+                config.nvme,
+                store,
+                address,
+                seed=seed,
+                clock=clock,
+                new_policy=policy,
+                tenants=ids,
+                held_keys=held_keys,
             )
             learnt.keep(_NVME, nvme.store)
             ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]

@@ -19,7 +19,7 @@ import numpy as np
 from dpu_agent.config import AgentConfig
 from dpu_agent.conversations.blocks import ConversationBlocks
 from dpu_agent.conversations.caller import SessionCaller
-from dpu_agent.conversations.catalogue import COPIES, OWN, Catalogue
+from dpu_agent.conversations.catalogue import COPIES, OWN
 from dpu_agent.conversations.collection import Collected, Collection
 from dpu_agent.conversations.drafts import Draft, Drafts
 from dpu_agent.conversations.holds import Holds
@@ -33,7 +33,7 @@ from dpu_agent.conversations.ledger import (
     tip_of,
 )
 from dpu_agent.conversations.members import Members, out_of_reach
-from dpu_agent.conversations.mirrors import MirroredCatalogue
+from dpu_agent.conversations.opening import open_catalogue
 from dpu_agent.conversations.tree import StoredBlock
 from dpu_agent.metrics.conversation_catalogue import FIGURES
 from dpu_agent.open_tiers import OpenedTiers
@@ -86,12 +86,7 @@ class Keeper:
         files, lowest = tiers.lower.nvme if tiers.lower else None, self.blocks.stores[-1]
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
-        if files is not None and (stripes := files.log.stripes) is not None:
-            catalogue: Catalogue = MirroredCatalogue(
-                stripes.sound_paths, stripes.directories.parity
-            )
-        else:
-            catalogue = Catalogue(files.directories if files else ())
+        catalogue = open_catalogue(files.log if files else None)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._thread = ThreadPoolExecutor(1, "kvlane-conversations")

@@ -60,12 +60,17 @@ class Warden:
         self.parts, self.tasks = parts, LongTasks()
         self._failures: dict[str, str] = {}
         self._flaws: dict[str, str] = {}
-        """The conditions that a scrub or a recovery has left, each with its cause."""
+        """The conditions that the start, a scrub or a recovery has left, each with its cause."""
         # Without files, all data ends with the run.
         log_id = parts.files.log_id if parts.files else secrets.token_bytes(_LOG_ID_BYTES)
         self._own = OwnBackups(log_id, now_ms, lambda: time.monotonic_ns() // 1_000_000)
         self._log_ids: dict[str, bytes] = {}
         """The log of each backup in the target, at the last look."""
+        self._discarded = parts.files.discarded_blocks if parts.files else 0
+        if self._discarded:
+            self._flaws["blocks_discarded"] = (
+                f"{self._discarded} persistent or held blocks did not fit at the start"
+            )
         self._looking = threading.Lock()
         self._spared_losses = self._scrubbed_losses = 0
         """All losses when a backup was last spared, and the log's at the last scrub."""
@@ -106,6 +111,7 @@ class Warden:
             if not request.tenant:
                 self._own.restored.add(outcome.backup)
                 self.parts.keeper.ledger.catalogue.lost_changes = 0
+                self._flaws["blocks_discarded"] = ""
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
@@ -204,7 +210,7 @@ class Warden:
 
     def _losses(self) -> int:
         of_blocks = self.parts.files.log.losses if self.parts.files else 0
-        return of_blocks + self.parts.keeper.ledger.catalogue.losses
+        return of_blocks + self._discarded + self.parts.keeper.ledger.catalogue.losses
 
     def _spare_backup(self, repository: Repository, made: str = "") -> None:
         """Spare the newest own backup after a loss, because the next ones lack the lost blocks.

@@ -24,6 +24,7 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
 from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.conversations.opening import held_keys_of
 from dpu_agent.conversations.service import ConversationService
 from dpu_agent.durability.checkpoint import AgentParts
 from dpu_agent.durability.service import DurabilityService
@@ -168,7 +169,7 @@ def _run(
         guard.protection = prepare_protection(devices[0], config.security)
         learnt = PolicyMemory(config.state.directory)
         mark_if_new(config)
-        tiers = open_tiers(devices, config, tenants, learnt, time.monotonic_ns)
+        tiers = open_tiers(devices, config, tenants, learnt, time.monotonic_ns, held_keys_of)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
         sources = tenants.sources
         undo.callback(open_events(config.events, tiers.ports[0], sources))

@@ -5,8 +5,9 @@ A block store holds the metadata, and a parallel array maps each slot to a locat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
+from enum import IntEnum
 from itertools import islice
 from typing import NamedTuple
 
@@ -39,6 +40,12 @@ _MOST_REFUSED = 64
 """The most refused blocks that one retry evicts for; their arrival caused evictions already."""
 _LOADED_AT_ONCE, _EVICTED_AT_ONCE = 4096, 256
 _PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
+
+
+class _Worth(IntEnum):
+    """The order in which blocks get room."""
+
+    HELD, PERSISTENT, CACHE = range(3)
 
 
 class _Copy(NamedTuple):
@@ -98,39 +105,59 @@ class ColdTier(LowerTier):
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
+        self.discarded_promised = 0
+        """The number of persistent and held blocks that did not fit at the start."""
         self.spares_promised = False
         """Whether a new block is refused if only a persistent one could make room for it."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
 
-    def load(self, kept: Iterable[Kept], now: int) -> int:
-        """Index the medium's existing blocks in batches; delete and count any that do not fit."""
+    def load(
+        self, kept: Iterable[Kept], now: int, held_keys: Callable[[], Container[bytes]] = set
+    ) -> int:
+        """Index the medium's existing blocks in batches; delete and count any that do not fit.
+
+        ``held_keys()`` gives the keys of held blocks. It is asked only if some block must go.
+        """
+        blocks, shape = list(kept), self.store.shape
+        lengths = [each.length for each in blocks]
+        all_fit = (
+            shape.rooms_of(lengths).sum() <= shape.capacity_bytes
+            and len(blocks) <= shape.slots
+            and max(lengths, default=0) <= self.store.block_bytes
+        )
+        held = () if all_fit else held_keys()
+
+        def worth_of(each: Kept) -> _Worth:
+            if each.key in held:
+                return _Worth.HELD
+            return _Worth.PERSISTENT if each.flags & _PERSISTENT else _Worth.CACHE
+
+        blocks.sort(key=worth_of)
         useless = 0
-        waiting = iter(self._by_claim(kept))
+        waiting = iter(blocks if all_fit else self._by_claim(blocks, worth_of))
         while some := list(islice(waiting, _LOADED_AT_ONCE)):
             unfit = self._load_some(some, now)
-            self._forget(unfit)
+            self._forget([each.location for each in unfit])
             useless += len(unfit)
+            self.discarded_promised += sum(worth_of(each) is not _Worth.CACHE for each in unfit)
         return useless
 
-    def _by_claim(self, kept: Iterable[Kept]) -> list[Kept]:
-        """Order blocks by their claim to room: persistent ones, then each share in proportion."""
-        ordered = sorted(kept, key=lambda each: not each.flags & _PERSISTENT)
+    def _by_claim(self, blocks: list[Kept], worth_of: Callable[[Kept], _Worth]) -> list[Kept]:
+        """Within each worth, order the blocks so that each share gets room in proportion."""
         entitled = [max(1, each.entitled) for each in self.store.owner_figures()]
-        held, shape = [0] * len(entitled), self.store.shape
+        taken, shape = [0] * len(entitled), self.store.shape
 
-        def claim(each: Kept) -> tuple[bool, float]:
+        def claim(each: Kept) -> tuple[_Worth, float]:
             share = self.tenants.owner_of(each.tenant) & SHARE_MASK
-            held[share] += shape.room_of(each.length)
-            return not each.flags & _PERSISTENT, held[share] / entitled[share]
+            taken[share] += shape.room_of(each.length)
+            return worth_of(each), taken[share] / entitled[share]
 
-        nbytes = shape.rooms_of([each.length for each in ordered]).sum() if entitled else 0
-        is_contested = nbytes > shape.capacity_bytes or len(ordered) > shape.slots
-        return sorted(ordered, key=claim) if entitled and is_contested else ordered
+        return sorted(blocks, key=claim) if entitled else blocks
 
-    def _load_some(self, kept: Sequence[Kept], now: int) -> list[int]:
-        """Index blocks without evicting any; return the locations of those that do not fit."""
+    def _load_some(self, kept: Sequence[Kept], now: int) -> list[Kept]:
+        """Index blocks without evicting any; return those that do not fit."""
         fits, free_bytes, longest = [], self.store.free_bytes, self.store.block_bytes
         rooms = self.store.shape.rooms_of([each.length for each in kept]).tolist()
         for each, room in zip(kept, rooms, strict=True):
@@ -152,7 +179,7 @@ class ColdTier(LowerTier):
         checksums = np.array([each.checksum for each in fits], np.uint32)
         self.store.publish(slots[has_slot], checksums[has_slot], now)
         known = set(self._locations[slots[has_slot]].tolist())
-        return [each.location for each in kept if each.location not in known]
+        return [each for each in kept if each.location not in known]
 
     def _follow(self, moved: Sequence[tuple[int, int]]) -> None:
         """Update the locations of blocks that compaction has moved."""

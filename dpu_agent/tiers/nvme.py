@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from functools import partial
@@ -57,6 +57,9 @@ _COMPRESSED_FACTOR = 2
 _MOST_MOVING = 1 << 20
 """Queue allowance for reads and writes, on top of one pending delete per stored page."""
 _log = logging.getLogger(__name__)
+
+HeldKeysOf = Callable[[SegmentLog], Container[bytes]]
+"""Gives the keys of the blocks that conversations hold in a log."""
 
 
 class Room:
@@ -173,6 +176,7 @@ class NvmeTier:
         clock: Clock,
         new_policy: Callable[[str, int], EvictionPolicy] = make_policy,
         tenants: TenantIds | None = None,
+        held_keys: HeldKeysOf = lambda _log: (),
     ) -> None:
         """``address`` is the start of the upper tier's memory; ``seed`` goes to ``BlockStore``.
         Raises ``ConfigError`` or ``StorageError`` if a directory is unusable."""
@@ -207,12 +211,14 @@ class NvmeTier:
                 promised,
             )
             self._tier.tenants = tenants or TenantIds()
-            lost = self._tier.load(kept, clock())
+            lost = self._tier.load(kept, clock(), partial(held_keys, log))
             undo.pop_all()
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
+        self.discarded_blocks = self._tier.discarded_promised
+        """The persistent and held blocks that did not fit at the start."""
         self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
         self.log, self.directories, self.compresses = log, log_config.directories, compresses
         self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)
