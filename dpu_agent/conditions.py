@@ -51,6 +51,8 @@ REMEDIES = {
     "remove a damaged one",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
     "namespace's whole name, without a star",
+    "isolation_changed": "restart with the former settings to find them again, or accept that "
+    "and restart",
     "cluster_unreachable": "start a seed, or check cluster.seeds and the network",
     "cluster_refused": "give all members the same cluster.key_file, cluster.name and TLS authority",
     "cluster_address_shared": "give each member its own address in cluster.advertise",

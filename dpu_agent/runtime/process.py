@@ -44,6 +44,7 @@ from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
+from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
@@ -281,6 +282,7 @@ async def _serve(
         fairness=opened.fairness,
     )
     agent.watch_entries(config)
+    _record_isolation(config, agent, opened.tiers)
     _begin_upkeep(config, agent, opened.learnt)
     undo = AsyncExitStack()
     after_stop = undo.enter_context(ExitStack())
@@ -315,6 +317,17 @@ async def _serve(
         agent.supervisor.cancel()
         await undo.aclose()
     return 1 if agent.worker_death.done() else 0
+
+
+def _record_isolation(config: AgentConfig, agent: Agent, tiers: OpenedTiers) -> None:
+    quotas, has_policy = config.tenant_table().fairness.tenants, bool(config.security.policy_file)
+    record = IsolationRecord(
+        readable_directories(config.nvme).split(":"),
+        isolating_settings(quotas, has_policy=has_policy),
+        has_blocks=any(store.stats().blocks for store in tiers.ports[0].stores),
+    )
+    agent.mirrored.each.append(record.file)
+    agent.conditions.sources.append(record.causes)
 
 
 def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> None:
