@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, product
 from pathlib import Path
 from typing import Any
@@ -188,7 +188,8 @@ class Catalogue:
 
     def _note_synced(self) -> None:
         if self.has_file:
-            note_serial(self._directories, serial_of(self._db))
+            with suppress(sqlite3.Error):  # the change is committed, and must not seem failed
+                note_serial(self._directories, serial_of(self._db))
 
     def snapshot(self) -> sqlite3.Connection:
         """Return a copy in memory, which any thread may read."""

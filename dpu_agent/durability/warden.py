@@ -139,7 +139,9 @@ class Warden:
         restored = set(self._own.restored) if self.parts.files is None else set()
         outcome = create(self.parts, self._own.log_id, repository, advance)
         self._own.note_made(outcome.backup)
-        if restored and not outcome.is_flawed:
+        # Without files, a restored persistent block may have been evicted meanwhile.
+        has_all = outcome.figures["persistent_blocks"] >= len(self.parts.once_persistent)
+        if restored and has_all and not outcome.is_flawed:
             with suppress(StorageError):  # the next backup tries again
                 for backup in restored.intersection(repository.ids()):
                     repository.target.put(SUCCEEDED, backup, b"")

@@ -82,3 +82,17 @@ def test_an_emptied_catalogue_is_reported_and_spares_the_last_backup(tmp_path):
         run(agent, f"backup restore {last}")
         assert heard(dpu.conversation("a")) == said
         wait_until(lambda: "conversations_lost" not in stats_of(agent).conditions)
+
+
+def test_a_backup_stays_if_an_agent_without_files_has_evicted_its_persistent_blocks(tmp_path):
+    target = target_in(tmp_path / "target")
+    with running(*disks(tmp_path / "files"), target) as agent:
+        store(agent, range(7))
+        last = run(agent, "backup create")["backup"]
+    with running(target) as agent:
+        run(agent, "backup restore")
+        store(agent, range(100, 500), persistent=False)
+        assert found(agent, range(7)) == []
+        run(agent, "backup create")
+        run(agent, "backup prune --keep 1")
+        assert run(agent, "backup list")["backups"][0]["id"] == last
