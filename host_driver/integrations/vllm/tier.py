@@ -101,7 +101,7 @@ class KvlaneTier(base.SecondaryTierManager):
         """Send this step's lookups together. A preempted request is looked up anew."""
         self._epoch.settle()
         if self._epoch.suffix != self._jobs.epoch:
-            self._jobs.start_epoch(self._epoch.suffix)
+            self._jobs.forget_all(self._epoch.suffix)
         self._jobs.lookups.forget([*context.new_req_ids, *context.preempted_req_ids])
         self._jobs.lookups.ask()
 
@@ -143,7 +143,7 @@ class KvlaneTier(base.SecondaryTierManager):
         """Wait for all jobs, and have the weights checked: vLLM calls this only for a reset."""
         self._jobs.wait_for_jobs()
         self._epoch.reset()
-        self._jobs.start_epoch(self._epoch.suffix)
+        self._jobs.forget_all(self._epoch.suffix)
 
     def shutdown(self) -> None:
         """Finish the pending jobs, and close the connection."""

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice
 from host_driver.integrations.vllm.copier import CopyThread
+from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
 from kvlane.keys import adopted_key
 
@@ -82,9 +83,9 @@ class TierJobs:
         with self._idle:
             self._idle.wait_for(lambda: not self._running)
 
-    def start_epoch(self, epoch: bytes) -> None:
-        """Use the keys of this epoch, and forget all answers and announced blocks."""
-        self.epoch = epoch
+    def forget_all(self, epoch: bytes | None = None) -> None:
+        """Forget all answers and announced blocks, and use the keys of an epoch or random ones."""
+        self.epoch = private_epoch() if epoch is None else epoch
         self.lookups.forget_all()
         if self.inventory:
             self.inventory.clear()

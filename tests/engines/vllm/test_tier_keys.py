@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -52,13 +51,16 @@ def test_a_named_hub_model_has_the_key_of_earlier_releases(plain, monkeypatch):
     assert tier_key(config, weights_version="1").name == "vllm-tier somebody/model af740fd6"
 
 
-def test_an_engine_whose_weights_were_replaced_during_its_start_has_its_own_keys(in_folder):
+def test_an_engine_whose_weights_were_replaced_during_its_start_has_its_own_keys(
+    in_folder, tmp_path
+):
     """The fixture has written the files after vLLM's configuration was made."""
     plain = tier_key(in_folder)
     first, second = (private_if_replaced(plain, in_folder, "") for _ in range(2))
     assert len({plain.name, first.name, second.name}) == 3
     assert private_if_replaced(plain, in_folder, "named") == plain
-    restarted = changed(in_folder, "instance_id", f"{time.time_ns()}_dp1")
+    written_ns = (tmp_path / "model/model.safetensors").stat().st_ctime_ns
+    restarted = changed(in_folder, "instance_id", f"{written_ns}_dp1")
     assert private_if_replaced(plain, restarted, "") == plain
 
 

@@ -1,7 +1,6 @@
 """The files of a model that were edited since its download, or replaced during a start."""
 
 import subprocess
-import time
 
 import pytest
 
@@ -108,7 +107,8 @@ def test_weights_that_are_replaced_during_a_start_get_a_random_name(
         (tmp_path / name).mkdir()
         (tmp_path / name / "a.safetensors").write_text(name)
     (tmp_path / "current").symlink_to("old")
-    began_ns, clock = time.time_ns(), tmp_path / "clock"
+    (clock := tmp_path / "clock").touch()
+    began_ns = clock.stat().st_ctime_ns
     wait_until(lambda: clock.touch() or clock.stat().st_ctime_ns > began_ns)
     change(tmp_path)
     names = {name_if_replaced(tmp_path / path, began_ns) for _ in range(2)}
