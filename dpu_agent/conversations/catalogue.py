@@ -117,7 +117,7 @@ def connect(path: Path | None, source: sqlite3.Connection | None = None) -> sqli
     return db
 
 
-def add_serial(db: sqlite3.Connection) -> None:
+def _add_serial(db: sqlite3.Connection) -> None:
     """Give a database the table of its serial, if it has none."""
     for statement in _SERIAL:
         db.execute(statement)
@@ -157,6 +157,8 @@ class Catalogue:
         """The changes that it then lacked, until a restore has brought what it can."""
         with self.explained():
             self._db = connect(None if self._lacks_file else path)
+            if not self.has_file:
+                _add_serial(self._db)
             self._check_serial()
 
     @property
@@ -215,7 +217,7 @@ class Catalogue:
             empty.close()
         with transaction_of(self._db, durable=durable and self._path is not None):
             if not self._has_serial:
-                add_serial(self._db)
+                _add_serial(self._db)
             yield
             self.run("UPDATE serial SET number = number + 1")
         self._has_serial = True

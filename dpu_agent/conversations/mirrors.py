@@ -21,7 +21,6 @@ from dpu_agent.conversations.catalogue import (
     DRAFT,
     FILE,
     Catalogue,
-    add_serial,
     catalogue_path,
     connect,
     remove_copy,
@@ -131,7 +130,6 @@ class MirroredCatalogue(Catalogue):
     def transaction(self, *, durable: bool = True) -> Iterator[None]:
         """Change the first copy, and then all others."""
         if not self._copies and not self._is_suspect:
-            add_serial(self._db)
             self._place()
         self.follow_directories()
         changes = self._changes = []

@@ -54,7 +54,7 @@ BANS = (
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
         # Backups hide the AWS variables from their S3 client.
-        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/durability/targets)\.py$",
+        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/durability/buckets)\.py$",
     ),
     Ban(
         # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.
