@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from itertools import islice
 from typing import Any
 
 import torch
@@ -86,11 +85,20 @@ def _hooks_of(model: Any) -> list[Any]:
         return []
     of_all = torch.nn.modules.module
     hooks = [*of_all._global_forward_pre_hooks.values(), *of_all._global_forward_hooks.values()]
-    decoder = [each for each in model.modules() if hasattr(type(each), "config_class")][-1]
-    for module in islice(decoder.modules(), 1, None):
+    for module in _inner_modules(model):
         hooks += (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
         hooks += [vars(module)["forward"]] if "forward" in vars(module) else []
     return [hook for hook in hooks if _package_of(hook) not in _OWN_HOOKS]
+
+
+def _inner_modules(model: Any) -> list[Any]:
+    """Return the parts of each innermost transformers model, such as an encoder and a decoder."""
+
+    def models_in(module: Any) -> list[Any]:
+        return [each for each in module.modules() if hasattr(type(each), "config_class")]
+
+    innermost = [each for each in models_in(model) if len(models_in(each)) == 1] or [model]
+    return [part for each in innermost for part in each.modules() if part is not each]
 
 
 def _package_of(hook: Any) -> str:

@@ -24,6 +24,7 @@ from transformers import (
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from host_driver.integrations import transformers_adapters, transformers_model
 from host_driver.integrations.transformers import PromptCache
+from host_driver.integrations.transformers_changes import ModelWatch
 from host_driver.integrations.transformers_model import config_fields, describe_model
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
@@ -271,6 +272,16 @@ def test_a_hooked_model_is_cached_only_under_a_weights_version(
         assert prompts.save(cache, other) == 0
         assert prompts.load(PROMPT).tokens == 32
     assert "weights_version names them" in caplog.text
+
+
+@pytest.mark.parametrize("hooked", [0, 1])
+def test_a_hook_in_any_nested_model_is_a_change(hooked: int) -> None:
+    model = llama()
+    model.encoder = llama().model
+    watch = ModelWatch(model, names_hooks=False)
+    assert watch.is_unchanged()
+    with HOOKS["layer"]((model.model, model.encoder)[hooked]):
+        assert not watch.is_unchanged()
 
 
 def test_hooks_that_record_outputs_or_watch_the_whole_model_are_no_change(
