@@ -41,6 +41,8 @@ class _Updates:
         self._reloads = _reloads()
         self._unnamed: tuple[str, str] | None = None
         """The version that the server went on reporting, and the name that completes it."""
+        self._replaced_version: object = None
+        """The ``weight_version`` at the start of the last update, which cannot name its result."""
 
     def name_beside(self, version: str) -> str:
         """Return the private name of the weights, or "" if ``version`` names them."""
@@ -50,12 +52,13 @@ class _Updates:
     def begin(self) -> None:
         """Note that the weights change. Over RDMA they do so without a further call."""
         self._count += 1
+        self._replaced_version = argument("weight_version")
         self._unnamed = _reported_version(), f"{server_id()} {self._count}"
 
     def end(self, weight_version: str | None) -> None:
         """Note the arrival of weights, or of a part of them."""
         is_from_files, self._reloads = _reloads() != self._reloads, _reloads()
-        if weight_version is not None or is_from_files:
+        if weight_version not in (None, self._replaced_version) or is_from_files:
             self._unnamed = None
             return
         self.begin()
@@ -70,8 +73,8 @@ def _updates() -> _Updates:
 @cache
 def _warn_of_unnamed_weights() -> None:
     _logger.warning(
-        "kvlane: weights were updated without a weight_version, so this server shares no pages "
-        "until they get one; send a new weight_version with each update"
+        "kvlane: weights were updated without a new weight_version, so this server shares no "
+        "pages until they get one; send a new weight_version with each update"
     )
 
 

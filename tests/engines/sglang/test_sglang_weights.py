@@ -123,6 +123,12 @@ def test_servers_share_named_weights_also_after_unnamed_ones(keys_after, way):
     assert first[0] != first[-1] == second[-1]
 
 
+def test_an_update_that_repeats_the_present_version_counts_as_unnamed(keys_after):
+    first, second = (keys_after(NAMED["each part"], NAMED["each part"]) for _ in range(2))
+    assert first[1] == second[1]
+    assert len({first[1], first[2], second[2]}) == 3
+
+
 _RANK = """
 import sys, torch
 import tests.engines.sglang.host_pools
