@@ -1,1 +1,1 @@
-"""The pieces that all parts of the agent share. They know nothing of blocks."""
+"""The pieces that all parts of the agent share."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache import _shared_store_kernels as kernels
 from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache._guess_kernels import publish_guess
@@ -30,7 +31,6 @@ from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
 from dpu_agent.cache.shape import StoreShape
-from dpu_agent.interface import StoreStats
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dpu_agent.interface import RemoteRegion
+from dpu_agent.base.interface import RemoteRegion
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.control.convert import require_same_major, version_from_message
 from kvlane.control.v1 import control_pb2

@@ -10,11 +10,11 @@ import grpc
 from grpc import aio
 from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE_NAME
 
+from dpu_agent.base.interface import AgentCore
 from dpu_agent.control.gate import CallGate
 from dpu_agent.control.health import SERVICE_NAME, AgentHealth
 from dpu_agent.control.reflection import add_reflection
 from dpu_agent.control.service import AgentService
-from dpu_agent.interface import AgentCore
 from dpu_agent.security.guard import Guard
 from kvlane.control.options import SERVER_OPTIONS
 from kvlane.control.v1.control_pb2_grpc import add_AgentServiceServicer_to_server

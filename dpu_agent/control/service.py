@@ -11,6 +11,7 @@ from typing import Any
 
 from grpc import aio
 
+from dpu_agent.base.interface import AgentCore, Applicant, SessionNews
 from dpu_agent.control.gate import identity_of
 from dpu_agent.control.health import AgentHealth
 from dpu_agent.control.requests import (
@@ -19,7 +20,6 @@ from dpu_agent.control.requests import (
     require_complete,
 )
 from dpu_agent.control.stats_message import stats_message
-from dpu_agent.interface import AgentCore, Applicant, SessionNews
 from dpu_agent.security.guard import Guard
 from kvlane import limits
 from kvlane.codecs.calibrated.layout import CacheLayout

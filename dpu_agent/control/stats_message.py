@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import asdict
 
-from dpu_agent.interface import AgentStats, NamespaceStats, NamespaceTraffic
+from dpu_agent.base.interface import AgentStats, NamespaceStats, NamespaceTraffic
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.limits import MAX_TENANT_ENTRIES

@@ -1,4 +1,4 @@
-"""Note the states of traced commands; ``dpu_agent.tracing`` turns these marks into spans."""
+"""Note the states of traced commands; ``telemetry.tracing`` turns these marks into spans."""
 
 from __future__ import annotations
 

@@ -27,9 +27,9 @@ from dpu_agent.data._terms_kernels import ask_quota
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
 from dpu_agent.data._want_kernels import answers_want, has_rung
 from dpu_agent.data.command_states import CommandInput
+from dpu_agent.data.fairness._quota_kernels import START, WAIT
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from dpu_agent.data.wants import bell_at
-from dpu_agent.fairness._quota_kernels import START, WAIT
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel
 from kvlane.limits import MAX_CAPSULE_BYTES

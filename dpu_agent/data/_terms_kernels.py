@@ -11,8 +11,8 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data._tier_kernels import depths_of
 from dpu_agent.data.counting import NOWHERE, Depth
+from dpu_agent.data.fairness._quota_kernels import START, ask, quota_at, settle
 from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
-from dpu_agent.fairness._quota_kernels import START, ask, quota_at, settle
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.atomics import load_acquire

@@ -22,8 +22,8 @@ from dpu_agent.data._want_kernels import answers_want, close_route, give_up_want
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
+from dpu_agent.data.fairness._quota_kernels import quota_at, settle
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
-from dpu_agent.fairness._quota_kernels import quota_at, settle
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call

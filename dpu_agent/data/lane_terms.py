@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.data._terms_kernels import BAD_REGION
+from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.state import REPORT, REPORT_BATCH
 from dpu_agent.data.terms import SessionTerms, tenant_digest
-from dpu_agent.fairness.config import FairnessConfig
-from dpu_agent.fairness.shares import Fairness
-from dpu_agent.tenant_names import tenant_of
 from kvlane.capsule import CommandStatus, Opcode
 
 OnReport = Callable[[int, str, int, str], None]

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.interface import RemoteRegion
+from dpu_agent.base.interface import RemoteRegion
 from kvlane.errors import CapacityError, SessionError
 from kvlane.limits import MAX_REGIONS_PER_SESSION
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.store import empty_store
 from dpu_agent.data import state
@@ -26,13 +27,12 @@ from dpu_agent.data.connection import Connection, completions_max
 from dpu_agent.data.counting import OTHER_TENANTS, LaneCounts
 from dpu_agent.data.deferred import DeferredCommand, Holders
 from dpu_agent.data.failures import explain
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.offloaded import Offloader
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
 from dpu_agent.data.terms import DEFAULT_TERMS, SessionTerms
 from dpu_agent.data.wants import WantBoard
-from dpu_agent.fairness.shares import Fairness
-from dpu_agent.interface import RemoteRegion
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError, SessionNotFoundError, VerbsError
 from kvlane.limits import (

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dpu_agent.tenant_names import names_of
+from dpu_agent.base.tenant_names import names_of
 from kvlane.codecs.steps import ENCRYPT, KINDS, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_OFFLOAD_THREADS

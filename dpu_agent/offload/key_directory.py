@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dpu_agent.base.durable_files import create_private, sync_directory, write_durably
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service, wrap_with
-from dpu_agent.tenant_names import names_of
 from kvlane.errors import ConfigError, StorageError
 
 _FORMATS = (1, 2)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.calibrated import HEAD_BYTES, BlockPast, Calibration, decode_body
 from dpu_agent.offload.config import OffloadConfig
@@ -27,7 +28,6 @@ from dpu_agent.offload.frames import (
 )
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tables_directory import TablesDirectory
-from dpu_agent.tenant_names import names_of
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up

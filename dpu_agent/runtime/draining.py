@@ -6,12 +6,12 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from dpu_agent.agent import Agent
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer
+from dpu_agent.core.agent import Agent
 
 if TYPE_CHECKING:
-    from dpu_agent.cluster.member import ClusterMember
+    from dpu_agent.features.cluster.member import ClusterMember
 
 _CLOSING_MS = 55_000
 """The time allowed for closing sessions, workers and files."""

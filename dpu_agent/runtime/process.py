@@ -18,25 +18,22 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dpu_agent import descriptors
-from dpu_agent.agent import Agent
+from dpu_agent.base import descriptors
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
+from dpu_agent.config.nvmeof import RDMA
 from dpu_agent.control.server import ControlServer, serve
-from dpu_agent.conversations.keeper import Keeper
-from dpu_agent.conversations.opening import held_keys_of
-from dpu_agent.conversations.service import ConversationService
-from dpu_agent.durability.checkpoint import AgentParts
-from dpu_agent.durability.service import DurabilityService
-from dpu_agent.durability.warden import Warden, mark_if_new
-from dpu_agent.events.opening import compile_events, open_events
-from dpu_agent.fairness.shares import Fairness
-from dpu_agent.metrics.figures import AgentFigures
-from dpu_agent.metrics.server import MetricsServer
-from dpu_agent.nvmeof_config import RDMA
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.open_tiers import OpenedTiers, open_tiers, policies_tried
+from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.features.backup.checkpoint import AgentParts
+from dpu_agent.features.backup.service import DurabilityService
+from dpu_agent.features.backup.warden import Warden, mark_if_new
+from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.opening import held_keys_of
+from dpu_agent.features.conversations.service import ConversationService
+from dpu_agent.features.recoding.recoder import start_recoders
 from dpu_agent.offload.opening import Offload
-from dpu_agent.open_tiers import OpenedTiers, open_tiers, policies_tried
-from dpu_agent.recoding.recoder import start_recoders
 from dpu_agent.runtime.draining import drain, longest_stop_ms
 from dpu_agent.runtime.reload import Reloader
 from dpu_agent.runtime.service_manager import ServiceManager
@@ -44,11 +41,14 @@ from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
+from dpu_agent.telemetry.events.opening import compile_events, open_events
+from dpu_agent.telemetry.metrics.figures import AgentFigures
+from dpu_agent.telemetry.metrics.server import MetricsServer
+from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
-from dpu_agent.tracing import CommandSpans
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.errors import ConfigError
 from kvlane.jit import mark_warm
@@ -73,8 +73,8 @@ from kvlane.warm_ups import (
 )
 
 if TYPE_CHECKING:
-    from dpu_agent.cluster.member import ClusterMember
-    from dpu_agent.nvmeof.target import NvmeTarget
+    from dpu_agent.features.cluster.member import ClusterMember
+    from dpu_agent.features.nvmeof.target import NvmeTarget
 
 _STOP_GRACE_S = 1.0
 _NO_OWNER = "end of standard input"
@@ -190,8 +190,8 @@ def _open_cluster(
     config: AgentConfig, tiers: OpenedTiers, sources: Sources, undo: ExitStack
 ) -> Callable[[Agent, Keeper], ClusterMember]:
     """Open a member's resources. An agent that works alone imports none of this."""
-    from dpu_agent.cluster.member import ClusterMember
-    from dpu_agent.cluster.opening import open_resources
+    from dpu_agent.features.cluster.member import ClusterMember
+    from dpu_agent.features.cluster.opening import open_resources
 
     return partial(ClusterMember, config, open_resources(config, undo), tiers, sources)
 
@@ -349,7 +349,7 @@ def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> No
 
 
 def _open_nvmeof(config: AgentConfig, agent: Agent, opened: _Opened, undo: ExitStack) -> NvmeTarget:
-    from dpu_agent.nvmeof.target import NvmeTarget
+    from dpu_agent.features.nvmeof.target import NvmeTarget
 
     return undo.enter_context(closing(NvmeTarget(config, agent, opened.tiers, opened.offload)))
 
@@ -384,7 +384,7 @@ async def _listen(
 ) -> tuple[ControlServer, ClusterMember | None, Ready]:
     """Start tracing, metrics, the control plane and the membership in a cluster."""
     # A program that imports this module may hold OPI's own messages, which have the same names.
-    from dpu_agent.opi.services import OpiServices
+    from dpu_agent.control.opi.services import OpiServices
 
     opi, keeper = OpiServices(agent), warden.parts.keeper
     member, services, scraped_at = None, opi.additions(), ""
@@ -399,7 +399,7 @@ async def _listen(
         undo.callback(frames.close)
         await agent.purge_by(frames.purge)
     if opened.new_member is not None:
-        from dpu_agent.cluster.service import add_service
+        from dpu_agent.features.cluster.service import add_service
 
         member = opened.new_member(agent, keeper)
         undo.push_async_callback(member.stop)

@@ -9,17 +9,17 @@ from dataclasses import asdict, fields, is_dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
-from dpu_agent.agent import Agent
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.core.agent import Agent
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.fairness.config import TenantQuota
+from dpu_agent.data.fairness.config import TenantQuota
+from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.runtime.signals import AgentSignals
-from dpu_agent.tenant_names import names_of
 from kvlane.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dpu_agent.cluster.member import ClusterMember
+    from dpu_agent.features.cluster.member import ClusterMember
 
 RELOADABLE = (
     "backup.*",

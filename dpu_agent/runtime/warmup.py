@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 import numpy as np
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.arena import Arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
-from dpu_agent.interface import RemoteRegion
 from dpu_agent.runtime.tier_rehearsal import TierRehearsal
 from kvlane import capsule
 from kvlane.capsule import BOOT_ID_BYTES, NO_FLAGS, CommandFlags, CommandStatus, KeyArray, Opcode

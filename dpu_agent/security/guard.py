@@ -10,8 +10,8 @@ from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from dpu_agent.base.interface import AgentStats, Applicant
 from dpu_agent.data.terms import SessionTerms
-from dpu_agent.interface import AgentStats, Applicant
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig

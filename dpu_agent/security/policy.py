@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import yaml
 
-from dpu_agent.tenant_names import names_of
+from dpu_agent.base.tenant_names import names_of
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.errors import ConfigError
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from dpu_agent.cache.policy.registry import POLICIES
-from dpu_agent.fairness.config import TenantQuota
+from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.codecs.steps import QUANTISE, calibrated_step, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.settings.config import BYTES, declaration, setting

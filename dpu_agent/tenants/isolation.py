@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
-from dpu_agent.fairness.config import TenantQuota
-from dpu_agent.tenant_names import names_of
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.errors import StorageFormatError
 
 _FORMAT = FileFormat("isolation.json", version=1, first_with_checksum=1)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.cache._source_kernels import MAX_SOURCE, SHARE_BITS, UNKNOWN_SOURCE, owner_number
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.data.terms import tenant_digest
-from dpu_agent.tenant_names import tenant_of
 from kvlane.namespace import Namespace
 
 

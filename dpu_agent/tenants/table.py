@@ -10,16 +10,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol, TypeVar
 
+from dpu_agent.base.interface import TenantStats
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.fairness.config import FairnessConfig, TenantQuota
-from dpu_agent.fairness.shares import Fairness
-from dpu_agent.interface import TenantStats
-from dpu_agent.metrics.tenants import OTHER
+from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.sources import Sources
+from dpu_agent.tenants.traffic import OTHER
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TENANT_ENTRIES, MAX_TENANT_SHARES
 from kvlane.namespace import Namespace

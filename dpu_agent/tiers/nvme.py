@@ -15,11 +15,11 @@ from pathlib import Path
 
 import numpy as np
 
+from dpu_agent.base.conditions import DiskHealth
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore, Guesses
-from dpu_agent.conditions import DiskHealth
 from dpu_agent.segments.appender import RESERVED_SEGMENTS
 from dpu_agent.segments.config import (
     MIN_SEGMENTS,

@@ -11,8 +11,8 @@ from typing import NoReturn
 
 import click
 
+from dpu_agent.base.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.config import AgentConfig
-from dpu_agent.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
 from dpu_agent.runtime.service_manager import ServiceManager
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError

@@ -13,7 +13,7 @@ from kvlane.limits import MAX_BACKUPS
 from kvlane_tools.command_line import options, tasks
 
 if TYPE_CHECKING:
-    from dpu_agent.durability.repository import Repository
+    from dpu_agent.features.backup.repository import Repository
 
 _COLUMNS = ("id", "host", "blocks", "conversations", "bytes", "sent_bytes")
 _SUMMARY = (*_COLUMNS[1:], "persistent_blocks", "unreadable_blocks")
@@ -31,8 +31,8 @@ def backup() -> None:
 
 def _repository(path: Path) -> Repository:
     from dpu_agent.config import AgentConfig
-    from dpu_agent.durability.repository import Repository
-    from dpu_agent.durability.targets import open_target
+    from dpu_agent.features.backup.repository import Repository
+    from dpu_agent.features.backup.targets import open_target
     from kvlane.settings.config import load_mapping, read_mapping
 
     config = load_mapping(AgentConfig, read_mapping(path), str(path)).backup
@@ -86,7 +86,7 @@ def verify(path: Path | None, **arguments: Any) -> None:
     if path is None:
         tasks.run_task(task="verify", **arguments)
         return
-    from dpu_agent.durability import upkeep
+    from dpu_agent.features.backup import upkeep
 
     if arguments["bytes_per_s"]:
         raise click.UsageError("--rate needs an agent; leave out --config")

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from dpu_agent.open_tiers import top_shape
+from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
 from kvlane.report.units import bytes_text

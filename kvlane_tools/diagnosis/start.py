@@ -10,20 +10,20 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from dpu_agent.cluster import sockets
-from dpu_agent.cluster.etcd import require_etcd_client
-from dpu_agent.cluster.known_members import KnownMembers
-from dpu_agent.conditions import REMEDIES
+from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
-from dpu_agent.conversations.catalogue import catalogue_path
-from dpu_agent.durability.targets import open_target
-from dpu_agent.nvmeof.target import read_chap_keys
+from dpu_agent.core.open_tiers import top_shape
+from dpu_agent.features.backup.targets import open_target
+from dpu_agent.features.cluster import sockets
+from dpu_agent.features.cluster.etcd import require_etcd_client
+from dpu_agent.features.cluster.known_members import KnownMembers
+from dpu_agent.features.conversations.catalogue import catalogue_path
+from dpu_agent.features.nvmeof.target import read_chap_keys
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.tables_directory import TablesDirectory
-from dpu_agent.open_tiers import top_shape
 from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key

@@ -9,11 +9,18 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 
-from dpu_agent.nvmeof import authentication as chap
-from dpu_agent.nvmeof import wire
-from dpu_agent.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
-from dpu_agent.nvmeof.wire import Fabrics, Kv, NvmeCommand, NvmeStatusError, Property, Status
-from dpu_agent.nvmeof_config import DEFAULT_NQN, DISCOVERY_NQN, TCP, parse_port
+from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN, TCP, parse_port
+from dpu_agent.features.nvmeof import authentication as chap
+from dpu_agent.features.nvmeof import wire
+from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.wire import (
+    Fabrics,
+    Kv,
+    NvmeCommand,
+    NvmeStatusError,
+    Property,
+    Status,
+)
 from emulator.backend import open_cm_port
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane_tools.nvme_host.transports import HostQueue, RdmaQueue, TcpQueue

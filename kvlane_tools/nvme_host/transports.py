@@ -11,11 +11,18 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.nvmeof import wire
-from dpu_agent.nvmeof.limits import IN_CAPSULE_BYTES
-from dpu_agent.nvmeof.tcp import digest_of
-from dpu_agent.nvmeof.wire import COMMAND, COMPLETION, DATA_FIELDS, PDU_HEADER, NvmeCommand, Pdu
-from dpu_agent.nvmeof_config import PortAddress
+from dpu_agent.config.nvmeof import PortAddress
+from dpu_agent.features.nvmeof import wire
+from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES
+from dpu_agent.features.nvmeof.tcp import digest_of
+from dpu_agent.features.nvmeof.wire import (
+    COMMAND,
+    COMPLETION,
+    DATA_FIELDS,
+    PDU_HEADER,
+    NvmeCommand,
+    Pdu,
+)
 from emulator.cm.listener import CmPort
 from kvlane.errors import TransferError
 from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode

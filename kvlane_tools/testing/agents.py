@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from dpu_agent.nvmeof_config import DEFAULT_NQN
+from dpu_agent.config.nvmeof import DEFAULT_NQN
 from emulator.link.pcap import bounded_target
 from host_driver import DriverConfig, SyncDpu, connect_sync
 from host_driver.emulated import (

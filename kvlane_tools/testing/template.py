@@ -20,8 +20,8 @@ from kvlane_tools.testing.launcher import MESSAGE_BYTES
 _COMMAND = "kvlane_tools.command_line.emulate"
 _IMPORTED_BY_A_START = (
     "emulator.backend",
-    "dpu_agent.cluster.member",
-    "dpu_agent.cluster.service",
+    "dpu_agent.features.cluster.member",
+    "dpu_agent.features.cluster.service",
     "numpy.ma",
 )
 _FILES_OF_AN_ORDER = 4

@@ -34,7 +34,7 @@ class Files:
 
 
 class Keeping:
-    """Does for a machine what ``copies`` and ``deletions`` of ``dpu_agent.cluster`` do."""
+    """Does for a machine what ``copies`` and ``deletions`` of ``dpu_agent.features.cluster`` do."""
 
     def __init__(self, machine: SimulatedAgent, files: Files | None) -> None:
         self._machine, self._node, self._files = machine, machine.node, files

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.cluster.routes import Routes
 from dpu_agent.data import _want_kernels as kernels
 from dpu_agent.data.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
+from dpu_agent.features.cluster.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, WANTS
 from kvlane.cluster.placement import rows_of
@@ -23,7 +23,7 @@ Done = Callable[[Sequence[int]], None]
 
 
 class SimulatedLane:
-    """Takes a host's command the way that ``dpu_agent.data`` and ``dpu_agent.cluster`` do."""
+    """Takes a host's command as the agent's data path and its cluster do."""
 
     def __init__(self, machine: SimulatedAgent) -> None:
         self._machine, self._node, self._board = machine, machine.node, WantBoard(_ROUTES)

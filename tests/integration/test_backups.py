@@ -13,8 +13,8 @@ from http.client import HTTPConnection
 import pytest
 from click.testing import CliRunner
 
-from dpu_agent.durability.repository import Repository
-from dpu_agent.durability.targets import FolderTarget
+from dpu_agent.features.backup.repository import Repository
+from dpu_agent.features.backup.targets import FolderTarget
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dpu_agent.config import AgentConfig
-from dpu_agent.durability.buckets import read_s3_keys
+from dpu_agent.features.backup.buckets import read_s3_keys
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_mapping
 from tests.support.backups import delete, disks, found, run, running, store

@@ -11,8 +11,8 @@ import pytest
 from aetcd import rpc
 from click.testing import CliRunner
 
-from dpu_agent.cluster.etcd import require_etcd_client
-from dpu_agent.cluster_config import ClusterConfig
+from dpu_agent.config.cluster import ClusterConfig
+from dpu_agent.features.cluster.etcd import require_etcd_client
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_mapping
 from kvlane.tls import make_certificates

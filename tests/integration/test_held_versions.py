@@ -5,7 +5,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from dpu_agent.conversations.keeper import now_ms
+from dpu_agent.features.conversations.keeper import now_ms
 from host_driver import ConversationClient, errors
 from kvlane.control.conversations import ListedBlock
 from kvlane.limits import MAX_LEASES

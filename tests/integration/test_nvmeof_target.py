@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 import host_driver
 from dpu_agent.config import AgentConfig
-from dpu_agent.nvmeof.wire import Admin
-from dpu_agent.nvmeof_config import DEFAULT_NQN, DISCOVERY_NQN
+from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
+from dpu_agent.features.nvmeof.wire import Admin
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
 from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main

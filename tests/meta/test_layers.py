@@ -27,10 +27,10 @@ def test_every_contract_is_kept() -> None:
 @pytest.mark.parametrize(
     ("module", "line", "shown"),
     [
-        ("host_driver/breach.py", "import dpu_agent.interface", "host_driver.breach"),
+        ("host_driver/breach.py", "import dpu_agent.base.interface", "host_driver.breach"),
         ("dpu_agent/breach.py", "import emulator.link.frames", "dpu_agent.breach"),
         ("emulator/breach.py", "import host_driver", "emulator.breach"),
-        ("dpu_agent/tiers/breach.py", "import dpu_agent.agent", "dpu_agent.tiers.breach"),
+        ("dpu_agent/tiers/breach.py", "import dpu_agent.core.agent", "dpu_agent.tiers.breach"),
         ("proto/kvlane/breach.py", "import host_driver", "kvlane.breach"),
         ("host_driver/breach.py", "import kvlane.hardware.device", "host_driver.breach"),
         ("emulator/breach.py", "import pyverbs.cq", "emulator.breach"),

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, empty_store
@@ -17,7 +18,6 @@ from dpu_agent.data.counting import OTHER_TENANTS
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
-from dpu_agent.interface import RemoteRegion
 from kvlane.capsule import (
     DESCRIPTOR,
     CommandFlags,

@@ -7,7 +7,7 @@ import numpy as np
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.events.teller import EventTeller
+from dpu_agent.telemetry.events.teller import EventTeller
 from dpu_agent.tenants.sources import Sources
 from kvlane.namespace import Namespace
 from tests.support.blocks import random_keys

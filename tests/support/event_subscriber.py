@@ -9,7 +9,7 @@ import msgspec
 import zmq
 
 from dpu_agent.config import EventsConfig
-from dpu_agent.events.publisher import EventPublisher
+from dpu_agent.telemetry.events.publisher import EventPublisher
 from tests.support.event_rig import KEYS, Rig
 
 TOPIC = "kv-events"

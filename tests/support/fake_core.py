@@ -8,8 +8,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 
-from dpu_agent.control.server import serve
-from dpu_agent.interface import (
+from dpu_agent.base.interface import (
     AgentStats,
     NamespaceStats,
     NamespaceTraffic,
@@ -18,6 +17,7 @@ from dpu_agent.interface import (
     SessionNews,
     StoreStats,
 )
+from dpu_agent.control.server import serve
 from kvlane.errors import CapacityError, DrainingError, SessionNotFoundError
 from kvlane.namespace import Namespace
 from kvlane.verbs.protocols import QpEndpoint

@@ -3,13 +3,13 @@
 import struct
 from random import Random
 
-from dpu_agent.nvmeof import wire
-from dpu_agent.nvmeof.subsystem import Subsystem
-from dpu_agent.nvmeof.tasks import Promise
-from dpu_agent.nvmeof.tcp import TcpLink, digest_of
-from dpu_agent.nvmeof.values import AgentFacts
-from dpu_agent.nvmeof.wire import Fabrics, Kv, Pdu, Property
-from dpu_agent.nvmeof_config import DEFAULT_NQN, NvmeofConfig, parse_port
+from dpu_agent.config.nvmeof import DEFAULT_NQN, NvmeofConfig, parse_port
+from dpu_agent.features.nvmeof import wire
+from dpu_agent.features.nvmeof.subsystem import Subsystem
+from dpu_agent.features.nvmeof.tasks import Promise
+from dpu_agent.features.nvmeof.tcp import TcpLink, digest_of
+from dpu_agent.features.nvmeof.values import AgentFacts
+from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics, kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion

@@ -18,10 +18,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from dpu_agent.agent import Agent
 from dpu_agent.config import SessionsConfig, StoreConfig
 from dpu_agent.control.server import serve
-from dpu_agent.open_tiers import open_blocks
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.open_tiers import open_blocks
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.verbs.backends import open_ports
 from tests.support.repository import SOURCE_ROOTS

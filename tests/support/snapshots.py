@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import numpy as np
 
+from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache.store import Guesses, ShareFigures
 from dpu_agent.data.counting import LATENCY_ROWS, LATENCY_WORDS, MAX_TENANTS, TENANT_WORDS
-from dpu_agent.interface import StoreStats
-from dpu_agent.metrics.figures import (
+from dpu_agent.segments.requests import Usage
+from dpu_agent.telemetry.metrics.figures import (
     AgentFigures,
     DataFigures,
     NvmeFigures,
     StoreFigures,
     TierBelowFigures,
 )
-from dpu_agent.segments.requests import Usage
 from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
 

@@ -45,16 +45,16 @@ BANS = (
         "`now` passed in (kvlane.seams.Clock); time.monotonic_ns at an edge",
         # Completions, KV events, members, reports, certificates and audit records carry a date.
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
-        r"^(emulator/pyverbs/cq|tests/unit/emulator/test_pyverbs_cq|dpu_agent/(events|cluster)/opening"
+        r"^(emulator/pyverbs/cq|tests/unit/emulator/test_pyverbs_cq|dpu_agent/(telemetry/events|features/cluster)/opening"
         r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
-        r"|dpu_agent/(security/audit|conditions|opi/services|conversations/keeper))\.py$",
+        r"|dpu_agent/(security/audit|base/conditions|control/opi/services|features/conversations/keeper))\.py$",
     ),
     Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
     Ban(
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
         # Backups hide the AWS variables from their S3 client.
-        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/durability/buckets)\.py$",
+        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/features/backup/buckets)\.py$",
     ),
     Ban(
         # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.

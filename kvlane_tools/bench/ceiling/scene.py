@@ -20,7 +20,7 @@ import numpy as np
 
 import host_driver
 from dpu_agent.config import AgentConfig
-from dpu_agent.open_tiers import OpenedTiers, open_tiers
+from dpu_agent.core.open_tiers import OpenedTiers, open_tiers
 from dpu_agent.runtime import process
 from kvlane.limits import KEY_BYTES
 from kvlane.settings.config import load_mapping

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dpu_agent.nvmeof_config import DEFAULT_NQN
+from dpu_agent.config.nvmeof import DEFAULT_NQN
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.peers.child import PEERS_FOLDER
 from kvlane_tools.nvme_host import Kv, NvmeHost, Status

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from dpu_agent.agent import Agent
+from dpu_agent.base.interface import AgentCore, OpenedSession, SessionNews
 from dpu_agent.config import SessionsConfig, StoreConfig
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.open_tiers import open_blocks
 from dpu_agent.data.counting import LATENCY_CLASSES, NOWHERE, TenantWord
 from dpu_agent.data.worker import WorkerDeadError
-from dpu_agent.interface import AgentCore, OpenedSession, SessionNews
-from dpu_agent.metrics.figures import AgentFigures
-from dpu_agent.open_tiers import open_blocks
+from dpu_agent.telemetry.metrics.figures import AgentFigures
 from kvlane.capsule import Opcode, Response
 from kvlane.errors import (
     CapacityError,

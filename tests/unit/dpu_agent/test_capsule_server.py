@@ -10,11 +10,11 @@ import zlib
 import numpy as np
 import pytest
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.store import BlockStore, empty_store
 from dpu_agent.data.state import SEND_QUEUE_DEPTH
-from dpu_agent.interface import RemoteRegion
 from kvlane.capsule import (
     COMMAND_HEADER,
     HEADER_BYTES,

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from dpu_agent.conversations import mirrors, serial_file
-from dpu_agent.conversations.catalogue import DRAFT, FILE, Catalogue
-from dpu_agent.conversations.mirrors import MirroredCatalogue
+from dpu_agent.features.conversations import mirrors, serial_file
+from dpu_agent.features.conversations.catalogue import DRAFT, FILE, Catalogue
+from dpu_agent.features.conversations.mirrors import MirroredCatalogue
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 WAL = f"{FILE}-wal"

@@ -9,7 +9,7 @@ import pytest
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.arena import plain_arena
-from dpu_agent.durability import checkpoint
+from dpu_agent.features.backup import checkpoint
 from dpu_agent.offload.slots import SlotBytes
 
 BLOCK_BYTES, BLOCKS = 4096, 4

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from dpu_agent.cluster.sockets import bind
-from dpu_agent.cluster_config import ClusterConfig
+from dpu_agent.config.cluster import ClusterConfig
+from dpu_agent.features.cluster.sockets import bind
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_text, render
 

@@ -7,11 +7,11 @@ import struct
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.sender import Sender
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.config import StoreConfig
+from dpu_agent.core.open_tiers import open_blocks
 from dpu_agent.data.wants import WANT_MAGIC
-from dpu_agent.interface import RemoteRegion
-from dpu_agent.open_tiers import open_blocks
+from dpu_agent.features.cluster.sender import Sender
 from kvlane.cluster.limits import WANT_KEYS, WANTS
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.records import WC, new_records

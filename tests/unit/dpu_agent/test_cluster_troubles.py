@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dpu_agent.cluster.troubles import GRACE_S, MOST_SUBJECTS, REFUSED, Troubles
-from dpu_agent.conditions import REMEDIES
+from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.features.cluster.troubles import GRACE_S, MOST_SUBJECTS, REFUSED, Troubles
 from kvlane.cluster.roster import Roster
 from kvlane.cluster.settings import Quota, SharedSettings, differing_names
 from kvlane.cluster.timing import Timing

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dpu_agent.conditions import REMEDIES, Conditions, DiskHealth, Vitals
+from dpu_agent.base.conditions import REMEDIES, Conditions, DiskHealth, Vitals
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.reload import RELOADABLE, Reloader, require_reloadable
 from kvlane.errors import CapacityError, ConfigError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.conversations.parcels import continues, supersedes
+from dpu_agent.features.conversations.parcels import continues, supersedes
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 

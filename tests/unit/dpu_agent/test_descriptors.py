@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dpu_agent import descriptors
+from dpu_agent.base import descriptors
 from kvlane.errors import CapacityError
 
 

@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from dpu_agent.config import BackupConfig
-from dpu_agent.durability.buckets import RETRY_S, BucketTarget
-from dpu_agent.durability.targets import open_target
+from dpu_agent.features.backup.buckets import RETRY_S, BucketTarget
+from dpu_agent.features.backup.targets import open_target
 from kvlane.errors import ConfigError, StorageError
 from kvlane.tls import make_certificates
 
@@ -129,7 +129,7 @@ class Troubled(Recorder):
 def test_only_a_passing_failure_is_retried_for_a_minute(
     tmp_path, monkeypatch, status, has_answered, remedy, is_repeated
 ):
-    monkeypatch.setattr("dpu_agent.durability.buckets._QUICK_RETRIES", {"max_retries": 0})
+    monkeypatch.setattr("dpu_agent.features.backup.buckets._QUICK_RETRIES", {"max_retries": 0})
     with serving(Troubled) as server:
         server.now_s, server.ends_s, server.status = 0, 0, status
 
@@ -150,7 +150,7 @@ def test_only_a_passing_failure_is_retried_for_a_minute(
 
 
 def test_a_private_authority_is_trusted_only_by_the_setting(tmp_path, monkeypatch):
-    monkeypatch.setattr("dpu_agent.durability.buckets._QUICK_RETRIES", {"max_retries": 0})
+    monkeypatch.setattr("dpu_agent.features.backup.buckets._QUICK_RETRIES", {"max_retries": 0})
     (folder,) = make_certificates(tmp_path, ["127.0.0.1"], []).values()
     tls, authority = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), folder / "ca.pem"
     tls.load_cert_chain(folder / "cert.pem", folder / "key.pem")

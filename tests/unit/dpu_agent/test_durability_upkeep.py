@@ -5,10 +5,10 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
-from dpu_agent.durability.manifests import ENTRY, Backup
-from dpu_agent.durability.repository import BACKUPS, PACKS, SUCCEEDED, Repository
-from dpu_agent.durability.targets import FolderTarget
-from dpu_agent.durability.upkeep import prune
+from dpu_agent.features.backup.manifests import ENTRY, Backup
+from dpu_agent.features.backup.repository import BACKUPS, PACKS, SUCCEEDED, Repository
+from dpu_agent.features.backup.targets import FolderTarget
+from dpu_agent.features.backup.upkeep import prune
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dpu_agent.events.event_log import EventLog, Numbered
+from dpu_agent.telemetry.events.event_log import EventLog, Numbered
 
 FIRST = 1000
 EVERYTHING = b"everything"

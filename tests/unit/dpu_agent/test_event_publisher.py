@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from dpu_agent.config import EventsConfig
-from dpu_agent.events.publisher import EventPublisher
+from dpu_agent.telemetry.events.publisher import EventPublisher
 from kvlane.errors import ConfigError, ProtocolError
 from kvlane.events.reader import EventReader
 from kvlane.events.wire import END_OF_REPLAY, decode_batch

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dpu_agent.cache.presence import PresentBlocks
-from dpu_agent.events.teller import EventTeller
+from dpu_agent.telemetry.events.teller import EventTeller
 from dpu_agent.tenants.sources import Sources
 from kvlane.events.directory import BlockDirectory
 from kvlane.events.hashes import number_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.state import POSTED_BYTES
-from dpu_agent.fairness.config import FairnessConfig
-from dpu_agent.fairness.shares import Fairness
 from kvlane.capsule import Opcode
 from kvlane.verbs.enums import WrOpcode
 from tests.support import capsule_host

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.cluster.journal_file import NAME, JournalFile
+from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal
 from kvlane.errors import StorageError
 

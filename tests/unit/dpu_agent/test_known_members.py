@@ -1,7 +1,7 @@
 """The file of members opens in all of its versions."""
 
-from dpu_agent.cluster.known_members import EtcdSettings, KnownMembers
 from dpu_agent.config import AgentConfig
+from dpu_agent.features.cluster.known_members import EtcdSettings, KnownMembers
 from kvlane.cluster.roster import Roster
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Member

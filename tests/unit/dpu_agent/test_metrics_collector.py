@@ -10,6 +10,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
+from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache.store import Guesses
 from dpu_agent.data.counting import (
     BOUNDS_NS,
@@ -21,11 +22,12 @@ from dpu_agent.data.counting import (
     TenantWord,
     latency_row,
 )
-from dpu_agent.interface import StoreStats
-from dpu_agent.metrics import conversation_catalogue
-from dpu_agent.metrics.catalogue import CATALOGUE, MetricKind
-from dpu_agent.metrics.cluster_catalogue import FIGURES
-from dpu_agent.metrics.collector import (
+from dpu_agent.features.nvmeof.subsystem import COUNTERS
+from dpu_agent.segments.requests import Usage
+from dpu_agent.telemetry.metrics import conversation_catalogue
+from dpu_agent.telemetry.metrics.catalogue import CATALOGUE, MetricKind
+from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES
+from dpu_agent.telemetry.metrics.collector import (
     COMPRESSION_FIGURES,
     GUESS_FIGURES,
     LOG_FIGURES,
@@ -33,9 +35,7 @@ from dpu_agent.metrics.collector import (
     TIER_FIGURES,
     AgentCollector,
 )
-from dpu_agent.metrics.figures import AgentFigures, StoreFigures, TierBelowFigures
-from dpu_agent.nvmeof.subsystem import COUNTERS
-from dpu_agent.segments.requests import Usage
+from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures, TierBelowFigures
 from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
 from kvlane.capsule import Opcode

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from dpu_agent.metrics import server as module
-from dpu_agent.metrics.figures import AgentFigures
-from dpu_agent.metrics.server import MetricsServer
+from dpu_agent.telemetry.metrics import server as module
+from dpu_agent.telemetry.metrics.figures import AgentFigures
+from dpu_agent.telemetry.metrics.server import MetricsServer
 from kvlane.errors import ConfigError
 from tests.support.metrics_page import SCRAPE_TIMEOUT_S, scrape
 from tests.support.snapshots import BUSY

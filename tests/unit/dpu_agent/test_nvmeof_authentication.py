@@ -4,11 +4,11 @@ import subprocess
 
 import pytest
 
-from dpu_agent.nvmeof import authentication as chap
-from dpu_agent.nvmeof import limits, wire
-from dpu_agent.nvmeof.authentication import ChapFailure, ChapKey
-from dpu_agent.nvmeof.wire import Fabrics, Status
-from dpu_agent.nvmeof_config import DEFAULT_NQN
+from dpu_agent.config.nvmeof import DEFAULT_NQN
+from dpu_agent.features.nvmeof import authentication as chap
+from dpu_agent.features.nvmeof import limits, wire
+from dpu_agent.features.nvmeof.authentication import ChapFailure, ChapKey
+from dpu_agent.features.nvmeof.wire import Fabrics, Status
 from kvlane.errors import ConfigError
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics
 from tests.support import nvme_rig as rig

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dpu_agent.nvmeof import limits, wire
-from dpu_agent.nvmeof.tcp import Fatal
-from dpu_agent.nvmeof.wire import Admin, Kv, NvmeCommand, Pdu, Status
-from dpu_agent.nvmeof_config import DISCOVERY_NQN
+from dpu_agent.config.nvmeof import DISCOVERY_NQN
+from dpu_agent.features.nvmeof import limits, wire
+from dpu_agent.features.nvmeof.tcp import Fatal
+from dpu_agent.features.nvmeof.wire import Admin, Kv, NvmeCommand, Pdu, Status
 from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion
 from tests.support import nvme_rig as rig

@@ -7,9 +7,9 @@ from random import Random
 import numpy as np
 import pytest
 
-from dpu_agent.nvmeof.exchange import Buffers
-from dpu_agent.nvmeof.keys import KeyMap
-from dpu_agent.nvmeof.wire import Kv, NvmeStatusError
+from dpu_agent.features.nvmeof.exchange import Buffers
+from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError
 from kvlane.capsule import KeyStatus
 from kvlane_tools.nvme_host.host import kv_command
 from tests.support import nvme_rig as rig

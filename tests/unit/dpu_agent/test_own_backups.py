@@ -2,8 +2,8 @@
 
 import pytest
 
-from dpu_agent.durability.own_backups import OwnBackups, is_due
-from dpu_agent.durability.repository import made_ms
+from dpu_agent.features.backup.own_backups import OwnBackups, is_due
+from dpu_agent.features.backup.repository import made_ms
 
 NOON, ONE, NEXT_YEAR = "20270101-120000-000", "20270101-130000-000", "20280101-120000-000"
 HOUR_MS = 3_600_000

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.regions import SessionRegions
 from dpu_agent.data.state import CONNECTION
-from dpu_agent.interface import RemoteRegion
 from kvlane.errors import CapacityError, SessionError
 from kvlane.limits import MAX_REGIONS_PER_SESSION
 from kvlane.verbs.records import new_records

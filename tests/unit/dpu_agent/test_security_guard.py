@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dpu_agent.interface import Applicant
+from dpu_agent.base.interface import Applicant
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.policy import parse_policy

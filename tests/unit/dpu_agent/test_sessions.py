@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dpu_agent import sessions
-from dpu_agent.interface import SessionNews
-from dpu_agent.sessions import SessionTable
+from dpu_agent.base.interface import SessionNews
+from dpu_agent.core import sessions
+from dpu_agent.core.sessions import SessionTable
 from kvlane.errors import (
     CapacityError,
     DrainingError,

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from dpu_agent.base.interface import AgentStats, NamespaceStats, NamespaceTraffic, StoreStats
 from dpu_agent.control.stats_message import stats_message
-from dpu_agent.interface import AgentStats, NamespaceStats, NamespaceTraffic, StoreStats
-from dpu_agent.sessions import MAX_NAMESPACES
+from dpu_agent.core.sessions import MAX_NAMESPACES
 from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 from kvlane.namespace import Namespace
 from kvlane.system.release import installed_release

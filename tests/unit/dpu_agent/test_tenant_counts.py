@@ -15,7 +15,7 @@ from dpu_agent.data.counting import (
     TenantWord,
     latency_row,
 )
-from dpu_agent.metrics.tenants import OTHER, TenantRows, traffic_of
+from dpu_agent.tenants.traffic import OTHER, TenantRows, traffic_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from tests.support.capsule_host import BLOCK_BYTES, ServerRig, key_array
 from tests.support.cold_blocks import cold_rig, promote, refuse

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig, DeviceConfig
-from dpu_agent.opi.inventory import read_inventory
+from dpu_agent.control.opi.inventory import read_inventory
 from kvlane.report.terminal import terminal_text
 from kvlane.settings.config import load_mapping
 from kvlane.system.memory_left import memory_left_bytes

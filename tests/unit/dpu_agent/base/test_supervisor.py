@@ -2,8 +2,8 @@
 
 import asyncio
 
+from dpu_agent.base.conditions import Conditions
 from dpu_agent.base.supervisor import STEADY_S, Supervisor
-from dpu_agent.conditions import Conditions
 
 
 class VirtualTime:

@@ -1,0 +1,1 @@
+"""The agent itself: its sessions, lanes and tiers, and the frame that its features share."""

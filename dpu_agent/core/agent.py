@@ -1,0 +1,563 @@
+"""The agent, which connects the control plane's sessions to the lanes that serve them.
+
+It runs on one asyncio loop. It sends data path work to a lane's worker and awaits the result; the
+workers post their reports back to the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.base import descriptors
+from dpu_agent.base.conditions import Conditions
+from dpu_agent.base.interface import (
+    AgentStats,
+    Applicant,
+    OpenedSession,
+    RemoteRegion,
+    SessionNews,
+)
+from dpu_agent.base.mirrored_file import MirroredFiles
+from dpu_agent.base.supervisor import Supervisor
+from dpu_agent.base.tenant_names import UnmatchedEntries
+from dpu_agent.cache.policy.base import ANYBODY
+from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
+from dpu_agent.core import part_figures as parts
+from dpu_agent.core.lane import Lane
+from dpu_agent.core.load_meter import LoadMeter
+from dpu_agent.core.nic_ports import NicPorts, Readings
+from dpu_agent.core.sessions import HostSession, SessionTable
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.deferred import Defer
+from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.data.pool import PayloadPool
+from dpu_agent.data.wants import WantBoard
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.opening import Offload
+from dpu_agent.offload.pipelines import Pipeline
+from dpu_agent.security.guard import ANONYMOUS, Guard
+from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures
+from dpu_agent.tenants.table import Tenants
+from dpu_agent.tenants.traffic import TenantRows, traffic_of
+from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.capsule import KeyArray
+from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError, VerbsError
+from kvlane.namespace import Namespace
+from kvlane.seams import Clock
+from kvlane.verbs.health import WatchedDevice
+from kvlane.verbs.protocols import Device, QpEndpoint
+
+_QUIET_S = 0.05
+_PORTS_EVERY_S = 0.5
+_log = logging.getLogger(__name__)
+
+
+async def _admit_at_once() -> None:
+    """The gate of an agent outside a cluster."""
+
+
+def _names_of(devices: Sequence[Device]) -> str:
+    """Name each port of RDMA devices once. The first lane of a software NIC stands for all."""
+    names = {each.port_name: each.name for each in devices if isinstance(each, WatchedDevice)}
+    return "; ".join(names.values()) or devices[0].name
+
+
+class Agent:
+    """Implements ``dpu_agent.base.interface.AgentCore``. The caller closes the devices."""
+
+    def __init__(  # noqa: PLR0913 - most are optional keywords
+        self,
+        ports: Sequence[Blocks],
+        limits: SessionsConfig,
+        *,
+        boot_id: bytes,
+        clock: Clock,
+        spin_us: int = DEFAULT_SPIN_US,
+        lower: LowerTiers | None = None,
+        owner_of: Callable[[Namespace], int] = lambda _: ANYBODY,
+        offload: Offload | None = None,
+        guard: Guard | None = None,
+        fairness: Fairness | None = None,
+    ) -> None:
+        """Call this on the loop that will use the agent. ``boot_id`` is new at every start.
+
+        Each of ``ports`` gets a lane. The agent starts and closes the ``lower`` tiers.
+        ``owner_of(namespace)`` returns the owner of the blocks that a session stores.
+        """
+        self._lower = lower
+        self.guard, self._fairness = guard or Guard(), fairness
+        self._owner_of = owner_of
+        self._offload = offload or Offload(OffloadConfig())
+        self.accelerators = self._offload.accelerators
+        self._store, self._stores = ports[0].store, ports[0].stores
+        self._limits = limits
+        self.boot_id = boot_id
+        self.device_name = _names_of([blocks.pool.device for blocks in ports])
+        self.max_queue_depth = limits.max_queue_depth
+        self.max_block_bytes = self._store.block_bytes
+        self._clock = clock
+        self._started_at = clock()
+        self._loop = asyncio.get_running_loop()
+        # A session id is 31 bits of the boot id and a 32-bit count, so it fits a signed word.
+        id_base = int.from_bytes(boot_id[:4], "big") >> 1 << 32
+        self._table = SessionTable(max_sessions=limits.max_sessions, id_base=id_base)
+        self._graces: dict[int, asyncio.TimerHandle] = {}
+        self._background: set[asyncio.Task[None]] = set()
+        self._lane_of: dict[int, Lane] = {}
+        self._gid_of: dict[int, bytes] = {}
+        self._tenants, self._tenant_table = TenantRows(), Tenants({})
+        self._without_descriptors, files = 0, lower.nvme if lower else None
+        self.supervisor = Supervisor()
+        self.conditions = Conditions(files.health if files else None, self.supervisor)
+        self._unmatched = UnmatchedEntries()
+        self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
+        self.mirrored = MirroredFiles()
+        self.mirrored.each.append(self._offload.needed_keys.file)
+        self.conditions.sources.append(self.mirrored.causes)
+        self.count_members: Callable[[], dict[str, int]] = dict
+        """Counts the members of the agent's cluster by state."""
+        self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
+        """The gate of all hosts. A member's raises while it withholds its blocks."""
+        self.count_conversations: Callable[[], Awaitable[dict[str, int]]] | None = None
+        self.count_backups: Callable[[], dict[str, int]] = dict
+        self.count_nvmeof: Callable[[], dict[str, int]] = dict
+        self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
+        """Receives the error when a data worker dies, which ends the agent."""
+        self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
+        self._lanes: list[Lane] = []
+        self._start_parts(ports, spin_us)
+        self._nvme_lane: Lane | None = None
+        self.nic_ports = NicPorts(self._lanes)
+        self.conditions.sources.append(self.nic_ports.causes)
+        self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
+
+    def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
+        if (lower := self._lower) is not None:
+            lower.start(self.report_worker_death)
+        try:
+            for blocks in ports:
+                self._lanes.append(self._new_lane(blocks, spin_us))
+                self._equip(self._lanes[-1])
+        except BaseException:
+            for lane in self._lanes:
+                lane.stop()
+            if lower is not None:
+                lower.close()
+            raise
+
+    def _new_lane(self, blocks: Blocks, spin_us: int) -> Lane:
+        return Lane(
+            blocks,
+            self._limits,
+            boot_id=self.boot_id,
+            spin_ns=spin_us * 1_000,
+            on_failure=self._report_failure,
+            on_death=self.report_worker_death,
+            tier=self._lower.new_lane() if self._lower else None,
+        )
+
+    def _equip(self, lane: Lane) -> None:
+        lane.add_offload(self._offload)
+        if self._fairness is not None:
+            lane.add_fairness(self._fairness)
+        if self.guard.is_active:
+            lane.server.report_to(self.guard.note_command)
+
+    def add_lane(self, device: Device, blocks: Blocks) -> Lane:
+        """Start the lane for NVMe hosts, before anything is set up in all lanes."""
+        pool = PayloadPool(device, blocks.pool.arena)
+        self._nvme_lane = lane = self._new_lane(replace(blocks, pool=pool), spin_us=0)
+        self._lanes.append(lane)
+        self._equip(lane)
+        return lane
+
+    async def open_session(
+        self,
+        client_name: str,
+        namespace: Namespace,
+        endpoint: QpEndpoint,
+        regions: Sequence[RemoteRegion],
+        queue_depth: int,
+        pipeline: str = "",
+        applicant: Applicant | None = None,
+        layout: CacheLayout | None = None,
+    ) -> OpenedSession:
+        """Attach and connect; see ``AgentCore.open_session``."""
+        applicant = applicant or Applicant(ANONYMOUS, namespace.name)
+        self.guard.terms_of(applicant)  # a stranger must learn nothing of the tenant's pipeline
+        steps = await asyncio.to_thread(
+            self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
+        )
+        await self.await_admission()
+        terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
+        self._require_descriptors()
+        self.conditions.require_memory()
+        depth = min(queue_depth, self.max_queue_depth)
+        lanes = self._lanes_for(applicant, endpoint.gid)
+        session_id = self._table.attach(client_name, namespace).session_id
+        self.guard.sessions[session_id] = applicant
+        tenant = self._tenants.row_of(namespace.name)
+        owner = self._owner_of(namespace)
+
+        def open_in(lane: Lane) -> QpEndpoint:
+            assert lane.offload is not None
+            lane.offload.pipelines[session_id] = steps
+            facts = tenant, owner, steps.frame_bound if steps.text else None, terms
+            return lane.server.open(session_id, endpoint, regions, depth, *facts)
+
+        try:
+            local = await self._open_in_first(lanes, session_id, endpoint.gid, open_in)
+        except BaseException:
+            self._table.abandon(session_id)
+            self.guard.sessions.pop(session_id, None)
+            raise
+        self._unmatched.note(namespace.name)
+        if not applicant.is_nvme_host:
+            self._graces[session_id] = self._loop.call_later(
+                self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
+            )
+        _log.info(
+            "sessions/%d open: %s, namespace %s, %d commands in flight",
+            session_id,
+            client_name,
+            namespace.name,
+            depth,
+        )
+        return OpenedSession(session_id, local, depth, steps.text)
+
+    def _lanes_for(self, who: Applicant, gid: bytes) -> list[Lane]:
+        if who.is_nvme_host:
+            assert self._nvme_lane is not None
+            return [self._nvme_lane]
+        if lanes := self.nic_ports.lanes_for(gid, self._clock()):
+            return lanes
+        raise CapacityError("the agent's NIC has failed; see its status, and restart it")
+
+    async def _open_in_first(
+        self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], QpEndpoint]
+    ) -> QpEndpoint:
+        """Open a session in the first of these lanes whose port reaches the host."""
+        lane, *others = lanes
+        lane.sessions += 1
+        self._lane_of[session_id], self._gid_of[session_id] = lane, gid
+        try:
+            local = await lane.run(partial(open_in, lane))
+        except BaseException as error:
+            is_wanted = session_id in self._lane_of  # else it was closed meanwhile
+            if is_wanted:
+                self._leave_lane(session_id, has_failed=True)
+            # After a cancellation the open may still run; this close runs after it.
+            lane.worker.call(lambda: lane.server.close(session_id))
+            if not (others and is_wanted and isinstance(error, VerbsError)):
+                raise
+            _log.warning("sessions/%d tries another port: %s", session_id, error)
+            return await self._open_in_first(others, session_id, gid, open_in)
+        if isinstance(lane.device, WatchedDevice):
+            _log.info("sessions/%d uses %s", session_id, lane.device.port_name)
+        return local
+
+    async def watch_ports(self) -> None:
+        """End the sessions of failed ports, so that their hosts connect through another."""
+        while True:
+            if self.nic_ports.devices:
+                with suppress(MemoryError, RuntimeError):  # Linux has refused memory or a thread
+                    await self._vacate(await asyncio.to_thread(self.nic_ports.read))
+            await asyncio.sleep(_PORTS_EVERY_S)
+
+    async def _vacate(self, readings: Readings) -> None:
+        reasons = self.nic_ports.take(readings)
+        for session_id, lane in list(self._lane_of.items()):
+            if lane in reasons:
+                await self._close_if_open(session_id, reasons[lane])
+
+    def is_draining(self) -> bool:
+        """Return whether new sessions are refused."""
+        return self._table.draining
+
+    def has_session(self, session_id: int) -> bool:
+        """Return whether a session is open. Any thread may ask."""
+        return session_id in self._table
+
+    def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
+        """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""
+        namespace = self._table.get(session_id).namespace
+        offload = self._lane_of[session_id].offload
+        assert offload is not None
+        return namespace.name, self._owner_of(namespace), offload.pipelines[session_id]
+
+    def _require_descriptors(self) -> None:
+        try:
+            descriptors.require_for_session()
+        except CapacityError:
+            self._without_descriptors += 1
+            raise
+
+    async def apply_policy(self) -> None:
+        """Give all sessions the terms of the guard's policy; close those that it grants nothing."""
+        for session_id in self._table.ids():
+            if session_id not in self._table:
+                continue
+            lane = self._lane_of[session_id]
+            try:
+                terms = self.guard.terms_of(self.guard.sessions[session_id])
+            except PermissionDeniedError as error:
+                await self._close_if_open(session_id, str(error))
+                continue
+            await lane.run(partial(lane.server.set_terms, session_id, terms))
+
+    def watch_entries(self, config: AgentConfig) -> None:
+        """Show the settings' tenants, and name those that no session has matched."""
+        self._tenant_table = config.tenant_table()
+        namespaces = (namespace.name for namespace, _ in self._table.namespaces())
+        self._unmatched.watch(config.tenant_entries(), namespaces)
+
+    async def reconfigure(self, config: AgentConfig) -> None:
+        """Apply the reloaded settings of sessions, lanes, fairness and the write-out."""
+        self._limits = config.sessions
+        self.watch_entries(config)
+        for lane in self._lanes:
+            lane.worker.spin_ns = config.data.spin_us * 1_000 * (lane is not self._nvme_lane)
+        if self._lower is not None and self._lower.nvme is not None:
+            self._lower.nvme.write_out_ms = config.nvme.write_out_ms
+        if self._fairness is not None:
+            self._fairness.change(self._tenant_table.fairness)
+        await self.apply_policy()
+
+    async def trace_to(self, take_marks: Callable[[Any], None]) -> None:
+        """Have all lanes pass the marks of traced commands to ``take_marks``."""
+        for lane in self._lanes:
+            await lane.run(partial(lane.server.trace_to, take_marks))
+
+    async def nic_counters(self) -> Counter[str]:
+        """Return the sums of all ports' counters."""
+        counters: Counter[str] = Counter()
+        for lane in parts.one_for_each_port(self._lanes):
+            counters.update(await lane.run(lane.device.counters))
+        return counters
+
+    async def close_session(self, session_id: int, reason: str) -> None:
+        """End a session; see ``AgentCore.close_session``."""
+        session = self._table.remove(session_id)
+        self._end_grace(session_id)
+        gid, lane = self._gid_of[session_id], self._leave_lane(session_id)
+        # The closing must finish even if the caller is cancelled.
+        await self._spawn(self._finish_closing(session, lane, gid, reason))
+
+    async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
+        """Add regions; see ``AgentCore.register_memory``."""
+        self._table.get(session_id)
+        lane = self._lane_of[session_id]
+        await lane.run(lambda: lane.server.register(session_id, regions))
+
+    async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
+        """Take regions away; see ``AgentCore.deregister_memory``."""
+        self._table.get(session_id)
+        lane = self._lane_of[session_id]
+        ended = asyncio.Event()
+
+        def tell() -> None:
+            self._loop.call_soon_threadsafe(ended.set)
+
+        await lane.run(lambda: lane.server.deregister(session_id, rkeys, tell))
+        await ended.wait()
+
+    async def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
+        """Yield a session's state changes; see ``AgentCore.watch_session``."""
+        session = self._table.get(session_id)
+        news: asyncio.Queue[tuple[SessionNews, str]] = asyncio.Queue()
+        session.watchers.append(lambda state, reason: news.put_nowait((state, reason)))
+        if self._table.draining:
+            session.tell(SessionNews.DRAINING, "the agent is draining")
+        self._end_grace(session_id)
+        state = SessionNews.OPEN
+        try:
+            yield state, ""
+            while state is not SessionNews.CLOSED:
+                state, reason = await news.get()
+                yield state, reason
+        finally:
+            if state is not SessionNews.CLOSED:
+                await self._spawn(self._close_if_open(session_id, "its watcher went away"))
+
+    async def stats(self) -> AgentStats:
+        """Return the statistics; the store's counters in them are consistent."""
+        commands: Counter[str] = Counter()
+        for lane in self._lanes:
+            commands.update(await lane.run(partial(parts.executed_by, lane)))
+        counters = await self.nic_counters()
+        if self._lower is not None:
+            counters.update(await asyncio.to_thread(self._lower.counters))
+        offloaded = parts.offload_counts(self._lanes, self._offload.counts)
+        counters.update({f"offload_{name}": n for name, n in offloaded.items()})
+        counters.update(self._security_counts() | self.count_backups() | self.count_nvmeof())
+        if self._without_descriptors:
+            counters["refused_without_descriptors"] = self._without_descriptors
+        words = np.sum([lane.server.counts.tenants for lane in self._lanes], axis=0)
+        return AgentStats(
+            uptime_ms=(self._clock() - self._started_at) // 1_000_000,
+            sessions=len(self._table),
+            draining=self._table.draining,
+            store=self._store.stats(),
+            namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),
+            traffic=traffic_of(words.sum(axis=0)),
+            commands=dict(commands),
+            device_counters=dict(counters),
+            conditions=self.conditions.present,
+            members=self.count_members(),
+            tenants=self._tenant_table.stats(self._stores, self._fairness),
+            conversations=await self.count_conversations() if self.count_conversations else {},
+        )
+
+    def _security_counts(self) -> dict[str, int]:
+        return self.guard.counters() | (self._fairness.counters() if self._fairness else {})
+
+    def figures(self) -> AgentFigures:
+        """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""
+        memory = self._lower.memory if self._lower is not None else None
+        nvme = self._lower.nvme if self._lower is not None else None
+        return AgentFigures(
+            boot_id=self.boot_id,
+            device=self.device_name,
+            uptime_ns=self._clock() - self._started_at,
+            sessions=len(self._table),
+            draining=self._table.draining,
+            tenants=self._tenants.names(),
+            data=parts.figures_of_lanes(self._lanes),
+            offload=parts.offload_counts(self._lanes, self._offload.counts),
+            security=self._security_counts(),
+            conditions=tuple(self.conditions.present),
+            certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
+            reached=StoreFigures.of(self._store),
+            memory=parts.figures_of_lower(memory) if memory is not None else None,
+            nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
+            evicted_ages=self.load.evicted_ages(),
+            nvmeof=self.count_nvmeof(),
+        )
+
+    async def defer_to(self, defer: Defer, board: WantBoard) -> None:
+        """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""
+        for lane in self._lanes:
+            await lane.run(partial(lane.defer_to, defer, board))
+
+    async def purge_by(self, purge: Callable[[KeyArray], Coroutine[Any, Any, bool]]) -> None:
+        """Let each STORE of a known key wait for ``purge``; see ``FramePurge``."""
+        self.purge = purge
+
+        def begin(keys: KeyArray) -> Future[bool]:
+            return asyncio.run_coroutine_threadsafe(purge(keys), self._loop)
+
+        for lane in self._lanes:
+            await lane.run(partial(lane.purge_by, begin))
+
+    async def drain(self) -> int:
+        """Refuse new sessions from now on; return how many are open."""
+        self._table.drain()
+        return len(self._table)
+
+    async def cancel_drain(self) -> None:
+        """Take new sessions again."""
+        self._table.cancel_drain()
+
+    async def await_quiet(self, limit_ms: int) -> None:
+        """Wait until the hosts have left, or have no command in flight and send no new one."""
+        until_s, before = self._loop.time() + limit_ms / 1000, None
+        while len(self._table) and self._loop.time() < until_s:
+            executed = [lane.server.executed for lane in self._lanes]
+            if executed == before:
+                return
+            before = None if any(lane.server.in_flight for lane in self._lanes) else executed
+            await asyncio.sleep(_QUIET_S)
+
+    async def end_sessions(self, reason: str) -> None:
+        """Drain, and close every session that is still open."""
+        await self.drain()
+        await self.close_sessions(reason)
+
+    async def close_sessions(self, reason: str) -> None:
+        """Close every open session."""
+        for session_id in self._table.ids():
+            await self._close_if_open(session_id, reason)
+
+    async def stop(self) -> None:
+        """End the sessions and the workers; the devices are not used afterwards."""
+        try:
+            if not self.worker_death.done():
+                await self.end_sessions("the agent is stopping")
+        finally:
+            for lane in self._lanes:
+                await asyncio.to_thread(lane.stop)
+            if self._lower is not None:
+                if not self.worker_death.done():
+                    await asyncio.to_thread(self._lower.write_out)
+                await asyncio.to_thread(self._lower.close)
+
+    def _leave_lane(self, session_id: int, *, has_failed: bool = False) -> Lane:
+        """Remove a session's assignment, and return its lane."""
+        lane, gid = self._lane_of.pop(session_id), self._gid_of.pop(session_id)
+        lane.sessions -= 1
+        if has_failed:
+            self.nic_ports.avoid(gid, lane, self._clock())
+        return lane
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        """Start ``work``; cancelling the future that is returned does not cancel it."""
+        task = self._loop.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return asyncio.shield(task)
+
+    async def _finish_closing(
+        self, session: HostSession, lane: Lane, gid: bytes, reason: str
+    ) -> None:
+        # A session that ends without any command may have had a path that drops all packets.
+        if not await lane.run(lambda: lane.server.close(session.session_id)):
+            self.nic_ports.avoid(gid, lane, self._clock())
+        self.guard.note_end(session.session_id, reason)
+        _log.info("sessions/%d closed: %s", session.session_id, reason)
+        session.tell(SessionNews.CLOSED, reason)
+
+    async def _close_if_open(self, session_id: int, reason: str) -> None:
+        try:
+            await self.close_session(session_id, reason)
+        except SessionNotFoundError:
+            _log.debug("sessions/%d was closed already", session_id)
+
+    def _end_grace(self, session_id: int) -> None:
+        grace = self._graces.pop(session_id, None)
+        if grace is not None:
+            grace.cancel()
+
+    def _grace_is_over(self, session_id: int) -> None:
+        del self._graces[session_id]
+        reason = f"the host did not call WatchSession within {self._limits.watch_grace_ms} ms"
+        self._spawn(self._close_if_open(session_id, reason))
+
+    def _report_failure(self, session_id: int, reason: str) -> None:
+        """Report a broken session; called in the lane's worker."""
+        self._loop.call_soon_threadsafe(self._session_failed, session_id, reason)
+
+    def _session_failed(self, session_id: int, reason: str) -> None:
+        self._end_grace(session_id)
+        if session_id in self._table:
+            self._leave_lane(session_id, has_failed=True)
+            self.guard.note_end(session_id, reason)
+            self._table.remove(session_id).tell(SessionNews.CLOSED, reason)
+
+    def report_worker_death(self, error: BaseException) -> None:
+        """End the agent because a worker has died; called in that worker."""
+        self._loop.call_soon_threadsafe(self._worker_died, error)
+
+    def _worker_died(self, error: BaseException) -> None:
+        if not self.worker_death.done():
+            self.worker_death.set_result(error)

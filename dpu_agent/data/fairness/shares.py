@@ -1,0 +1,117 @@
+"""An agent's quotas, and the tree of turns for each of its lanes."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache._tally_kernels import TALLY_WORDS
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.fairness._quota_kernels import QUOTA
+from dpu_agent.data.fairness._turn_kernels import TURN
+from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
+from dpu_agent.data.state import CHUNK_BYTES
+from dpu_agent.data.terms import SERVICE_CLASSES, SessionTerms, tenant_digest
+from kvlane.native._ticket_kernels import GATE_WORDS
+
+_CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)
+_UNLIMITED = TenantQuota()
+
+
+class Fairness:
+    """The shares of one agent. Any thread may call."""
+
+    def __init__(self, config: FairnessConfig) -> None:
+        self.config = config
+        self._lock = threading.Lock()
+        self._tallied = [name for name, each in config.tenants.items() if each.stored_bytes]
+        self._tallies = np.zeros((len(self._tallied), TALLY_WORDS), np.int64)
+        self._gates: list[Any] = []
+        self._quotas: dict[str, Any] = {}
+        self.change(config)
+        for name, tally in zip(self._tallied, self._tallies, strict=True):
+            tally[1] = tenant_digest(name)[0]
+            self._quotas[name]["tally"] = tally.ctypes.data
+
+    def change(self, config: FairnessConfig) -> None:
+        """Take settings in which the same tenants have a limit of stored bytes.
+
+        A QUOTA stays when its limits go, because commands in flight hold its address.
+        """
+        quotas = dict(self._quotas)
+        for name, limits in config.tenants.items():
+            if name not in quotas and limits != TenantQuota(weight=limits.weight):
+                self._gates.append(np.zeros(GATE_WORDS, np.int64))
+                quotas[name] = np.zeros(1, QUOTA)
+                quotas[name]["gate"] = self._gates[-1].ctypes.data
+        self._quotas, self.config = quotas, config
+        for name, quota in quotas.items():
+            self._set_limits(quota, self.limits_of(name))
+
+    def _set_limits(self, quota: Any, limits: TenantQuota) -> None:
+        quota["max_wait_ns"] = self.config.max_wait_ms * 1_000_000
+        quota["most_stored"], quota["most_in_flight"] = limits.stored_bytes, limits.in_flight
+        for cost, paid_at, rate in (
+            ("ns_per_byte", "bytes_paid_at", limits.gb_per_s),
+            ("ns_per_offload_ns", "offload_paid_at", limits.offload_cores),
+        ):
+            if quota[cost] != (rate and 1 / rate):  # a new rate forgives the debt of the former
+                quota[cost], quota[paid_at] = rate and 1 / rate, 0
+
+    def watch(self, blocks: Blocks) -> None:
+        """Count the present and future blocks of the tenants that have a limit of stored bytes."""
+        for store in blocks.stores if self._tallied else ():
+            store.tally_into(self._tallies)
+
+    def limits_of(self, tenant: str) -> TenantQuota:
+        """Return a tenant's settings."""
+        return self.config.tenants.get(tenant, _UNLIMITED)
+
+    def stored_bytes(self, tenant: str) -> int:
+        """Return the room of a tenant's blocks; 0 unless it has a limit of stored bytes."""
+        return int(self._tallies[self._tallied.index(tenant), 0]) if tenant in self._tallied else 0
+
+    def quota_of(self, tenant: str) -> int:
+        """Return the address of a tenant's QUOTA, or 0 if it has no limit."""
+        return int(self._quotas[tenant].ctypes.data) if tenant in self._quotas else 0
+
+    def charge_offload(self, tenant: str, spent_ns: int) -> None:
+        """Count the time that an offload thread has worked for a tenant."""
+        if self.limits_of(tenant).offload_cores:
+            with self._lock:
+                self._quotas[tenant]["offload_ns"] += spent_ns
+
+    def counters(self) -> dict[str, int]:
+        """Count the commands that started late because of a quota, and those that it refused."""
+        return {
+            f"quota_{name}": sum(int(quota[name][0]) for quota in self._quotas.values())
+            for name in ("waited", "refused")
+        }
+
+    def _wants_turns(self, sessions: Mapping[int, SessionTerms]) -> bool:
+        """Turns tie a lane's tenants to its slowest host, so they need a setting or a class."""
+        if self.config.turns != "auto":
+            return self.config.turns == "always"
+        classes = {terms.service_class for terms in sessions.values()}
+        return bool(self.config.tenants) or len(classes) > 1
+
+    def turns_of(self, sessions: Mapping[int, SessionTerms]) -> NDArray[np.void] | None:
+        """Build the tree for a lane's sessions by index; return None if they take no turns."""
+        classes: dict[str, dict[str, list[int]]] = {name: {} for name in SERVICE_CLASSES}
+        for index, terms in sessions.items():
+            classes[terms.service_class].setdefault(terms.tenant, []).append(index)
+        tenants = [each for members in classes.values() for each in members.items()]
+        if len(tenants) <= 1 or not self._wants_turns(sessions):
+            return None
+        children = [len(classes), *map(len, classes.values()), *(len(own) for _, own in tenants)]
+        quanta = [CHUNK_BYTES * self.limits_of(name).weight for name, _ in tenants]
+        turns = np.zeros(len(children) + len(sessions), TURN)
+        inner, leaves = turns[: len(children)], turns[len(children) :]
+        inner["children"], inner["first"] = children, np.cumsum([1, *children[:-1]])
+        inner["quantum"], leaves["quantum"] = [0, *_CLASS_QUANTA, *quanta], CHUNK_BYTES
+        leaves["session"] = [index for _, own in tenants for index in own]
+        return turns

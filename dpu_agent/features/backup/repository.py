@@ -1,0 +1,158 @@
+"""The backups in one target: their manifests, their packs, and the marks and locks beside them.
+
+Packs are written before the manifest that names them, and removed after it. So a listed backup is
+whole, wherever its writer was killed.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta, timezone
+
+from dpu_agent.features.backup.manifests import HEAD_BYTES, Backup, parse_backup, parse_summary
+from dpu_agent.features.backup.targets import BackupTarget
+from dpu_agent.features.conversations.keeper import now_ms
+from dpu_agent.segments.direct_file import aligned_buffer
+from kvlane.control.v1.durability_pb2 import ListedBackup
+from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
+from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BACKUPS
+
+BACKUPS, PACKS, VERIFIED, DAMAGED, LOCKS = "backups", "packs", "verified", "damaged", "locks"
+SPARED, SUCCEEDED = "spared", "succeeded"
+PACK_NAME = re.compile(r"[0-9a-f]{64}")
+_ID = re.compile(r"[0-9]{8}-[0-9]{6}-[0-9]{3}")
+_LOCK = re.compile(r"(\w+)\.(shared|alone)\.([0-9]{1,12})")
+_RENEW_S, _STALE_S = 300, 1800
+_EPOCH, _MS = datetime(1970, 1, 1, tzinfo=timezone.utc), timedelta(milliseconds=1)
+
+
+def made_ms(backup: str) -> int:
+    """Return the time that an id stands for; 0 if it is no id."""
+    with suppress(ValueError):
+        if _ID.fullmatch(backup):
+            return (datetime.strptime(f"{backup}Z", "%Y%m%d-%H%M%S-%f%z") - _EPOCH) // _MS
+    return 0
+
+
+class Repository:
+    """``writer`` names an agent over its restarts, so that it takes its own old locks back."""
+
+    def __init__(self, target: BackupTarget, writer: str = "") -> None:
+        self.target, self._writer = target, writer
+
+    def ids(self, folder: str = BACKUPS) -> list[str]:
+        """Return the ids, oldest first."""
+        return sorted(filter(made_ms, self.target.list(folder)))
+
+    def chosen(self, backup: str) -> str:
+        """Return an id that exists; the empty one stands for the newest."""
+        if not (ids := self.ids()):
+            raise ConfigError(f"{self.target.url} has no backups; run `kvlane backup create`")
+        if backup and backup not in ids:
+            raise ConfigError(f"there is no backup {backup[:64]!r}; see `kvlane backup list`")
+        return backup or ids[-1]
+
+    def next_id(self) -> str:
+        """Return the present time, or a later one if the clock was ahead for another backup."""
+        if len(ids := self.ids()) >= MAX_BACKUPS:
+            raise CapacityError(f"the target has {len(ids)} backups; run `kvlane backup prune`")
+        id_ms = max([now_ms(), *(made_ms(each) + 1 for each in ids[-1:])])
+        return (_EPOCH + id_ms * _MS).strftime("%Y%m%d-%H%M%S-%f")[:-3]
+
+    def listed(self) -> list[ListedBackup]:
+        """Describe all backups by their summaries, and by the marks of damaged packs."""
+        verified, head = set(self.ids(VERIFIED)), memoryview(bytearray(HEAD_BYTES))
+        backups, damaged, spared = [], self.target.list(DAMAGED).keys(), self.spared()
+        for each in self.ids():
+            if (nbytes := self.target.read(BACKUPS, each, head)) >= 0:
+                backups.append(ListedBackup(id=each, is_spared=each in spared))
+                try:
+                    backups[-1].summary.CopyFrom(parse_summary(head[:nbytes])[0])
+                    backups[-1].is_verified = each in verified
+                    if damaged and (bad := damaged & self.read(each).packs.keys()):
+                        backups[-1].damage = f"packs are damaged: {len(bad)}"
+                except StorageFormatError as error:
+                    backups[-1].damage = str(error).partition("; ")[0]
+        return backups
+
+    def log_ids(self, known: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the log's id of each backup; it is empty for an unusable one.
+
+        Only the summaries of backups that are not ``known`` are read.
+        """
+        return {each: known.get(each) or self._log_id_of(each) for each in self.ids()}
+
+    def _log_id_of(self, backup: str) -> bytes:
+        head = memoryview(bytearray(HEAD_BYTES))
+        try:
+            return parse_summary(head[: max(self.target.read(BACKUPS, backup, head), 0)])[0].log_id
+        except StorageFormatError:
+            return b""
+
+    def spared(self) -> list[str]:
+        """Return the backups that may be the last with some lost blocks; no prune takes them."""
+        return sorted({*self.ids(SPARED)}.intersection(self.ids()))
+
+    def read(self, backup: str) -> Backup:
+        """Return a backup's manifest, or raise ``StorageFormatError``."""
+        nbytes = min(self.target.list(BACKUPS).get(backup, 0), MAX_BACKUP_MANIFEST_BYTES)
+        raw = aligned_buffer(nbytes + 1)
+        try:
+            return parse_backup(raw[: max(self.target.read(BACKUPS, backup, raw), 0)])
+        except StorageFormatError as error:
+            raise StorageFormatError(
+                f"backup {backup} is unusable, because {error}; use another one, and remove this "
+                f"with `kvlane backup prune --remove {backup}`"
+            ) from None
+
+    def sound_packs(self) -> dict[str, int]:
+        """Return the size of each pack that is not known as damaged."""
+        damaged = self.target.list(DAMAGED)
+        return {name: n for name, n in self.target.list(PACKS).items() if name not in damaged}
+
+    def distrust(self, packs: Iterable[str]) -> None:
+        """Mark packs as damaged, so that their blocks are sent again; no backup stays verified."""
+        with suppress(StorageError):  # the target may be read-only
+            for name in packs:
+                self.target.put(DAMAGED, name, b"")
+            for each in self.ids(VERIFIED):
+                self.target.delete(VERIFIED, each)
+
+    @contextmanager
+    def locked(self, kind: str) -> Iterator[Callable[[bool], None]]:
+        """Hold a ``shared`` lock, or one ``alone``. Gives ``renew(at_once)``, which may raise.
+
+        A writer puts its lock and then lists the others, so of two rivals at least one sees the
+        other. A lock is an empty object, which a full target still takes.
+        """
+        held, due_s = "", 0.0
+
+        def renew(at_once: bool) -> None:
+            nonlocal held, due_s
+            if not at_once and time.monotonic() < due_s:
+                return
+            due_s, now_s = time.monotonic() + _RENEW_S, now_ms() // 1000
+            if held and held not in self.target.list(LOCKS):
+                raise StorageError("another writer has taken this one's lock as stale; try again")
+            self.target.put(LOCKS, held := f"{self._writer}.{kind}.{now_s}", b"")
+            for other in filter(
+                None, map(_LOCK.fullmatch, self.target.list(LOCKS).keys() - {held})
+            ):
+                if other[1] == self._writer or int(other[3]) < now_s - _STALE_S:
+                    self.target.delete(LOCKS, other[0])
+                elif "alone" in (kind, other[2]):
+                    raise StorageError(
+                        f"another agent is using {self.target.url}; try again when it has ended, "
+                        f"or {_STALE_S // 60} minutes after its death"
+                    )
+
+        try:
+            renew(True)
+            yield renew
+        finally:
+            with suppress(StorageError):
+                if held:
+                    self.target.delete(LOCKS, held)

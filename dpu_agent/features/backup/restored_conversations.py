@@ -1,0 +1,118 @@
+"""The conversations of a backup, on their way into an agent."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Container, Iterator
+
+import numpy as np
+
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.features.conversations.keeper import Keeper, now_ms
+from dpu_agent.features.conversations.tree import StoredBlock, root_of
+from dpu_agent.offload.frames import data_key_id
+from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.errors import OverQuotaError, StorageFormatError
+
+
+class RestoredConversations:
+    """Adds those of one tenant or of all. One that exists, here or elsewhere, stays as it is."""
+
+    def __init__(
+        self, contents: BackupContents, tenant: str, keeper: Keeper, destroyed_ids: Container[bytes]
+    ) -> None:
+        """``destroyed_ids`` name the data keys whose tokens the backup's may replace."""
+        self._destroyed_ids = destroyed_ids
+        self._keeper, self._nodes = keeper, {node.id: node for node in contents.nodes}
+        self.records = [
+            each
+            for each in contents.conversations
+            if not tenant or tenant in names_of(each.facts.namespace)
+        ]
+        self.counts = Counter(conversations=0, present_conversations=0, ended_holds=0)
+        self._placed: dict[int, int] = {}
+        """The agent's node for each of the backup's, so that forks cost no more than before."""
+        self._collected = 0
+
+    def blocks(self, *, only_held: bool) -> dict[str, list[tuple[bytes, int]]]:
+        """Return key and length of the listed blocks, by namespace."""
+        found: dict[str, list[tuple[bytes, int]]] = {}
+        seen: set[int] = set()
+        for record in self.records:
+            if not only_held or max(record.facts.leases.values(), default=0) > now_ms():
+                for tip in record.tips:
+                    nodes = list(self._upwards(tip, seen))
+                    seen.update(node.id for node in nodes)
+                    own = found.setdefault(record.facts.namespace, [])
+                    own += [(node.stored_key, node.stored_length) for node in nodes]
+        return found
+
+    def leave_out(self, locked: Container[bytes], lacking_ids: Collection[bytes]) -> int:
+        """Drop and count those with a ``locked`` block, or with tokens under a lacking data key.
+
+        A later restore, with all keys, would not replace a part of one.
+        """
+        if not lacking_ids:
+            return 0
+        is_locked: dict[int, bool] = {}
+        for tip in (tip for record in self.records for tip in record.tips):
+            for node in reversed(list(self._upwards(tip, is_locked))):
+                tokens = np.frombuffer(node.tokens, np.uint8)
+                is_locked[node.id] = (
+                    is_locked.get(node.parent, False)
+                    or node.stored_key in locked
+                    or data_key_id(node.key or node.stored_key, tokens) in lacking_ids
+                )
+        count = len(self.records)
+        self.records = [each for each in self.records if not any(map(is_locked.get, each.tips))]
+        return count - len(self.records)
+
+    def _upwards(self, tip: int, known: Container[int]) -> Iterator[BackupNode]:
+        for _ in range(len(self._nodes) + 1):
+            if tip <= 0 or tip in known:
+                return
+            if (node := self._nodes.get(tip)) is None:
+                break
+            yield node
+            tip = node.parent
+        raise StorageFormatError("the backup's conversations are damaged; restore another one")
+
+    async def add(self, record: ConversationRecord) -> None:
+        """Add one conversation, without its hold if that exceeds the tenant's limit."""
+        keeper = self._keeper
+        async with keeper.members.alone_with(record.facts.id, takes=False) as found:
+            if found.is_elsewhere or await keeper.load(record.facts.id):
+                self.counts["present_conversations"] += 1
+                return
+            keeper.is_used = True
+            try:
+                await keeper.run(self._add, record)
+            except OverQuotaError:
+                record.facts.leases.clear()
+                await keeper.run(self._add, record)
+                self.counts["ended_holds"] += 1
+            self.counts["conversations"] += 1
+
+    def _add(self, saved: ConversationRecord) -> None:
+        ledger, record = self._keeper.ledger, ConversationRecord()
+        record.CopyFrom(saved)
+        record.is_restored, record.facts.used_ms = True, now_ms()
+        for name in [name for name, end in record.facts.leases.items() if end <= now_ms()]:
+            del record.facts.leases[name]
+        # A failed transaction and collection both give the numbers of nodes to others.
+        placed = self._placed if self._collected == ledger.tree.collected else {}
+        self._placed, root = {}, root_of(record)
+        ledger.require_room()
+        with ledger.changing(record, durable=False):
+            for tip in saved.tips:
+                for node in reversed(list(self._upwards(tip, placed))):
+                    listed = node.key or node.stored_key, node.start, node.size, node.length
+                    block = StoredBlock(node.stored_key, node.stored_length, *listed, node.tokens)
+                    parent = placed.get(node.parent, root)
+                    placed[node.id] = ledger.tree.extend(root, parent, [block], self._destroyed_ids)
+            record.tips[:] = [placed.get(tip, root) for tip in saved.tips]
+            ledger.refer(record, record.tips, 1)
+        self._placed, self._collected = placed, ledger.tree.collected
+        if record.facts.is_rival:
+            ledger.list_rivals()

@@ -1,0 +1,316 @@
+"""The warden starts an agent's tasks, backs it up by schedule, and recovers it at its start."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+
+from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.base.durable_files import sync_directory, write_durably
+from dpu_agent.config import AgentConfig, BackupConfig
+from dpu_agent.core.long_tasks import LongTask, LongTasks, StoppedTaskError, Work
+from dpu_agent.features.backup import upkeep
+from dpu_agent.features.backup.checkpoint import AgentParts, create
+from dpu_agent.features.backup.own_backups import OwnBackups, is_due
+from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository
+from dpu_agent.features.backup.restore import restore
+from dpu_agent.features.backup.targets import ImpatientTarget, open_target
+from dpu_agent.features.conversations.keeper import now_ms
+from dpu_agent.features.scrub import file_tasks
+from dpu_agent.features.scrub.file_tasks import UNRESTORED
+from dpu_agent.segments.requests import Advance
+from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.volume import MANIFEST_FILE
+from dpu_agent.tiers.nvme import readable_directories
+from kvlane.control.conversations import require_name
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
+from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError
+
+_LOOK_EVERY_S, _MOST_TOLD = 60, 8
+_LOG_ID_BYTES = 16
+_log = logging.getLogger(__name__)
+
+
+def _directories(config: AgentConfig) -> list[Path]:
+    return [Path(each) for each in readable_directories(config.nvme).split(":") if each]
+
+
+def mark_if_new(config: AgentConfig) -> None:
+    """Mark new directories for ``backup.restore_from``. Call it before the log is opened."""
+    paths = _directories(config)
+    with suppress(OSError):  # opening the log tells of an unusable directory
+        if config.backup.restore_from and not any((p / MANIFEST_FILE).exists() for p in paths):
+            for path in paths:
+                write_durably(path / UNRESTORED, "")
+
+
+class Warden:
+    """All methods belong to the agent's loop, except ``figures``."""
+
+    def __init__(self, parts: AgentParts) -> None:
+        self.parts, self.tasks = parts, LongTasks()
+        self._failures: dict[str, str] = {}
+        self._flaws: dict[str, str] = {}
+        """The conditions that the start, a scrub or a recovery has left, each with its cause."""
+        # Without files, all data ends with the run.
+        log_id = parts.files.log_id if parts.files else secrets.token_bytes(_LOG_ID_BYTES)
+        self._own = OwnBackups(log_id, now_ms, lambda: time.monotonic_ns() // 1_000_000)
+        self._log_ids: dict[str, bytes] = {}
+        """The log of each backup in the target, at the last look."""
+        self._discarded = parts.files.discarded_blocks if parts.files else 0
+        if self._discarded:
+            self._flaws["blocks_discarded"] = (
+                f"{self._discarded} persistent or held blocks did not fit at the start"
+            )
+        self._looking = threading.Lock()
+        self._spared_losses = self._scrubbed_losses = 0
+        """All losses when a backup was last spared, and the log's at the last scrub."""
+        config = parts.config()
+        own = f"{socket.gethostname()} {config.nvme.directories or config.control.listen}"
+        self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
+
+    def repository(self, url: str = "") -> Repository:
+        """Open a target, by default that of the settings. This may block."""
+        config = self.parts.config().backup
+        target = open_target(url or config.target, config)
+        return Repository(ImpatientTarget(target, lambda: self.tasks.is_stopping), self._writer)
+
+    @property
+    def log(self) -> SegmentLog:
+        """The segment log; raises ``ConfigError`` without one."""
+        if self.parts.files is None:
+            raise ConfigError("this agent has no files; set nvme.directories")
+        return self.parts.files.log
+
+    def start(self, request: RunTaskRequest, url: str = "") -> LongTask:
+        """Begin a task."""
+        name, config = request.task, self.parts.config().backup
+        if name in ("scrub", "rebuild"):
+            mend = self._scrub if name == "scrub" else partial(file_tasks.rebuild, self.parts)
+            work: Work = partial(mend, self.log)
+            return self.tasks.start(name, name, work, request.bytes_per_s)
+        if request.tenant:
+            require_name(request.tenant, "the tenant")
+        backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
+
+        def create_one(at: Repository, told: Advance) -> TaskOutcome:
+            self._spare_backup(at)
+            return self._create(at, told)
+
+        def restore_one(at: Repository, told: Advance) -> TaskOutcome:
+            outcome = restore(self.parts, at, request.backup, request.tenant, told)
+            if not request.tenant:
+                self._own.restored.add(outcome.backup)
+                self.parts.keeper.ledger.catalogue.lost_changes = 0
+                self._flaws["blocks_discarded"] = ""
+            return outcome
+
+        def prune(at: Repository, told: Advance) -> TaskOutcome:
+            if keep:  # a full target may take no mark, and must let one backup be removed
+                self._spare_backup(at)
+            return upkeep.prune(at, keep, backup, told)
+
+        works: dict[str, Callable[[Repository, Advance], TaskOutcome]] = {
+            "create": create_one,
+            "verify": lambda at, told: upkeep.verify(at, backup, request.is_quick, told),
+            "prune": prune,
+            "restore": restore_one,
+        }
+        if name not in works:
+            raise ConfigError(f"the task is unknown; name scrub, rebuild, {', '.join(works)}")
+        if name == "restore":
+            url = url or config.restore_from * (not config.target)
+        rate = request.bytes_per_s or config.bytes_per_s * (name != "restore")
+        return self.tasks.start(
+            "backup", name, partial(self._in_target, name, works[name], url), rate
+        )
+
+    def _create(self, repository: Repository, advance: Advance) -> TaskOutcome:
+        """Make a backup. Without files, it releases the last backups of the restored runs."""
+        restored = set(self._own.restored) if self.parts.files is None else set()
+        outcome = create(self.parts, self._own.log_id, repository, advance)
+        self._own.note_made(outcome.backup)
+        # Without files, a restored persistent block may have been evicted meanwhile.
+        has_all = outcome.figures["persistent_blocks"] >= len(self.parts.once_persistent)
+        if restored and has_all and not outcome.is_flawed:
+            with suppress(StorageError):  # the next backup tries again
+                for backup in restored.intersection(repository.ids()):
+                    repository.target.put(SUCCEEDED, backup, b"")
+        return outcome
+
+    def _in_target(
+        self,
+        name: str,
+        work: Callable[[Repository, Advance], TaskOutcome],
+        url: str,
+        advance: Advance,
+    ) -> TaskOutcome:
+        try:
+            outcome = work(self.repository(url), advance)
+        except StoppedTaskError:
+            raise
+        except KvlaneError as error:
+            if name == "create" or (name == "verify" and isinstance(error, StorageError)):
+                self._note(name, error)
+            if isinstance(error, StorageFormatError):
+                self._look()
+            raise
+        self._note(name, None)
+        if name == "restore":
+            self._flaws["restore_incomplete"] = ""
+        self._look(outcome.backup * (name == "create"))
+        return outcome
+
+    def _note(self, name: str, error: KvlaneError | None) -> None:
+        others = {key: cause for key, cause in self._failures.items() if key != name}
+        self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
+
+    def _look(self, made: str = "") -> None:
+        """List the target for this agent's newest backups; spare one after a loss."""
+        try:
+            if self.parts.config().backup.target:
+                repository = self.repository()
+                with self._looking:
+                    self._log_ids = repository.log_ids(self._log_ids)
+                    self._own.follow(self._log_ids, repository.ids(VERIFIED))
+                self._spare_backup(repository, made)
+            self._note("look", None)
+        except KvlaneError as error:
+            self._note("look", error)
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        causes = list(self._failures.values()) * bool(self.parts.config().backup.target)
+        own = {name: cause for name, cause in self._flaws.copy().items() if cause}
+        if self.parts.config().backup.target:
+            own |= self._own.causes()
+        if self.parts.files and self.parts.files.log.losses > self._scrubbed_losses:
+            own["files_damaged"] = "blocks are lost to damage that no scrub has seen yet"
+        return own | ({"backup_failed": causes[0]} if causes else {})
+
+    def figures(self) -> dict[str, int]:
+        """Return the number of backups, and the known ages of this agent's newest ones."""
+        if not self.parts.config().backup.target:
+            return {}
+        ages_ms = {
+            "backup_age_s": self._own.age_ms,
+            "backup_verified_age_s": self._own.verified_age_ms,
+        }
+        ages = {name: age_ms // 1000 for name, age_ms in ages_ms.items() if age_ms is not None}
+        return {"backups": len(self._log_ids), **ages}
+
+    # Losses
+
+    def _losses(self) -> int:
+        of_blocks = self.parts.files.log.losses if self.parts.files else 0
+        return of_blocks + self._discarded + self.parts.keeper.ledger.catalogue.losses
+
+    def _spare_backup(self, repository: Repository, made: str = "") -> None:
+        """Spare the newest own backup after a loss, because the next ones lack the lost blocks.
+
+        ``made`` is a backup that has only just ended, and may lack them too.
+        """
+        if self._spared_losses < (losses := self._losses()):
+            own = self._own.among(repository.log_ids(self._log_ids))
+            for newest in [each for each in own if each != made][-1:]:
+                repository.target.put(SPARED, newest, b"")
+            self._spared_losses = losses
+
+    def _scrub(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
+        outcome = file_tasks.scrub(self.parts, log, advance)
+        damage = outcome.figures["damaged_blocks"], outcome.figures["damaged_pages"]
+        cause = "{} blocks and {} other pages are beyond repair".format(*damage) * any(damage)
+        self._flaws["files_damaged"], self._scrubbed_losses = cause, log.losses
+        outcome.is_flawed |= bool(cause)
+        outcome.notes.extend([f"{cause}; {REMEDIES['files_damaged']}."] * bool(cause))
+        with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
+            self._spare_backup(repository := self.repository())
+            outcome.notes.extend(
+                f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
+                for each in repository.spared()[-_MOST_TOLD:]
+            )
+        return outcome
+
+    # By itself
+
+    async def recover(self) -> None:
+        """Restore the newest usable backup into a new agent, or raise an error."""
+        config, files = self.parts.config(), self.parts.files
+        paths = (
+            files.log.stripes.sound_paths() if files and files.log.stripes else _directories(config)
+        )
+        marks = [mark for path in paths if (mark := path / UNRESTORED).exists()]
+        if (url := config.backup.restore_from) and (marks or files is None):
+            try:
+                await self._restore_newest(url)
+            except KvlaneError as error:
+                raise StorageError(
+                    f"backup.restore_from: {error}. Without that setting, the agent starts with "
+                    f"what it has"
+                ) from error
+        for mark in marks:
+            try:
+                mark.unlink()
+                sync_directory(mark.parent)
+            except OSError as error:
+                if error.errno != errno.ENOENT:
+                    raise StorageError(f"{mark} cannot be removed; check the disk") from error
+
+    async def _restore_newest(self, url: str) -> None:
+        """Restore all that is sound. Damage would be the same at the next start, so it goes on."""
+        backup, cause = await asyncio.to_thread(self._newest_usable, url)
+        if backup:
+            _log.info("restoring backup %s from %s", backup, url)
+            request = RunTaskRequest(task="restore", backup=backup)
+            try:
+                await asyncio.shield(self.start(request, url).ended)
+            except StorageFormatError as error:
+                cause = str(error)
+        self._flaws["restore_incomplete"] = cause.partition("; ")[0]
+
+    def _newest_usable(self, url: str) -> tuple[str, str]:
+        """Return the backup, and the reason if it is not the newest."""
+        ids, cause = (repository := self.repository(url)).ids(), ""
+        for backup in reversed(ids):
+            try:
+                repository.read(backup)
+            except StorageFormatError as error:
+                if backup == ids[0]:
+                    raise
+                cause = cause or str(error)
+            else:
+                return backup, cause
+        _log.warning("%s has no backup yet, so the agent starts empty", repository.target.url)
+        return "", ""
+
+    async def follow_schedule(self) -> None:
+        """Back up, verify and prune when it is time; a failure is tried again at the next look."""
+        while True:
+            await asyncio.to_thread(self._look)
+            config = self.parts.config().backup
+            # The next restore must not take the empty backup of an agent that has lost all.
+            has_blocks = any(store.stats().blocks for store in self.parts.tiers.ports[0].stores)
+            if has_blocks and is_due(self._own.age_ms, config.every_s):
+                with suppress(KvlaneError):  # the task has logged it, and it is a condition
+                    await self._back_up(config)
+            await asyncio.sleep(min(config.every_s or _LOOK_EVERY_S, _LOOK_EVERY_S))
+
+    async def _back_up(self, config: BackupConfig) -> None:
+        async def run(task: str, backup: str = "") -> TaskOutcome:
+            return await asyncio.shield(self.start(RunTaskRequest(task=task, backup=backup)).ended)
+
+        made = await run("create")
+        if is_due(self._own.verified_age_ms, config.verify_every_s):
+            await run("verify", made.backup)
+        if config.keep:
+            await run("prune")

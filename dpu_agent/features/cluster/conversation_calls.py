@@ -1,0 +1,124 @@
+"""Carries the calls of conversation_calls.proto over the members' connections."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel, reason_of
+from kvlane.cluster.limits import CONVERSATION_PIECE_BYTES, MAX_CONVERSATION_CALL_BYTES
+from kvlane.cluster.roster import Rumor
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer, ConversationCall
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.errors import (
+    GRPC_STATUS,
+    ConversationUnavailableError,
+    KvlaneError,
+    NamespaceMismatchError,
+    ProtocolError,
+)
+
+M = TypeVar("M", bound=Message)
+LONG_CALL_S = 600.0
+"""The time for a call that moves a conversation's blocks. It ends early if its member dies."""
+_ERRORS = {cls.__name__: cls for cls in GRPC_STATUS if cls is not NamespaceMismatchError}
+_LOOK_EVERY_S = 0.25
+
+
+def send(channel: Channel, message: Message, receiver: int = 0) -> None:
+    """Queue a message in pieces."""
+    raw, size = message.SerializeToString(), CONVERSATION_PIECE_BYTES
+    for at in range(0, len(raw) + 1, size):
+        channel.send(Packet(conversation=raw[at : at + size], receiver=receiver))
+
+
+async def receive(channel: Channel, kind: type[M], first: Packet | None = None) -> M:
+    """Return the next message, whose ``first`` piece may have come."""
+    pieces = [(first or await channel.receive()).conversation]
+    while len(pieces[-1]) == CONVERSATION_PIECE_BYTES:
+        if len(pieces) * CONVERSATION_PIECE_BYTES > MAX_CONVERSATION_CALL_BYTES:
+            raise ProtocolError("a conversation is too long to move; keep fewer versions")
+        pieces.append((await channel.receive()).conversation)
+    try:
+        return kind.FromString(b"".join(pieces))
+    except DecodeError:
+        raise ProtocolError("a call is malformed; use agents of one release") from None
+
+
+def failure_of(error: KvlaneError) -> ConversationAnswer:
+    """Return the answer that makes the caller raise an error."""
+    return ConversationAnswer(error_class=type(error).__name__, error=str(error))
+
+
+async def while_alive(edge: Edge, boot: int, work: asyncio.Future[M], limit_s: float) -> M:
+    """Wait for work that needs a member, but not beyond the limit or the member's death."""
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + limit_s
+    try:
+        while boot in edge.node.roster.by_boot and (left_s := until_s - loop.time()) > 0:
+            if (await asyncio.wait([work], timeout=min(left_s, _LOOK_EVERY_S)))[0]:
+                return work.result()
+        raise asyncio.TimeoutError
+    finally:
+        work.cancel()
+
+
+@contextlib.asynccontextmanager
+async def calling(
+    edge: Edge, member: Rumor, call: ConversationCall, limit_s: float = TCP_TIMEOUT_S
+) -> AsyncIterator[tuple[ConversationAnswer, Channel]]:
+    """Make a call, and keep its connection. Raise the member's error, or that it is silent."""
+    with contextlib.ExitStack() as undo:
+        channels: list[Channel] = []
+
+        async def ask() -> ConversationAnswer:
+            channels.append(channel := await edge.connect(member.address))
+            undo.callback(channel.close)
+            send(channel, call, member.boot)
+            return await receive(channel, ConversationAnswer)
+
+        try:
+            answer = await while_alive(edge, member.boot, asyncio.ensure_future(ask()), limit_s)
+        except PEER_ERRORS as error:
+            raise ConversationUnavailableError(
+                f"member {member.address} does not answer ({reason_of(error)}); call again"
+            ) from None
+        if answer.error_class:
+            raise _ERRORS.get(answer.error_class, KvlaneError)(answer.error)
+        yield answer, channels[0]
+
+
+def others(edge: Edge, *, withholding: bool = False) -> list[Rumor]:
+    """Return the other members that answer for conversations, or also those that withhold."""
+    roster = edge.node.roster
+    members = [e for at in roster.peers if (e := roster.members[at]).member.keeps_conversations]
+    return [each for each in members if withholding or not each.member.withholds]
+
+
+async def ask(
+    edge: Edge, member: Rumor, call: ConversationCall, limit_s: float = TCP_TIMEOUT_S
+) -> ConversationAnswer:
+    """Make a call, and close its connection."""
+    async with calling(edge, member, call, limit_s) as (answer, _):
+        return answer
+
+
+async def ask_each(
+    edge: Edge, members: Sequence[Rumor], call: ConversationCall, limit_s: float
+) -> tuple[list[tuple[Rumor, ConversationAnswer]], list[str]]:
+    """Return the answers, and the members that have given none."""
+    answers, silent = [], []
+
+    async def ask_one(member: Rumor) -> None:
+        try:
+            answers.append((member, await ask(edge, member, call, limit_s)))
+        except KvlaneError:
+            silent.append(member.address)
+
+    await asyncio.gather(*map(ask_one, members))
+    return answers, silent

@@ -1,0 +1,387 @@
+"""The copies of conversations: members with files keep them, and one takes over after a loss.
+
+A copy is a record in the catalogue under an id of its own, so it holds and shares blocks as the
+conversation does. No host reaches it until it is promoted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Sequence
+
+import numpy as np
+
+from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
+from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.fetcher import Fetcher
+from dpu_agent.features.cluster.heads import Heads, has_seen
+from dpu_agent.features.cluster.sockets import PEER_ERRORS
+from dpu_agent.features.conversations import parcels
+from dpu_agent.features.conversations.catalogue import COPIES, OWN
+from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
+from dpu_agent.features.conversations.keeper import Keeper, keys_of, now_ms
+from dpu_agent.features.conversations.ledger import is_cold, number_of, stamp_of
+from dpu_agent.tenants.sources import Sources
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.copies import Copying
+from kvlane.cluster.limits import FINGERPRINT_BITS
+from kvlane.cluster.placement import rows_of
+from kvlane.cluster.roster import Rumor
+from kvlane.cluster.settings import differing_names
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.control.conversations import ID_BYTES
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.errors import ConversationUnavailableError, KvlaneError
+
+_COMPARED_AT_ONCE = 1024
+FETCH_PAUSES_S = 0, 0, 0.05, 0.5
+"""A block may be on its way for another command, or wait for room."""
+Found = Sequence[tuple[Rumor, ConversationRecord]]
+
+
+class ConversationCopies:
+    """Lives on the agent's loop."""
+
+    def __init__(
+        self, edge: Edge, keeper: Keeper, fetcher: Fetcher, sources: Sources, heads: Heads | None
+    ) -> None:
+        self._edge, self._keeper, self._fetcher, self._sources = edge, keeper, fetcher, sources
+        self._node, self._ledger, self._heads = edge.node, keeper.ledger, heads
+        self.uncompared: set[str] = set()
+        """The members that may have a second side of a conversation that is here."""
+        self.are_settings_current: Callable[[], bool] = lambda: True
+
+    @property
+    def are_wanted(self) -> bool:
+        """True if the cluster keeps more than one copy."""
+        return self._node.settings.copies > 1
+
+    async def records(self, where: str) -> AsyncIterator[list[ConversationRecord]]:
+        """Yield the ``OWN`` conversations or the ``COPIES``, page by page."""
+        page, after = f"{where} AND id > ? ORDER BY id LIMIT {_COMPARED_AT_ONCE}", b""
+        while records := await self._keeper.run(self._ledger.catalogue.records, page, after):
+            after = records[-1].facts.id
+            yield records
+
+    # The member that has the conversation
+
+    def require_members(self) -> bool:
+        """Raise before a commit that too few members could keep; else return True."""
+        plan = self._node.around().copies
+        if not plan.is_enough(plan.members):
+            raise ConversationUnavailableError(
+                f"cluster.shared.copies is {plan.copies}, but only {len(plan.members)} members "
+                f"keep copies, so nothing is committed; start members with files"
+            )
+        return True
+
+    async def require_copies(self, conversation: bytes) -> None:
+        """Give a locked conversation's newest version its copies, or raise."""
+        if not await self.spread(conversation, is_commit=True):
+            raise ConversationUnavailableError(
+                "too few members have synced the version; see `kvlane cluster status`"
+            )
+
+    async def spread(self, conversation: bytes, *, is_commit: bool = False) -> bool:
+        """Copy a locked conversation, and remove surplus copies; return whether it has enough."""
+        keeper, node, me = self._keeper, self._node, self._node.roster.me
+        if (record := await keeper.load(conversation)) is None:
+            return True
+        plan, former = node.around().copies, list(record.keepers)
+        ranked = node.copy_takers(int.from_bytes(conversation, "big") % (1 << FINGERPRINT_BITS))
+        files = {boot: plan.members[boot].member.files_id for boot in ranked}
+        places = {files_id: place for place, files_id in enumerate(former)}
+        ranked.sort(key=lambda boot: places.get(files[boot], len(places)))
+        copying, record.sender = Copying(plan, ranked, [{me.boot}]), me.identity
+
+        async def offer(boot: int) -> None:
+            has_former = is_commit and len(record.tips) > 1 and files[boot] in former
+            copying.note(boot, [0], [await self._offer(plan.members[boot], record, has_former)])
+
+        while offers := copying.offers():
+            await asyncio.gather(*map(offer, offers))
+        keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
+        if not copying.are_enough()[0]:
+            node.repairs.ask(time.monotonic_ns())
+            return False
+        if keepers != former:
+            await keeper.run(self._note_keepers, conversation, keepers)
+            surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
+            call = ConversationCall(discard=conversation, originals=[record])
+            await ask_each(self._edge, surplus, call, self._edge.call_timeout_s)
+        return True
+
+    def _note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
+        if (record := self._ledger.catalogue.load(conversation)) is not None:
+            record.keepers[:] = keepers
+            self._ledger.save(record, durable=False)
+
+    async def _offer(self, taker: Rumor, record: ConversationRecord, has_former: bool) -> bool:
+        try:
+            for pack in (parcels.pack_newest, parcels.pack)[not has_former :]:
+                call = ConversationCall(copy=await self._keeper.run(pack, self._ledger, record))
+                if (await ask(self._edge, taker, call, LONG_CALL_S)).has:
+                    return True
+        except KvlaneError as error:
+            self._edge.warn("%s keeps no copy of a conversation: %s", taker.address, error)
+        return False
+
+    async def remove_everywhere(self, conversation: bytes) -> None:
+        """Remove all copies, and note that for the members that are away; or raise."""
+        edge, deletion = self._edge, self._node.new_deletion()
+        members, call = others(edge, withholding=True), ConversationCall(discard=conversation)
+        _, silent = await ask_each(edge, members, call, TCP_TIMEOUT_S)
+        await self.discard(conversation)
+        deletion.conversations, custodians = conversation, 0
+        for member in (*members, self._node.roster.me) if deletion.away else ():
+            noting = edge.ask(member.address, Packet(remove=b"", deletion=deletion))
+            try:
+                custodians += (await asyncio.wait_for(noting, TCP_TIMEOUT_S)).has_custody
+            except PEER_ERRORS:
+                silent.append(member.address)
+        if custodians < self._node.settings.copies:  # the note must outlast as many losses
+            silent += self._node.roster.away() if deletion.away else []
+        if silent:
+            self._node.repairs.ask(time.monotonic_ns())
+            raise ConversationUnavailableError(
+                f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
+                f"forget it, and call again"
+            )
+
+    # A member that keeps a copy
+
+    async def keep(self, parcel: ConversationParcel, sender: Rumor) -> bool:
+        """Sync a copy with its blocks; return False if that is refused."""
+        keeper, me = self._keeper, self._node.roster.me.member
+        if me.draining:
+            return False
+        if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
+            if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
+                self._node.repairs.ask(time.monotonic_ns())
+            return False
+        keeper.is_used = True
+        async with self.blocks_of(parcel, sender):
+            return await keeper.run(parcels.keep_copy, self._ledger, parcel)
+
+    @contextlib.asynccontextmanager
+    async def blocks_of(self, parcel: ConversationParcel, holder: Rumor) -> AsyncIterator[None]:
+        """Fetch and keep a parcel's blocks, which nothing collects until the end."""
+        keeper, facts, blocks = self._keeper, parcel.record.facts, parcels.blocks_in(parcel)
+        names = parcels.copy_id(facts.id), facts.namespace
+        draft = Draft(NO_SESSION, secrets.randbits(63), *names, bool(facts.leases), is_cold(facts))
+        try:
+            await keeper.run(self._ledger.drafts.write, draft, 0, blocks)
+            await self._fetch(keys_of(blocks), holder, draft)
+            yield
+        finally:
+            await keeper.run(self._ledger.drafts.end, draft)
+
+    async def _fetch(self, keys: KeyArray, holder: Rumor, draft: Draft) -> None:
+        blocks, owner = self._keeper.blocks, self._sources.owner_of_name(draft.namespace)
+        keys = keys[~blocks.is_in_files(keys)]
+        while len(keys):
+            piece, keys = np.split(keys, [blocks.piece_blocks])
+            left = piece[~blocks.is_readable(piece)]
+            for pause_s in FETCH_PAUSES_S if len(left) else ():
+                await asyncio.sleep(pause_s)
+                with contextlib.suppress(*PEER_ERRORS):
+                    fetching = self._fetcher.fetch(holder, owner, left.tobytes())
+                    found = (await asyncio.wait_for(fetching, TCP_TIMEOUT_S)).found
+                    is_there = np.frombuffer(found, np.uint8) != KeyStatus.NOT_FOUND
+                    if not len(left := left[is_there & ~blocks.is_readable(left)]):
+                        break
+            if len(left):
+                raise ConversationUnavailableError(
+                    f"the conversation's blocks do not come from {holder.address}, where it stays; "
+                    f"see the conditions of both members, and call again"
+                )
+            if blocks.has_files or draft.is_held:
+                await blocks.keep(piece)
+
+    async def discard(self, conversations: bytes) -> None:
+        """Remove the copies of conversations, whose ids follow each other."""
+        await self._remove([parcels.copy_id(each) for each in _ids_in(conversations)])
+
+    async def discard_superseded(self, originals: Sequence[ConversationRecord]) -> None:
+        """Remove the copies of these records. A repair decides on those with other commits."""
+
+        def remove() -> bool:
+            load = self._ledger.catalogue.load
+            pairs = [(each, load(parcels.copy_id(each.facts.id))) for each in originals]
+            present = [(original, copy) for original, copy in pairs if copy is not None]
+            old = [copy for original, copy in present if parcels.supersedes(original, copy)]
+            self._remove_records(old)
+            return len(old) == len(present)
+
+        if not await self._keeper.run(remove):
+            self._node.repairs.ask(time.monotonic_ns())
+
+    async def remove(self, conversations: bytes) -> None:
+        """Remove conversations that were dropped elsewhere, and their copies."""
+        for conversation in _ids_in(conversations):
+            async with self._keeper.members.turn(conversation):
+                await self._remove([conversation, parcels.copy_id(conversation)])
+
+    async def remove_all(self) -> None:
+        """Remove all conversations and copies from here, and tell no other member."""
+        async for records in self.records("1"):
+            await self._remove([each.facts.id for each in records])
+        while (await self._keeper.run(self._keeper.collection.take_garbage)).has_more:
+            pass
+
+    async def _remove(self, ids: Sequence[bytes]) -> None:
+        def remove() -> None:
+            self._remove_records(list(filter(None, map(self._ledger.catalogue.load, ids))))
+
+        await self._keeper.run(remove)
+
+    def _remove_records(self, records: Sequence[ConversationRecord]) -> None:
+        if records:
+            self._ledger.remove(records)
+            self._ledger.catalogue.wipe_journal()
+
+    # After a loss
+
+    async def take_over(self, conversation: bytes, copies: Found, *, is_final: bool) -> bool:
+        """Promote the best copy of a conversation that no present member has; False for none.
+
+        With etcd it must have the head, unless the loss ``is_final`` because no member is away.
+        """
+        me = self._node.roster.me
+        head = (await self._heads.get(conversation)).stamp if self._heads else b""
+
+        def rank(copy: tuple[Rumor, ConversationRecord]) -> tuple[bool, int, int, bool]:
+            member, record = copy
+            has_head = not head or has_seen(record, head)
+            return has_head, record.moves, number_of(record), member.boot == me.boot
+
+        member, _ = best = max(copies, key=rank)
+        if not ((has_head := rank(best)[0]) or is_final):
+            return False
+        if member.boot == me.boot:
+            await self.promote(conversation, is_restored=not has_head)
+        else:
+            await ask(self._edge, member, ConversationCall(id=conversation, promote=not has_head))
+        return True
+
+    async def promote(self, conversation: bytes, *, is_restored: bool) -> None:
+        """Make the copy here the conversation."""
+        await self._keeper.run(parcels.promote, self._ledger, conversation, is_restored, now_ms())
+        self._node.repairs.ask(time.monotonic_ns())
+
+    async def repair(self) -> int:
+        """Let copies take over, and make the missing ones; count the conversations left short."""
+        lacking = 0
+        async for records in self.records(COPIES):
+            lacking += await self._check_copies(records)
+        if self.are_wanted and not self._node.roster.me.member.draining:
+            async for records in self.records(OWN):
+                lacking += await self._check_own(records)
+        return lacking
+
+    async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
+        """Return the records with these ids that others have, or raise if a member is silent."""
+        call, found = ConversationCall(compare=b"".join(ids)), defaultdict(list)
+        answers, silent = await ask_each(self._edge, others(self._edge), call, TCP_TIMEOUT_S)
+        if silent:
+            raise ConversationUnavailableError(f"{silent[0]} does not answer")
+        for member, answer in answers:
+            for record in answer.records:
+                found[record.facts.id].append((member, record))
+        return {each: found[each] for each in ids}
+
+    async def _check_copies(self, copies: Sequence[ConversationRecord]) -> int:
+        members, lacking = self._keeper.members, 0
+        found = await self._elsewhere([each.copy_of for each in copies])
+        for copy in copies:
+            conversation, originals = copy.copy_of, [each for _, each in found[copy.copy_of]]
+            if not originals:
+                async with members.alone_with(conversation, takes=False) as place:
+                    if not place.is_elsewhere:
+                        lacking += not await self._settle_here(conversation)
+            elif not any(parcels.supersedes(each, copy) for each in originals):
+                # The copy has commits of its own, so the two sides are compared.
+                await self.promote(conversation, is_restored=False)
+                self.uncompared.update(member.address for member, _ in found[conversation])
+            elif not self.are_wanted:
+                holder, original = found[conversation][0]
+                if self._agrees_on_copies(holder):
+                    await self.discard_superseded([original])
+                else:
+                    lacking += 1  # the next repair comes soon
+        return lacking
+
+    def _agrees_on_copies(self, holder: Rumor) -> bool:
+        """Return whether the number of copies is sure here, and a holder has the same."""
+        differing = differing_names(self._node.settings.sums(), holder.member.shared_sums)
+        return self.are_settings_current() and "copies" not in differing
+
+    async def _settle_here(self, conversation: bytes) -> bool:
+        """Decide between a locked conversation and the copy beside it; False if it is not here."""
+        keeper = self._keeper
+        if (record := await keeper.load(conversation)) is None:
+            return False
+        if (copy := await keeper.load(parcels.copy_id(conversation))) is None:
+            return True
+        if await self.settle(record, copy, is_first=True):
+            await keeper.run(parcels.retire_copy, self._ledger, record)
+        else:
+            await self.promote(conversation, is_restored=False)
+        return True
+
+    async def settle(
+        self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool
+    ) -> bool:
+        """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
+        head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
+        is_head = [has_seen(each, head) for each in (ours, theirs)]
+        has_own_commits = not parcels.continues(theirs, ours)
+        discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
+        wins = await self._keeper.run(parcels.settle, self._ledger, ours, theirs, is_head, is_first)
+        if has_own_commits and not wins:  # it is a fork now, which gets copies under its new name
+            members = others(self._edge)
+            await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
+            self.uncompared.update(member.address for member in members)
+        self._node.repairs.ask(time.monotonic_ns())
+        return wins
+
+    async def _check_own(self, records: Sequence[ConversationRecord]) -> int:
+        found = await self._elsewhere([parcels.copy_id(each.facts.id) for each in records])
+        me, lacking = self._node.roster.me, 0
+        for listed in records:
+            conversation, copies = listed.facts.id, found[parcels.copy_id(listed.facts.id)]
+            current = {member.boot for member, copy in copies if _is_current(copy, listed)}
+            plan = self._node.around().copies
+            has_surplus = len(copies) + (me.boot in plan.members) > plan.copies
+            if plan.is_enough({me.boot, *current}) and not has_surplus:
+                continue
+            async with self._keeper.members.turn(conversation):
+                if (record := await self._keeper.load(conversation)) is None:
+                    continue
+                head = (await self._heads.get(conversation)).stamp if self._heads else b""
+                rivals = [copy for _, copy in copies if not parcels.supersedes(record, copy)]
+                if not has_seen(record, head) and any(has_seen(copy, head) for copy in rivals):
+                    lacking += 1  # another side is newer, and its copies must stay
+                    continue
+                keepers = [*record.keepers, *(member.member.files_id for member, _ in copies)]
+                await self._keeper.run(self._note_keepers, conversation, [*dict.fromkeys(keepers)])
+                lacking += not await self.spread(conversation)
+            nbytes = record.facts.row_bytes * (
+                record.facts.versions[-1].tokens if record.tips else 0
+            )
+            async with self._edge.paced(0 if current else nbytes):
+                pass  # the rest comes after the conversation's turn, so that no host waits for it
+        return lacking
+
+
+def _is_current(copy: ConversationRecord, record: ConversationRecord) -> bool:
+    return stamp_of(copy) == stamp_of(record) and copy.facts.leases == record.facts.leases
+
+
+def _ids_in(joined: bytes) -> list[bytes]:
+    return list(map(bytes, rows_of(joined, ID_BYTES)))

@@ -1,0 +1,159 @@
+"""The copies of persistent blocks: made for a STORE, counted and made again in a repair."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+
+import numpy as np
+
+from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.features.cluster.announcer import BlockAnnouncer
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
+from dpu_agent.features.cluster.own_blocks import OK, OwnBlocks
+from dpu_agent.tiers.lower_tier import Mask
+from kvlane.capsule import KeyArray
+from kvlane.cluster.copies import Copying, keeps_copies
+from kvlane.cluster.limits import SECOND
+from kvlane.cluster.placement import fingerprints_of
+from kvlane.cluster.search import Search
+from kvlane.errors import KvlaneError
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+
+_FOR_A_STORE = OfferTerms(persistent=True, is_paced=False)
+_FOR_A_REPAIR = OfferTerms(persistent=True, spares_persistent=True)
+_LOOK_EVERY_S = 0.1
+_SOON_NS = 5 * SECOND
+_log = logging.getLogger(__name__)
+
+
+class Copies:
+    """A batch is placed by its first key, so that a chain stays together."""
+
+    def __init__(
+        self, edge: Edge, own: OwnBlocks, offers: Offers, announcer: BlockAnnouncer
+    ) -> None:
+        self._edge, self._own, self._offers, self._announcer = edge, own, offers, announcer
+        self._node, self._me = edge.node, edge.node.mail.boot
+        self._is_running = False
+
+    async def keep(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
+        """Sync the blocks of a STORE here and on others at once; return those with all copies."""
+        here = self._edge.spawn(self._own.persist(keys))
+        size, source = self._offers.batch_blocks(block_bytes), owner >> SHARE_BITS
+        takers, done = self._takers(keys, with_failed=True), []
+        for start in range(0, len(keys), size):
+            batch = keys[start : start + size]
+            copying = Copying(
+                self._node.around().copies, self._present(takers), [[self._me]] * len(batch)
+            )
+            await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
+            if len(unsynced := np.flatnonzero((await here)[start : start + size] != OK)):
+                copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))
+                await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
+            done.append(copying.are_enough())
+        if not (enough := np.concatenate(done)).all():
+            self._node.repairs.ask(time.monotonic_ns())
+        return enough
+
+    def _takers(self, keys: KeyArray, *, with_failed: bool) -> list[int]:
+        takers = self._node.copy_takers(int(fingerprints_of(keys[:1])[0]))
+        sound = [boot for boot in takers if not self._offers.has_failed(boot)]
+        return sound + [boot for boot in takers if with_failed and boot not in sound]
+
+    def _present(self, boots: Sequence[int]) -> list[int]:
+        members = self._node.around().copies.members
+        return [boot for boot in boots if boot in members]
+
+    async def _spread(
+        self, copying: Copying, source: int, keys: KeyArray, terms: OfferTerms, counter: str
+    ) -> None:
+        async def offer(boot: int, positions: list[int]) -> None:
+            taker = self._node.roster.by_boot.get(boot)
+            taken = (
+                await self._offers.make(taker, source, keys[positions], terms) if taker else None
+            )
+            copying.note(boot, positions, taken)
+            self._node.mail.counts[counter] += 0 if taken is None else int(taken.sum())
+
+        while offers := copying.offers():
+            await asyncio.gather(*map(offer, offers, offers.values()))
+
+    async def restore(
+        self, source: int, keys: KeyArray, terms: OfferTerms, *, leaves: bool = False
+    ) -> list[Collection[int]]:
+        """Count the copies of persistent blocks, make the missing ones, and return the keepers.
+
+        A member that ``leaves`` does not wait for other keepers to do that.
+        """
+        search = await self._edge.search(Search.count_keepers, keys)
+        found: list[Collection[int]] = [{self._me, *each} for each in search.keepers()]
+        if leaves:
+            plan = self._node.around().copies
+            due = [at for at, keepers in enumerate(found) if not plan.is_enough(keepers)]
+        else:
+            due = self._node.to_repair(found, search)
+        size = self._offers.batch_blocks()
+        for positions in (due[start : start + size] for start in range(0, len(due), size)):
+            takers = self._takers(batch := keys[positions], with_failed=False)
+            copying = Copying(self._node.around().copies, takers, [found[at] for at in positions])
+            counter = "handed_blocks_total" if leaves else "repaired_blocks_total"
+            await self._spread(copying, source, batch, terms, counter)
+            for at, keepers in zip(positions, copying.keepers, strict=True):
+                found[at] = keepers
+        return found
+
+    @property
+    def is_repairing(self) -> bool:
+        """True while a repair runs, or is about to."""
+        is_due = self._node.repairs.due_at < time.monotonic_ns() + _SOON_NS
+        return self._is_running or (is_due and self._node.settings.copies > 1)
+
+    def causes(self) -> dict[str, str]:
+        """The present conditions."""
+        copies, members = self._node.settings.copies, len(self._node.around().copies.members)
+        if members < copies > 1 and not self._node.roster.me.member.withholds:
+            cause = f"{members} members keep copies, so nothing is acknowledged as persistent"
+            return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
+        if copies > 1 and (lacking := self._node.repairs.lacking):
+            return {"copies_missing": f"{lacking:,} blocks or conversations lack a copy"}
+        return {}
+
+    async def keep_repairing(
+        self, is_ready: Callable[[], bool], repair_conversations: Callable[[], Awaitable[int]]
+    ) -> None:
+        """Repair whenever that is due, and the member has learnt its deletions."""
+        schedule = self._node.repairs
+        while True:
+            await asyncio.sleep(_LOOK_EVERY_S)
+            if (now := time.monotonic_ns()) < schedule.due_at or not is_ready():
+                continue
+            schedule.begin(now)
+            self._is_running = self._node.settings.copies > 1
+            lacking = max(schedule.lacking, 1)  # after any failure
+            try:
+                lacking = await repair_conversations() + await self._repair_blocks()
+            except KvlaneError as error:
+                _log.warning("a repair has failed, and is tried again: %s", error)
+            finally:
+                self._is_running = False
+                schedule.end(lacking, time.monotonic_ns())
+
+    async def _repair_blocks(self) -> int:
+        if self._node.settings.copies == 1 or not keeps_copies(self._node.roster.me):
+            return 0
+        await self._announcer.announce()
+        lacking = 0
+        for source, listed in by_source(await self._own.everything(), MAX_KEYS_PER_CAPSULE):
+            if len(keys := listed[self._own.keeps(listed)]):
+                found, plan = (
+                    await self.restore(source, keys, _FOR_A_REPAIR),
+                    self._node.around().copies,
+                )
+                is_short = np.array([not plan.is_enough(keepers) for keepers in found])
+                lacking += int(self._own.keeps(keys[is_short]).sum())
+            await asyncio.sleep(0)
+        return lacking

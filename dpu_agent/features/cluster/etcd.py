@@ -1,0 +1,149 @@
+"""Reach etcd and read the settings there, with TLS and a password if they are set.
+
+aetcd's client has no TLS, so only its generated stubs are used. No error names the password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import grpc
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from dpu_agent.config.cluster import ClusterConfig
+from kvlane.errors import AgentUnreachableError, ConfigError
+
+TIMEOUT_S = 2
+_LOGIN_TIMEOUT_S = 10
+"""etcd hashes the password, which is slow on purpose."""
+_MOST_FILE_BYTES = 1 << 20
+_DIRECT = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+"""A new channel does not wait out the backoff of an earlier one."""
+_OUT_OF_REACH = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+
+
+@dataclass(frozen=True, slots=True)
+class _Access:
+    tls: grpc.ChannelCredentials | None
+    password: str = field(repr=False)
+
+
+def require_etcd_client(config: ClusterConfig) -> None:
+    """``ConfigError`` when etcd is named, and its client or one of its files is unusable."""
+    if config.etcd and find_spec("aetcd") is None:
+        raise ConfigError("cluster.etcd is set, and aetcd is missing; pip install 'kvlane[etcd]'")
+    _read_access(config)
+
+
+async def open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:
+    """Return a channel to one server, and the present password."""
+    access = await asyncio.to_thread(_read_access, config)
+    if access.tls is None:
+        return grpc.aio.insecure_channel(address, _DIRECT), access.password
+    return grpc.aio.secure_channel(address, access.tls, _DIRECT), access.password
+
+
+async def poll(
+    config: ClusterConfig, address: str, every_s: float
+) -> AsyncGenerator[tuple[int, bytes], None]:
+    """Yield the key's revision and value, or 0 and nothing, until a ``KvlaneError``.
+
+    A linearizable read fails on a server without quorum, where a watch would be silent.
+    """
+    from aetcd import rpc
+
+    channel, password = await open_channel(config, address)
+    read, request = rpc.KVStub(channel).Range, rpc.RangeRequest(key=config.etcd_key.encode())
+    try:
+        token = await log_in(channel, config.etcd_user, password)
+        while True:
+            try:
+                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
+            except grpc.aio.AioRpcError as error:
+                if error.code() in _OUT_OF_REACH or not config.etcd_user:
+                    raise
+                token = await log_in(channel, config.etcd_user, password)  # it may expire
+                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
+            yield next(((each.mod_revision, each.value) for each in answer.kvs), (0, b""))
+            await asyncio.sleep(every_s)
+    except grpc.aio.AioRpcError as error:
+        raise AgentUnreachableError(str(error.details()).rpartition("last error: ")[2]) from None
+    finally:
+        await channel.close(None)
+
+
+async def log_in(channel: Any, user: str, password: str) -> list[tuple[str, str]]:
+    """The metadata of later calls."""
+    from aetcd import rpc
+
+    if not user:
+        return []
+    request = rpc.AuthenticateRequest(name=user, password=password)
+    try:
+        answer = await rpc.AuthStub(channel).Authenticate(request, timeout=_LOGIN_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:  # etcd asks for no passwords yet
+            return []
+        raise
+    return [("token", answer.token)]
+
+
+def _read_access(config: ClusterConfig) -> _Access:
+    tls, password = None, ""
+    if config.etcd_tls_directory:
+        tls = _read_tls(Path(config.etcd_tls_directory))
+    if path := config.etcd_password_file:
+        # The setting's value is not shown, because someone may have put the password there.
+        password = _text_of(Path(path), "cluster.etcd_password_file").strip("\n")
+        if not password or "\n" in password:
+            raise ConfigError(
+                "cluster.etcd_password_file has not one line; write only the password"
+            )
+    return _Access(tls, password)
+
+
+def _read_tls(directory: Path) -> grpc.ChannelCredentials:
+    def pem(name: str) -> bytes:
+        where = f"cluster.etcd_tls_directory: {directory / name}"
+        return _text_of(directory / name, where).encode()
+
+    authorities, chain, key = pem("ca.pem"), None, None
+    name = "ca.pem"
+    try:
+        x509.load_pem_x509_certificates(authorities)
+        if (directory / "cert.pem").exists() or (directory / "key.pem").exists():
+            leaf = x509.load_pem_x509_certificates(chain := pem(name := "cert.pem"))[0]
+            secret = load_pem_private_key(key := pem(name := "key.pem"), None)
+            if secret.public_key() != leaf.public_key():
+                raise ConfigError(f"{directory / name} does not belong to cert.pem; copy both anew")
+    except ConfigError:
+        raise
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise ConfigError(
+            f"cluster.etcd_tls_directory: {directory / name} cannot be used; save it as "
+            f"unencrypted PEM"
+        ) from None
+    return grpc.ssl_channel_credentials(authorities, key, chain)
+
+
+def _text_of(path: Path, where: str) -> str:
+    try:
+        with path.open("rb") as file:
+            saved = file.read(_MOST_FILE_BYTES + 1)
+        if len(saved) > _MOST_FILE_BYTES:
+            raise ConfigError(f"{where} is longer than 1 MiB; name the right file")
+        return saved.decode(json.detect_encoding(saved)).replace("\r\n", "\n").replace("\r", "\n")
+    except OSError as error:
+        raise ConfigError(
+            f"{where} cannot be read ({error.strerror}); give the agent a file that it may read"
+        ) from None
+    except UnicodeError:
+        raise ConfigError(f"{where} is no text; save it as UTF-8") from None

@@ -1,0 +1,386 @@
+"""An agent's membership in a cluster: the node with all its edges, from start to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random, SystemRandom
+
+from dpu_agent.base.supervisor import Loop
+from dpu_agent.config import AgentConfig, SessionsConfig
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.lane import Lane
+from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.data.deferred import DeferredCommand, Execute
+from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.worker import DataWorker
+from dpu_agent.features.cluster.advisor import Advisor
+from dpu_agent.features.cluster.announcer import BlockAnnouncer
+from dpu_agent.features.cluster.checkup import Checkup
+from dpu_agent.features.cluster.commands import Commands
+from dpu_agent.features.cluster.conversations import ConversationMembers
+from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.fetcher import DEPTH, Fetcher
+from dpu_agent.features.cluster.handover import HandedOver, Handover
+from dpu_agent.features.cluster.holder import Holder
+from dpu_agent.features.cluster.journal_file import JournalFile
+from dpu_agent.features.cluster.known_members import KnownMembers
+from dpu_agent.features.cluster.live_settings import LiveSettings
+from dpu_agent.features.cluster.offers import Offers, OfferTerms
+from dpu_agent.features.cluster.opening import Resources, fetched_into
+from dpu_agent.features.cluster.own_blocks import OwnBlocks
+from dpu_agent.features.cluster.path_check import PathCheck
+from dpu_agent.features.cluster.purges import Purges
+from dpu_agent.features.cluster.routes import Routes
+from dpu_agent.features.cluster.sender import Sender
+from dpu_agent.features.cluster.sockets import Secure, endpoint_text
+from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.security.guard import Guard
+from dpu_agent.security.upkeep import follow_rejections
+from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES
+from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.nvme import readable_directories
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.key_ring import KeyRing
+from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
+from kvlane.cluster.node import Node
+from kvlane.cluster.placement import rows_of
+from kvlane.cluster.requests import MemberRequest
+from kvlane.cluster.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
+from kvlane.cluster.timing import TIMINGS
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
+from kvlane.errors import CapacityError, ConfigError, StorageError
+
+_FIRST_JOIN_S = 1.0
+_HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
+_ABORTED = int(KeyStatus.ABORTED)
+_MOST_NAMED = 8
+_ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
+_log = logging.getLogger(__name__)
+
+
+def _secure_of(guard: Guard) -> Secure | None:
+    if guard.tls is None:
+        return None
+    from dpu_agent.features.cluster.member_tls import MemberTls
+
+    return MemberTls(guard.tls, guard).secure
+
+
+class ClusterMember:
+    """Lives on the agent's loop; the methods for other threads say so."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        resources: Resources,
+        tiers: OpenedTiers,
+        sources: Sources,
+        agent: Agent,
+        keeper: Keeper,
+    ) -> None:
+        self._config, self._agent, self._host = config, agent, resources.sockets.host
+        self._loop, self._keeper = asyncio.get_running_loop(), keeper
+        cluster, files = config.cluster, tiers.lower and tiers.lower.nvme
+        self.own = own = OwnBlocks(tiers.ports[0], tiers.lower)
+        file = JournalFile(files.directories, own.files_id) if files else None
+        saved = file.read(readable_directories(config.nvme).split(":")) if file else []
+        self.node = node = self._new_node(resources, saved)
+        node.on_change, node.may_return, node.keeps = self._note_member, own.may_return, own.keeps
+        self._known = KnownMembers(config)
+        agent.mirrored.each.append(self._known.file)
+        node.roster.hear(self._known.rumors, time.monotonic_ns())
+        self.edge = edge = Edge(node, resources.sockets, self._transfer, _secure_of(agent.guard))
+        self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
+        self._announcer = announcer = BlockAnnouncer(edge, own)
+        self._open_data_path(resources, tiers)
+        offers = Offers(edge, own, self._fetcher, sources, agent.purge)
+        self._copies = Copies(edge, own, offers, announcer)
+        self._handover = Handover(edge, own, offers, self._copies, announcer)
+        self.deletions = Deletions(edge, file, self._apply, self._drop_all)
+        self._holder.note = self.deletions.note
+        self._conversations = ConversationMembers(cluster, edge, keeper, self._fetcher, sources)
+        self._conversations.serves_soon = self.deletions.serves_soon
+        self._conversations.copies.are_settings_current = lambda: self._settings.are_current
+        keeper.members = self._conversations
+        self._purges = Purges(edge, agent.purge)
+        self._commands = Commands(edge, own, self._holder, self._copies)
+        path = PathCheck(self._lane, protects=config.security.requires_psp())
+        self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
+        self.advisor = Advisor(node, agent.load, self._kept_bytes, self._known)
+        self.on_withholding: Callable[[], object] = lambda: None
+        self.count_sessions = agent.load.count_sessions
+        agent.conditions.sources += self._away, self._checkup.causes
+        agent.conditions.sources += self.deletions.causes, self._copies.causes
+        agent.conditions.sources.append(self._conversations.causes)
+        agent.count_members = self._count_members
+        agent.await_admission = self.deletions.await_admission
+
+    def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
+        blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions
+        self._sending_nic, protects = resources.sending, self._config.security.requires_psp()
+        agent.nic_ports.add(resources.sending)
+        agent.nic_ports.add(resources.fetching)
+        self._sender = sender = Sender(resources.sending, blocks, protects=protects)
+        self._lane = Lane(
+            fetched_into(blocks, resources.fetching),
+            SessionsConfig(most, DEPTH),
+            boot_id=agent.boot_id,
+            spin_ns=0,
+            on_failure=self._note_failure,
+            on_death=agent.report_worker_death,
+            tier=tiers.lower.new_lane() if tiers.lower else None,
+        )
+        self._sending = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
+        self._holder = Holder(self.edge, self.own, sender, self._sending, self._announcer)
+        self._sending.start()
+        self._routes = Routes(self.node, WantBoard(most), blocks.store.shape.capacity_bytes)
+        self.edge.before_flush = lambda: self._routes.follow(time.monotonic_ns())
+        self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
+
+    def _new_node(self, resources: Resources, saved: Sequence[Journal]) -> Node:
+        cluster, events = self._config.cluster, self._config.events
+        me = Member(
+            address=endpoint_text(self._host, resources.sockets.tcp.getsockname()[1]),
+            boot=int.from_bytes(self._agent.boot_id[:8], "big") or 1,
+            capacity_blocks=sum(store.shape.nominal_blocks for store in self.own.stores),
+            capacity_bytes=sum(store.shape.capacity_bytes for store in self.own.stores),
+            block_bytes=self.own.store.shape.nominal_bytes,
+            zone=cluster.zone,
+            events=self._reachable(events.endpoint),
+            events_replay=self._reachable(events.replay_endpoint),
+            started_ms=resources.started_ms,
+            files_id=self.own.files_id,
+            keeps_conversations=True,
+            learns_deletions=True,
+        )
+        if me.ByteSize() > MAX_MEMBER_BYTES:
+            raise ConfigError("the endpoints of events are too long for gossip; shorten them")
+        ring, timing = KeyRing(resources.secrets, SystemRandom()), TIMINGS[cluster.network]
+        parts = ring, timing, cluster.seeds, self.own.exist, Random(secrets.randbits(128))
+        return Node(me, *parts, time.monotonic_ns(), cluster=cluster.name, saved=saved)
+
+    def _reachable(self, endpoint: str) -> str:
+        """An endpoint with the advertised host in the place of a wildcard."""
+        return _ANY_HOST.sub(f"[{self._host}]" if ":" in self._host else self._host, endpoint)
+
+    async def start(self, control: str) -> None:
+        """Join the cluster. Seeds that do not answer within a second are tried again later."""
+        edge = self.edge
+        self.node.roster.announce(time.monotonic_ns(), control=self._reachable(control))
+        await edge.start()
+        lane, board = self._lane, self._routes.board
+        lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
+        await self._agent.defer_to(self._defer, board)
+        for name, loop in self._loops().items():
+            edge.spawn(self._agent.supervisor.keep(name, loop))
+        _log.info("member %s of a cluster", self.node.mail.address)
+        joins = [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]
+        if self._config.cluster.etcd:
+            joins.append(edge.spawn(self._settings.has_asked_etcd.wait()))
+        if joins:
+            await asyncio.wait(joins, timeout=_FIRST_JOIN_S)
+        if not self.deletions.serves.is_set():
+            await asyncio.wait([edge.spawn(self.deletions.serves.wait())], timeout=_FIRST_JOIN_S)
+
+    def _loops(self) -> dict[str, Loop]:
+        conversations, deletions = self._conversations, self.deletions
+        repairs = lambda: deletions.is_settled, conversations.copies.repair
+        rejections = self._agent.guard, self._packet_counters, Counter[str]()
+        return {
+            "announcements": self._announcer.keep_announcing,
+            "recommended size": self.advisor.keep_advising,
+            "checkup": self._checkup.keep_checking,
+            "cluster keys": self._settings.follow_key_file,
+            "etcd": self._settings.follow_etcd,
+            "forked conversations": conversations.keep_comparing,
+            "list of members": partial(self._known.follow, self.node.roster),
+            "deletions": partial(deletions.keep_learning, conversations.compare_first),
+            "repairs": partial(self._copies.keep_repairing, *repairs),
+            "rejected gossip": partial(follow_rejections, *rejections),
+        }
+
+    async def stop(self) -> None:
+        """Leave the cluster; the agent's tiers must still be open."""
+        await self.edge.stop()
+        self.node.follow_journal(time.monotonic_ns())
+        await self.save_members()
+        await asyncio.to_thread(self._sending.stop)
+        await asyncio.to_thread(self._lane.stop)
+        self.own.close()
+
+    async def hand_over(self, *, may_evict: bool = True, leaves: bool = False) -> HandedOver:
+        """Give directory entries, conversations and blocks to others.
+
+        A member that ``leaves`` first lets its hosts move. If nothing that must be kept is left, it
+        is not awaited after its stop, and drops its blocks at its next start.
+        """
+        self.node.drain(time.monotonic_ns(), leaves=leaves)
+        self.node.follow_journal(time.monotonic_ns())
+        await self.deletions.save()
+        await self.edge.tell_peers()  # an heir awaits this member until it knows of the drain
+        until_s = self._loop.time() + _HOSTS_MOVE_S * leaves
+        while self.count_sessions() and self._loop.time() < until_s:
+            await asyncio.sleep(_LOOK_FOR_HOSTS_S)
+        if leaves:
+            await self._agent.end_sessions("the agent leaves its cluster")
+        handed = await self._conversations.hand_over_all()
+        terms = OfferTerms(may_evict, spares_persistent=leaves)
+        counts = await self._handover.hand_over_all(terms)
+        counts.conversations = handed
+        counts.left_conversations = (await self._keeper.figures())["kept"]
+        if leaves and not (counts.left_persistent or counts.left_conversations):
+            self.node.journal.has_left = True
+            await self.deletions.save()
+        return counts
+
+    async def save_members(self) -> None:
+        """Write the list of members and the journal now, so that a crash undoes no change."""
+        await self._known.save(self.node.roster)
+        await self.deletions.save()
+
+    def require_heir(self) -> None:
+        """Raise ``CapacityError`` if this agent has blocks, and no member could take them."""
+        roster = self.node.roster
+        if roster.me.member.withholds:
+            raise ConfigError("this agent withholds its blocks; see `kvlane status` for the remedy")
+        has_heir = any(not roster.members[each].member.draining for each in roster.peers)
+        if not has_heir and any(store.stats().blocks for store in self.own.stores):
+            raise CapacityError(
+                "no other member can take this agent's blocks, so it goes on serving; start or "
+                "join one, or stop this agent without a drain"
+            )
+
+    def cancel_drain(self) -> None:
+        """Take directory entries and blocks again."""
+        self.node.journal.has_left = False
+        self.deletions.changed.set()
+        if self.node.roster.me.member.draining:
+            self.node.drain(time.monotonic_ns(), draining=False)
+            self.edge.flush()
+
+    def reconfigure(self, config: AgentConfig) -> None:
+        """Apply reloaded shares and shared settings; after ``ConfigError`` nothing has changed."""
+        self._settings.reconfigure(config.cluster, config.tenant_table())
+
+    async def figures(self) -> dict[str, float]:
+        """Counters and gauges, by the names in ``cluster_catalogue``."""
+        node, now = self.node, time.monotonic_ns()
+        return {
+            **dict.fromkeys(FIGURES, 0),
+            **(node.mail.counts + self._want_counts()),
+            **{f"{name}_members": count for name, count in self._count_members().items()},
+            "awareness": node.roster.awareness,
+            "held_blocks": len(node.publisher.held),
+            "directory_entries": len(node.directory.table),
+            "directory_bytes": node.directory.table.nbytes + node.publisher.held.nbytes,
+            "directory_replicas": node.around().placement.replicas,
+            "lag_seconds": self._announcer.lag_ns(now) / SECOND,
+            "lacking_copies": node.repairs.lacking,
+            "repairing": int(self._copies.is_repairing),
+            "noted_deletions": len(node.journal),
+            "withholding": int(node.roster.me.member.withholds),
+            "recommended_members": self.advisor.advice.members,
+            "keys": len(node.mail.ring),
+            "key_epoch": node.mail.ring.epoch,
+            "settings_revision": self._settings.revision,
+            "etcd_up": int(self._settings.has_etcd),
+        }
+
+    def _count_members(self) -> dict[str, int]:
+        states = Counter(member.state for member in self.node.roster.members.values())
+        return {name: states[state] for state, name in STATE_NAMES.items()}
+
+    def _want_counts(self) -> Counter[str]:
+        board = self._routes.board.record
+        return Counter(
+            wants_total=int(board["sent_wants"]),
+            fetched_blocks_total=int(board["fetched_blocks"]),
+            hits_total=int(board["hits"]),
+            misses_total=int(board["misses"]),
+            sent_blocks_total=self._sender.wanted_blocks,
+        )
+
+    def figures_from_thread(self) -> dict[str, float]:
+        """The same for a scrape's thread."""
+        return asyncio.run_coroutine_threadsafe(self.figures(), self._loop).result()
+
+    async def _packet_counters(self) -> Counter[str]:
+        """The counters of the member's port and of its two NICs."""
+        counters, lane = Counter(self.node.mail.counts), self._lane
+        for worker, nic in ((lane.worker, lane.device), (self._sending, self._sending_nic)):
+            counters.update(await asyncio.wrap_future(worker.call(nic.counters)))
+        return counters
+
+    def purge_elsewhere(self, keys: KeyArray) -> None:
+        """Have all holders check blocks that were unreadable here; any thread may call."""
+        self._loop.call_soon_threadsafe(lambda: self.edge.spawn(self._purges.ask_holders(keys)))
+
+    def _defer(self, command: DeferredCommand, execute: Execute) -> None:
+        self._loop.call_soon_threadsafe(self._commands.take, command, execute)
+
+    def _note_failure(self, session_id: int, reason: str) -> None:
+        self._loop.call_soon_threadsafe(self._fetcher.note_failure, session_id, reason)
+
+    async def _transfer(self, request: MemberRequest) -> Packet:
+        if request.packet.fetch:
+            return await self._fetcher.fetch(request.peer, request.owner or 0, request.packet.fetch)
+        return await self.edge.ask(request.peer.address, request.packet)
+
+    def _away(self) -> dict[str, str]:
+        if not (away := self.node.roster.away()):
+            return {}
+        named = ", ".join(away[:_MOST_NAMED]) + ", ..." * (len(away) > _MOST_NAMED)
+        effect = "deletions are noted for that"
+        if not self.node.confirms_deletions():
+            effect = "each DELETE answers ABORTED"
+        return {"member_away": f"{named} may return with blocks, so {effect}"}
+
+    def _note_member(self, old: Rumor | None, new: Rumor) -> None:
+        self._known.changed.set()
+        self.deletions.changed.set()
+        self._settings.note_member(new)
+        if new is self.node.roster.me and new.member.withholds and old and not old.member.withholds:
+            self._withhold()
+        if old is None or (old.boot, old.state) != (new.boot, new.state):
+            _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
+        if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
+            self._checkup.doubt(new.address)
+        has_changed = old is None or (old.boot, old.state) != (new.boot, new.state)
+        if new.state < DEAD and (has_changed or (old is not None and old.member.withholds)):
+            self._conversations.uncompared.add(new.address)
+        is_new = old is None or old.boot != new.boot or old.member.withholds
+        is_new &= new.state < DEAD and not new.member.withholds
+        if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
+            self._handover.welcome(new)
+
+    def _withhold(self) -> None:
+        """Stop serving, because the cluster has forgotten this member while it ran."""
+        self.deletions.serves.clear()
+        self._announcer.is_withdrawn = True
+        self._holder.end_sessions()
+        reason = "the cluster has forgotten this agent, which withholds its blocks"
+        self.edge.spawn(self._agent.close_sessions(reason))
+        self.on_withholding()
+
+    async def _apply(self, deletion: Deletion) -> None:
+        """Carry out a deletion that this member has missed."""
+        if deletion.keys and _ABORTED in await self._holder.delete(rows_of(deletion.keys)):
+            raise StorageError("the files take no deletion; see the conditions")
+        await self._conversations.copies.remove(deletion.conversations)
+
+    async def _drop_all(self) -> int:
+        count = await self.own.delete_all()  # first, since conversations collect theirs
+        await self._conversations.copies.remove_all()
+        return count
+
+    async def _kept_bytes(self) -> int:
+        return await self.own.persistent_bytes() + self._keeper.ledger.holds.nbytes

@@ -1,0 +1,107 @@
+"""Collection: small steps that end holds, expire conversations and free their blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from typing import NamedTuple
+
+from dpu_agent.features.conversations.catalogue import NEVER_MS
+from dpu_agent.features.conversations.ledger import Ledger
+from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
+
+_NODES_AT_ONCE, _CONVERSATIONS_AT_ONCE = 256, 32
+_CROWDED = 0.8
+"""Above this part of the catalogue's limit, the longest idle conversations expire early."""
+_CHOICE_LASTS_MS = 5_000
+
+
+class Collected(NamedTuple):
+    """The work of one step."""
+
+    keys: Sequence[bytes] = ()
+    """The blocks that no conversation here needs any more."""
+    removed: Sequence[ConversationRecord] = ()
+    has_more: bool = False
+    is_urgent: bool = False
+
+
+class Collection:
+    """Runs in the ledger's thread, so no draft gains a block between check and deletion."""
+
+    def __init__(self, ledger: Ledger, discard: Callable[[Sequence[bytes]], int]) -> None:
+        """``discard(keys)`` deletes the blocks that are not persistent, and counts them."""
+        self._ledger, self._discard = ledger, discard
+        self._heaviest = "", 0
+        """The namespace that a crowded catalogue takes from, and the end of that choice."""
+        self._spared: list[bytes] | None = None
+
+    def spare(self) -> None:
+        """Delete no block until ``free_spared``, because a backup is reading them."""
+        self._spared = []
+
+    def free_spared(self) -> None:
+        """Delete the blocks that were spared, as far as nothing needs them by now."""
+        keys, self._spared = self._spared or [], None
+        for first in range(0, len(keys), _NODES_AT_ONCE):
+            self.free(keys[first : first + _NODES_AT_ONCE])
+
+    def free(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Delete the blocks that nothing needs, and return their keys."""
+        unneeded = self._ledger.unneeded(keys)
+        if self._spared is not None:
+            self._spared += unneeded
+        elif unneeded:
+            self._ledger.counts["collected_blocks_total"] += self._discard(unneeded)
+        return unneeded
+
+    def take_garbage(self) -> Collected:
+        """Remove some nodes without a reference, and their blocks."""
+        ledger = self._ledger
+        if not ledger.tree.has_garbage:
+            return Collected()
+        with ledger.catalogue.transaction(durable=False):
+            keys = ledger.tree.collect(_NODES_AT_ONCE)
+        return Collected(self.free(keys), has_more=True)
+
+    def step(self, busy: Container[bytes], now_ms: int) -> Collected:
+        """Do the next piece of work. The ``busy`` conversations are in the middle of a call."""
+        ledger = self._ledger
+        is_crowded = ledger.catalogue.nbytes > _CROWDED * ledger.config.catalogue_bytes
+        if (garbage := self.take_garbage()).has_more:
+            return garbage._replace(is_urgent=is_crowded)
+        due, counter = [each for each in self._due(now_ms) if each.facts.id not in busy], "expired"
+        if held := [each for each in due if each.facts.leases]:
+            ledger.hold(held[0], ConversationHold(), now_ms)
+            return Collected(has_more=True)
+        if not due and is_crowded:
+            due = [each for each in self._longest_idle(now_ms) if each.facts.id not in busy]
+            counter = "displaced"
+        if not due:
+            return Collected()
+        ledger.remove(due, durable=False)
+        keys = ledger.drafts.end_all(each.facts.id for each in due)
+        ledger.counts[f"{counter}_total"] += len(due)
+        return Collected(self.free(keys), due, True, is_crowded)
+
+    def _due(self, now_ms: int) -> list[ConversationRecord]:
+        config, find = self._ledger.config, self._ledger.catalogue.records
+        limit = f"LIMIT {_CONVERSATIONS_AT_ONCE}"
+        due = find(f"due_ms < {NEVER_MS} AND due_ms <= ? {limit}", now_ms)
+        for column, span_s in (("used_ms", config.idle_s), ("created_ms", config.max_age_s)):
+            if span_s:
+                due += find(f"is_held = 0 AND {column} <= ? {limit}", now_ms - 1000 * span_s)
+        return list({each.facts.id: each for each in due}.values())
+
+    def _longest_idle(self, now_ms: int) -> list[ConversationRecord]:
+        """Choose from the namespace that lists the most, so that a flood harms itself."""
+        catalogue = self._ledger.catalogue
+        if now_ms >= self._heaviest[1]:
+            rows = catalogue.run(
+                "SELECT namespace FROM conversations WHERE is_held = 0 GROUP BY namespace "
+                "ORDER BY sum(blocks + 2) DESC LIMIT 1"
+            )
+            self._heaviest = rows[0][0] if rows else "", now_ms + _CHOICE_LASTS_MS
+        where = "is_held = 0 AND namespace = ? ORDER BY used_ms LIMIT 1"
+        if not (found := catalogue.records(where, self._heaviest[0])):
+            self._heaviest = "", 0
+        return found

@@ -1,0 +1,446 @@
+"""The keeper, which carries out the calls on an agent's conversations.
+
+It runs on the agent's loop. The ledger has a thread of its own, because it waits for the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import numpy as np
+
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.config import AgentConfig
+from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.features.conversations.blocks import ConversationBlocks
+from dpu_agent.features.conversations.caller import SessionCaller
+from dpu_agent.features.conversations.catalogue import COPIES, OWN
+from dpu_agent.features.conversations.collection import Collected, Collection
+from dpu_agent.features.conversations.drafts import Draft, Drafts
+from dpu_agent.features.conversations.holds import Holds
+from dpu_agent.features.conversations.ledger import (
+    Ledger,
+    is_cold,
+    new_record,
+    require_base,
+    split_by_window,
+    stamp_of,
+    tip_of,
+)
+from dpu_agent.features.conversations.members import Members, out_of_reach
+from dpu_agent.features.conversations.opening import open_catalogue
+from dpu_agent.features.conversations.tree import StoredBlock
+from dpu_agent.telemetry.metrics.conversation_catalogue import FIGURES
+from dpu_agent.tiers.lower_tier import key_rows
+from kvlane.capsule import KeyArray
+from kvlane.control.conversations import blocks_message, blocks_of, conversation_id, version_made_by
+from kvlane.control.v1 import conversations_pb2 as messages
+from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
+from kvlane.errors import (
+    ConfigError,
+    ConversationExistsError,
+    KvlaneError,
+    StaleVersionError,
+    StorageError,
+)
+
+T = TypeVar("T")
+_STAMP_BYTES = 8
+_LOOK_EVERY_S = 0.25
+_REST_FACTOR = 9
+"""After a step, collection rests so many times as long."""
+_USE_GRAIN_MS = 100
+"""A use that follows another within this time is not written down."""
+_COUNTED = {
+    "kept": f"conversations WHERE {OWN}",
+    "held": f"conversations WHERE is_held = 1 AND {OWN}",
+    "copies": f"conversations WHERE {COPIES}",
+    "forked": "conversations WHERE is_rival",
+    "listed_blocks": "nodes",
+}
+
+
+def now_ms() -> int:
+    """Return the time since 1970, which lasts over restarts."""
+    return time.time_ns() // 1_000_000
+
+
+def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
+    """Return the stored keys of the blocks that have bytes."""
+    return key_rows([block.stored_key for block in blocks if block.length])
+
+
+class Keeper:
+    """Serves the conversations that are here, and brings others here for their writers."""
+
+    def __init__(self, config: AgentConfig, tiers: OpenedTiers) -> None:
+        """Raise ``StorageError`` if the catalogue is unusable."""
+        self.blocks, self.members = ConversationBlocks(tiers.ports[0], tiers.lower), Members()
+        files, lowest = tiers.lower.nvme if tiers.lower else None, self.blocks.stores[-1]
+        holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
+        drafts = Drafts(holds, files.cold_keys if files else Counter())
+        catalogue = open_catalogue(files.log if files else None)
+        self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
+        self.collection = Collection(self.ledger, self.blocks.discard)
+        self._thread = ThreadPoolExecutor(1, "kvlane-conversations")
+        self._failure = ""
+        self.on_outside: dict[str, Callable[[KeyArray], None]] = {}
+        """By a tenant's name, the function that is told of its blocks outside a window."""
+        self.is_used = catalogue.has_file
+        """Until a conversation may exist, collection wakes no thread."""
+
+    def close(self) -> None:
+        """Wait for the ledger, and close it. The tiers must still be open."""
+        self._thread.shutdown(cancel_futures=True)
+        self.blocks.close()
+        self.ledger.catalogue.close()
+
+    async def run(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function in the ledger's thread."""
+
+        def explained() -> T:
+            with self.ledger.catalogue.explained():
+                return function(*arguments)
+
+        return await asyncio.get_running_loop().run_in_executor(self._thread, explained)
+
+    async def load(self, conversation: bytes) -> ConversationRecord | None:
+        """Return a conversation's record, if it is here."""
+        return await self.run(self.ledger.catalogue.load, conversation)
+
+    async def reconfigure(self, config: AgentConfig) -> None:
+        """Apply reloaded limits."""
+        self.ledger.config = config.conversations
+        await self.run(self.ledger.holds.reconfigure, config)
+
+    def shown(self, record: ConversationRecord) -> Conversation:
+        """Return a record's facts for a host."""
+        facts = self.ledger.shown(record)
+        facts.member = self.members.address
+        return facts
+
+    # Reading
+
+    async def read(
+        self, conversation: bytes, request: messages.ReadConversationRequest
+    ) -> messages.ReadConversationResponse | None:
+        """List a version with its tokens as they rest; None if the conversation is not here."""
+
+        def listed() -> messages.ReadConversationResponse | None:
+            if (record := self.ledger.catalogue.load(conversation)) is None:
+                return None
+            blocks = []
+            if record.tips or request.version:
+                tip, tree = tip_of(record, request.version), self.ledger.tree
+                last = request.last_tokens
+                blocks = tree.listed(tip, tree.measure(tip)[1] - last if last else -1)
+            self._use(record)
+            columns = blocks_message(blocks)
+            return messages.ReadConversationResponse(
+                conversation=self.shown(record), blocks=columns
+            )
+
+        return await self.run(listed)
+
+    def _use(self, record: ConversationRecord) -> None:
+        if abs(now_ms() - record.facts.used_ms) >= _USE_GRAIN_MS:
+            self.ledger.use(record, now_ms())
+
+    async def find(self, request: messages.FindConversationsRequest) -> list[Conversation]:
+        """Return one page of the conversations here. With a name, it counts their blocks."""
+        asked, page = request.conversation, []
+        records = await self.run(
+            self.ledger.catalogue.page, asked.tenant, asked.name, request.after
+        )
+        for record in records:
+            page.append(facts := self.shown(record))
+            if asked.name:
+                blocks = [each for each in await self._newest(facts.id) if each.length]
+                facts.blocks, facts.bytes = len(blocks), sum(each.length for each in blocks)
+                facts.blocks_by_tier[:] = self.blocks.count_by_tier(keys_of(blocks))
+        return page
+
+    async def _newest(self, conversation: bytes) -> list[StoredBlock]:
+        def listed() -> list[StoredBlock]:
+            record = self.ledger.catalogue.load(conversation)
+            return self.ledger.tree.path(record.tips[-1]) if record and record.tips else []
+
+        return await self.run(listed)
+
+    # Writing
+
+    async def write(
+        self, caller: SessionCaller, request: messages.WriteConversationRequest
+    ) -> messages.WriteConversationResponse:
+        """Add blocks to a draft, and commit it if the request says so."""
+        named, self.is_used = request.conversation, True
+        conversation = conversation_id(caller.namespace, named.scope, named.name)
+        may_exist = request.base or (request.overwrites and not request.commits)
+        if may_exist and not request.offset and self.members.address:
+            async with self.members.alone_with(conversation, takes=True):
+                pass  # its hold and its unfinished block are here now
+        draft, blocks = await self.run(self._claim, caller, conversation, request)
+        if request.HasField("join"):
+            await self._join(caller, blocks[0], request.join)
+        has_bytes = np.flatnonzero([block.length for block in blocks])
+        missing = has_bytes[~self.blocks.is_readable(keys_of(blocks))].tolist()
+        if not request.commits or (missing and request.needs_all):
+            return messages.WriteConversationResponse(missing=missing)
+        try:
+            record = await self._commit(draft, request)
+        except StaleVersionError:
+            self.ledger.counts["stale_commits_total"] += 1
+            await self.run(self.ledger.drafts.end, draft)
+            raise
+        if record.facts.terms.window_tokens:
+            await self._follow_window(record.facts)
+        return messages.WriteConversationResponse(conversation=self.shown(record))
+
+    async def _follow_window(self, facts: Conversation) -> None:
+        told = [self.on_outside[e] for e in names_of(facts.namespace) if e in self.on_outside][:1]
+        if not (told or len(self.blocks.stores) > 1):
+            return
+        ends, middle = split_by_window(await self._newest(facts.id), facts.terms)
+        if len(self.blocks.stores) > 1:
+            await self.blocks.keep(keys_of(middle if not self.blocks.has_files else []))
+            self.blocks.demote(keys_of(middle))
+            await self.blocks.prefetch(keys_of(ends))
+        for tell in told:
+            tell(keys_of(middle))
+
+    def _claim(
+        self, caller: SessionCaller, conversation: bytes, request: messages.WriteConversationRequest
+    ) -> tuple[Draft, list[StoredBlock]]:
+        self.ledger.require_room()
+        blocks = caller.stored(blocks_of(request.blocks))
+        if request.row_bytes and blocks and self.ledger.tree.has_other_length(blocks[0]):
+            raise ConfigError(
+                "another conversation has these tokens with rows of another length; give each "
+                "kind of rows its own namespace"
+            )
+        if (record := self.ledger.catalogue.load(conversation)) and not request.commits:
+            self._use(record)
+        facts = (record or ConversationRecord()).facts
+        facts.terms.MergeFrom(request.terms)
+        names = caller.session, request.draft, conversation, caller.namespace
+        new = Draft(*names, bool(facts.leases), is_cold(facts))
+        return self.ledger.drafts.write(new, request.offset, blocks), blocks
+
+    async def _join(
+        self, caller: SessionCaller, block: StoredBlock, join: messages.BlockJoin
+    ) -> None:
+        sources = key_rows(names := caller.stored_keys(join.sources))
+        await self.members.fetch(sources, caller.namespace)
+        await self.blocks.join(block, sources, caller.pipeline, caller.owner)
+        if join.deletes_last:
+            await self.run(self.collection.free, names[-1:])
+
+    async def secure(self, keys: KeyArray, namespace: str, *, is_held: bool) -> bool:
+        """Give blocks a copy here that lasts as promised; return whether none is lost."""
+        blocks = self.blocks
+        keeps = blocks.has_files or is_held
+        if keeps:
+            await blocks.keep(keys)
+        absent = keys[~blocks.is_readable(keys)]
+        for first in range(0, len(absent) if self.members.address else 0, blocks.piece_blocks):
+            await self.members.fetch(piece := absent[first:][: blocks.piece_blocks], namespace)
+            await blocks.keep(piece if keeps else piece[:0])
+        return not len(absent) or bool(blocks.is_readable(absent).all())
+
+    async def _commit(
+        self, draft: Draft, request: messages.WriteConversationRequest
+    ) -> ConversationRecord:
+        is_whole = await self.secure(keys_of(draft.blocks), draft.namespace, is_held=draft.is_held)
+        if draft.is_held and request.row_bytes and not is_whole:
+            raise StaleVersionError(
+                "the appends follow rows that were lost, or are lost themselves; read the "
+                "conversation, and append again"
+            )
+        async with self.members.alone_with(draft.conversation, takes=True) as found:
+            stamp = secrets.token_bytes(_STAMP_BYTES)
+            if found.unheard and request.base:
+                raise out_of_reach(request.conversation.name, found.unheard)
+            if request.HasField("repeated_tokens") and (
+                made := await self._confirm(draft, request)
+            ):
+                return made
+
+            def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
+                record = self._base(draft, request)
+                record.heads[:] = heads
+                self.ledger.commit(record, draft, request, stamp, now_ms())
+                return record
+
+            if not self.members.address:
+                return await self.run(commit)
+            former = await self.run(self._base, draft, request)
+            async with self.members.committing(former, stamp) as heads:
+                return await self.run(commit, heads)
+
+    async def _confirm(
+        self, draft: Draft, request: messages.WriteConversationRequest
+    ) -> ConversationRecord | None:
+        """Finish a commit whose version an earlier try has saved; None if there is no such one.
+
+        The returned record ends with that version, on which the writer then stands.
+        """
+        record = await self.load(draft.conversation) or ConversationRecord()
+        made = version_made_by(record.facts, request.commit_id)
+        if made is None or made.tokens != request.repeated_tokens:
+            return None
+        async with self.members.committing(record, stamp_of(record)):
+            await self.run(self.ledger.drafts.end, draft)
+        while record.facts.versions[-1].number > made.number:
+            del record.facts.versions[-1]
+        return record
+
+    def _base(self, draft: Draft, request: messages.WriteConversationRequest) -> ConversationRecord:
+        record, named = self.ledger.catalogue.load(draft.conversation), request.conversation
+        made = version_made_by(record.facts, request.commit_id) if record else None
+        if made and made.tokens >= request.kept_tokens:
+            require_base(record, made.stamp)
+        elif not request.overwrites:
+            require_base(record, request.base)
+        is_fixed = record and any(each.tokens for each in record.facts.versions)
+        if record and is_fixed and record.facts.row_bytes != request.row_bytes:
+            raise ConfigError(
+                f"conversation {named.name!r} has blocks of another layout; drop it, or take "
+                f"another name"
+            )
+        return record or new_record(draft.namespace, named.scope, named.name, now_ms())
+
+    # Other changes
+
+    async def change(
+        self, conversation: bytes, request: messages.ChangeConversationRequest
+    ) -> Conversation | None:
+        """Change a conversation; return None if it is not here."""
+        async with self.members.turn(conversation):
+            if (record := await self.load(conversation)) is None:
+                return None
+            match request.WhichOneof("change"):
+                case "hold":
+                    await self.hold(record, request.hold)
+                case "fork":
+                    record = await self._fork(record, request.fork)
+                case "revert":
+                    require_base(record, request.revert.base)
+                    await self._branch(record, tip_of(record, request.revert.version))
+                case "drop":
+                    await self.drop(record)
+                case _:
+                    await self.run(self._use, record)
+        if request.prefetch:
+            ends, middle = split_by_window(await self._newest(conversation), record.facts.terms)
+            await self.blocks.prefetch(keys_of(ends + middle))
+        return self.shown(record)
+
+    async def hold(self, record: ConversationRecord, asked: messages.ConversationHold) -> None:
+        """Change a lease of a locked conversation, which may be new."""
+        self.is_used = True
+        keys = await self.run(self.ledger.hold, record, asked, now_ms())
+        await self.secure(key_rows(keys), record.facts.namespace, is_held=True)
+        await self.members.copy(record)
+
+    async def _fork(
+        self, source: ConversationRecord, asked: messages.ConversationFork
+    ) -> ConversationRecord:
+        tip, facts = tip_of(source, asked.version), source.facts
+        fork = new_record(facts.namespace, source.scope, asked.name, now_ms())
+        fork.facts.row_bytes = facts.row_bytes
+        fork.facts.terms.CopyFrom(facts.terms)
+
+        def is_taken() -> bool:
+            self.ledger.require_room()
+            return self.ledger.catalogue.load(fork.facts.id) is not None
+
+        # The first look keeps two forks of each other's names from waiting for each other.
+        if not await self.run(is_taken):
+            async with self.members.alone_with(fork.facts.id, takes=False) as found:
+                if not (found.is_elsewhere or await self.run(is_taken)):
+                    await self._branch(fork, tip)
+                    return fork
+        raise ConversationExistsError(
+            f"conversation {asked.name!r} exists; drop it, or give the fork another name"
+        )
+
+    async def _branch(self, record: ConversationRecord, tip: int) -> None:
+        async with self.members.committing(
+            record, stamp := secrets.token_bytes(_STAMP_BYTES)
+        ) as heads:
+            record.heads[:] = heads
+            await self.run(self.ledger.branch, record, tip, stamp, now_ms())
+
+    async def drop(self, record: ConversationRecord) -> None:
+        """Remove a locked conversation, and wait until its blocks are free. A record with only an
+        id stands for one that has nothing but drafts."""
+        await self.members.remove_copies(record)
+        if record.facts.name:
+            await self.run(self.ledger.remove, [record])
+            self.ledger.counts["dropped_total"] += 1
+        drafted = await self.run(self.ledger.drafts.end_all, [record.facts.id])
+        keys = await self.run(self.collection.free, drafted)
+        while (step := await self.run(self.collection.take_garbage)).has_more:
+            keys += step.keys
+        await self.run(self.ledger.catalogue.wipe_journal)
+        await self.members.release(keys, [record])
+
+    # Upkeep
+
+    async def keep_collecting(self, is_open: Callable[[int], bool]) -> None:
+        """Collect beside the data path. ``is_open(session)`` says whether a draft has a writer."""
+        loop, has_worked = asyncio.get_running_loop(), False
+
+        def collect() -> Collected:
+            self.ledger.catalogue.follow_directories()
+            self.ledger.drafts.end_orphans(is_open)
+            return self.collection.step(self.members.turns, now_ms())
+
+        while True:
+            began_s, rest_s = loop.time(), _LOOK_EVERY_S
+            try:
+                if self.is_used or self.members.turns:
+                    self.is_used = True
+                    step = await self.run(collect)
+                    if step.has_more:
+                        rest_s = 0 if step.is_urgent else _REST_FACTOR * (loop.time() - began_s)
+                        await self.members.release(step.keys, step.removed)
+                    elif has_worked:
+                        await self.run(self.ledger.catalogue.wipe_journal)
+                    has_worked = bool(step.removed) or (has_worked and step.has_more)
+                self._failure = ""
+            except KvlaneError as error:
+                self._failure = str(error).partition("; ")[0]
+            await asyncio.sleep(rest_s)
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        causes = {"conversations_failed": self._failure} if self._failure else {}
+        causes |= self.ledger.catalogue.causes()
+        if rivals := ", ".join(map(repr, self.ledger.rivals)):
+            causes["conversation_forked"] = f"a partition has forked conversations, as in {rivals}"
+        return causes
+
+    async def figures(self) -> dict[str, int]:
+        """Return the figures of ``conversation_catalogue``."""
+        return (await self.run(self._figures))[0]
+
+    def figures_from_thread(self) -> tuple[dict[str, int], Counter[str]]:
+        """Return the same, and the held bytes by tenant, to a scrape's thread."""
+        return self._thread.submit(self._figures).result()
+
+    def _figures(self) -> tuple[dict[str, int], Counter[str]]:
+        ledger, held = self.ledger, self.ledger.holds.by_tenant()
+        gauges = {"drafts": len(ledger.drafts), "held_bytes": held.total()}
+        with suppress(StorageError), ledger.catalogue.explained():  # a condition tells of it
+            gauges["catalogue_bytes"] = ledger.catalogue.nbytes
+            for name, rows in _COUNTED.items():
+                gauges[name] = ledger.catalogue.number(f"SELECT count(*) FROM {rows}")
+        return dict.fromkeys(FIGURES, 0) | dict(ledger.counts) | gauges, held

@@ -1,0 +1,299 @@
+"""The ledger: every change of a conversation, as one transaction over records, tree and holds.
+
+One thread calls all methods, and passes the time in milliseconds since 1970.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import pairwise
+
+from dpu_agent.config import ConversationsConfig
+from dpu_agent.features.conversations.catalogue import NEVER_MS, Catalogue
+from dpu_agent.features.conversations.drafts import Draft, Drafts
+from dpu_agent.features.conversations.holds import Holds
+from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
+from kvlane.control.conversations import TOKEN_BYTES, conversation_id, version_kept_by
+from kvlane.control.v1.conversations_pb2 import (
+    Conversation,
+    ConversationHold,
+    ConversationRecord,
+    ConversationTerms,
+    WriteConversationRequest,
+)
+from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersionError, StorageError
+from kvlane.limits import MAX_CONVERSATION_BLOCKS, MAX_LEASES
+
+_KEPT_REPEATS = 8
+
+
+def new_record(namespace: str, scope: bytes, name: str, now_ms: int) -> ConversationRecord:
+    """Return the record of a conversation without a version."""
+    facts = Conversation(namespace=namespace, name=name, created_ms=now_ms, used_ms=now_ms)
+    facts.id = conversation_id(namespace, scope, name)
+    return ConversationRecord(facts=facts, scope=scope)
+
+
+def stamp_of(record: ConversationRecord | None) -> bytes:
+    """Return the stamp of the newest version; empty without one."""
+    return record.facts.versions[-1].stamp if record and record.tips else b""
+
+
+def number_of(record: ConversationRecord) -> int:
+    """Return the number of the newest version; 0 without one."""
+    return record.facts.versions[-1].number if record.tips else 0
+
+
+def tip_of(record: ConversationRecord, number: int = 0) -> int:
+    """Return the tip of a version, by default of the newest."""
+    kept = [each.number for each in record.facts.versions]
+    if kept and (number in kept or not number):
+        return record.tips[kept.index(number) if number else -1]
+    has = f"keeps the versions {_spans_of(kept)}; name one" if kept else "has no commit yet"
+    raise ConversationNotFoundError(f"conversation {record.facts.name!r} {has}")
+
+
+def _spans_of(numbers: Sequence[int]) -> str:
+    """Write ascending numbers as in "2, 7 to 22"."""
+    firsts = [number for number in numbers if number - 1 not in numbers]
+    lasts = [number for number in numbers if number + 1 not in numbers]
+    spans = zip(firsts, lasts, strict=True)
+    return ", ".join(f"{first} to {last}" if first < last else str(first) for first, last in spans)
+
+
+def require_base(record: ConversationRecord | None, base: bytes) -> None:
+    """Raise ``StaleVersionError`` unless a writer has seen the newest version."""
+    if stamp_of(record) != base:
+        cause = "the conversation was dropped or has expired"
+        if record and record.tips:
+            cause = f"another writer has committed version {record.facts.versions[-1].number}"
+        raise StaleVersionError(f"{cause}; read the conversation, and append again")
+
+
+def is_cold(facts: Conversation) -> bool:
+    """Return whether a window will demote the conversation's blocks."""
+    return bool(facts.terms.window_tokens) and not facts.terms.drop_middle
+
+
+def split_by_window(
+    blocks: Sequence[StoredBlock], terms: ConversationTerms
+) -> tuple[list[StoredBlock], list[StoredBlock]]:
+    """Return the blocks of the sink and the window, and those of the middle."""
+    first = blocks[-1].start + blocks[-1].size - terms.window_tokens if blocks else 0
+    ends, middle = list[StoredBlock](), list[StoredBlock]()
+    for block in blocks:
+        is_middle = terms.sink_tokens <= block.start <= first - block.size
+        (middle if is_middle and terms.window_tokens else ends).append(block)
+    return ends, middle
+
+
+class Ledger:
+    """Methods change the records that they are given, which are void after an exception."""
+
+    def __init__(
+        self, catalogue: Catalogue, holds: Holds, drafts: Drafts, config: ConversationsConfig
+    ) -> None:
+        """Put the catalogue's holds in force."""
+        self.catalogue, self.holds, self.drafts, self.config = catalogue, holds, drafts, config
+        self.tree = Tree(catalogue)
+        self.destroyed_ids: Callable[[], frozenset[bytes]] = frozenset
+        """Gives the ids of the destroyed data keys."""
+        self.counts: Counter[str] = Counter()
+        self.rivals: list[str] = []
+        """The names of some conversations that a partition has forked. Any thread may read."""
+        with catalogue.explained():
+            names = {
+                root_of(each): each.facts.namespace for each in catalogue.records("is_held = 1")
+            }
+            held: dict[int, list[tuple[bytes, int]]] = {root: [] for root in names}
+            for root, key, length in self.tree.held() if names else ():
+                held[root].append((key, length))
+            self.list_rivals()
+        for root, blocks in held.items():
+            holds.change(names[root], blocks, 1)
+
+    def list_rivals(self) -> None:
+        """Bring ``rivals`` up to date."""
+        self.rivals = [each.facts.name for each in self.catalogue.records("is_rival LIMIT 3")]
+
+    @contextmanager
+    def changing(self, record: ConversationRecord, *, durable: bool = True) -> Iterator[None]:
+        """Save a record after the changes inside, or change nothing."""
+        with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
+            with self.holds.within_limits(record.facts.namespace):
+                yield
+            leases = record.facts.leases.values()
+            blocks = self.tree.measure(record.tips[-1])[0] if record.tips else 0
+            self.catalogue.save(record, blocks, max(leases, default=0) or _expiry_ms(record.facts))
+
+    def save(self, record: ConversationRecord, *, durable: bool = True) -> None:
+        """Write a record whose versions and holds have not changed."""
+        with self.changing(record, durable=durable):
+            pass
+
+    def shown(self, record: ConversationRecord) -> Conversation:
+        """Return a record's facts with its expiry."""
+        facts, config = Conversation(), self.config
+        facts.CopyFrom(record.facts)
+        agents = ConversationTerms(idle_s=config.idle_s, max_age_s=config.max_age_s)
+        expires_ms = max(
+            [min(_expiry_ms(facts), _expiry_ms(facts, agents)), *facts.leases.values()]
+        )
+        facts.expires_ms = expires_ms % NEVER_MS
+        return facts
+
+    def require_room(self) -> None:
+        """Raise ``CapacityError`` if the catalogue is full."""
+        if (nbytes := self.catalogue.nbytes) > self.config.catalogue_bytes:
+            raise CapacityError(
+                f"the catalogue has {nbytes} bytes, and conversations.catalogue_bytes is "
+                f"{self.config.catalogue_bytes}; raise that, or drop held conversations"
+            )
+
+    def use(self, record: ConversationRecord, now_ms: int) -> None:
+        """Restart the idle time. A disk that takes no writes must not stop reads."""
+        record.facts.used_ms = now_ms
+        with suppress(StorageError), self.catalogue.explained():
+            self.save(record, durable=False)
+
+    def placeable(self, blocks: Sequence[StoredBlock]) -> Sequence[StoredBlock]:
+        """Prepare blocks that come from another place or member, and not from a host."""
+        is_encrypted = any(len(each.tokens) > TOKEN_BYTES * each.size for each in blocks)
+        destroyed_ids = self.destroyed_ids() if is_encrypted else None
+        return without_lost_tokens(blocks, destroyed_ids) if destroyed_ids else blocks
+
+    # Versions
+
+    def commit(
+        self,
+        record: ConversationRecord,
+        draft: Draft,
+        request: WriteConversationRequest,
+        stamp: bytes,
+        now_ms: int,
+    ) -> None:
+        """Make a draft the next version, and end it."""
+        if not self.drafts.is_open(draft):
+            raise StaleVersionError(
+                "the conversation was dropped, or the session has ended; read it, and append again"
+            )
+        tree, facts, root, blocks = self.tree, record.facts, root_of(record), draft.blocks
+        with self.changing(record):
+            facts.terms.MergeFrom(request.terms)
+            facts.row_bytes, tip = request.row_bytes, root
+            if record.tips and not request.overwrites:
+                tip = tree.cut(record.tips[-1], request.kept_tokens)
+            for run in _runs(blocks) if request.row_bytes else [blocks]:
+                tip = tree.extend(
+                    root, tree.cut(tip, run[0].start) if request.row_bytes else tip, run
+                )
+            if facts.terms.drop_middle:  # the whole path has no reference, and is collected
+                ends, _ = split_by_window(tree.path(tip), facts.terms)
+                tip = tree.extend(root, root, self.placeable(ends))
+            self._add_version(record, tip, stamp, now_ms, request.commit_id)
+            if request.HasField("repeated_tokens"):
+                record.repeats.append(facts.versions[-1])
+                del record.repeats[:-_KEPT_REPEATS]
+        self.drafts.end(draft)
+        if not request.overwrites:
+            self.drafts.outdate(facts.id)
+
+    def branch(self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int) -> None:
+        """Give a conversation, or a fork's new record, a version that another one has."""
+        with self.changing(record):
+            self._add_version(record, tip, stamp, now_ms)
+        if record.facts.row_bytes:
+            self.drafts.outdate(record.facts.id)
+
+    def _add_version(
+        self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int, commit_id: int = 0
+    ) -> None:
+        facts, (blocks, tokens) = record.facts, self.tree.measure(tip)
+        if blocks > MAX_CONVERSATION_BLOCKS:
+            raise CapacityError(
+                f"the version would have {blocks} blocks, and the limit is "
+                f"{MAX_CONVERSATION_BLOCKS}; use larger blocks, or a window with drop_middle"
+            )
+        number = number_of(record) + 1
+        facts.versions.add(
+            number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms, commit_id=commit_id
+        )
+        record.tips.append(tip)
+        record.is_restored, facts.used_ms = False, now_ms
+        self.refer(record, [tip], 1)
+        self._remove_old_versions(record, now_ms)
+        self.counts["commits_total"] += 1
+
+    def _remove_old_versions(self, record: ConversationRecord, now_ms: int) -> None:
+        """Keep the last versions, and for each running lease the one that has asked for it."""
+        facts = record.facts
+        asking = [
+            version_kept_by(facts, name) for name, end in facts.leases.items() if end > now_ms
+        ]
+        kept = {version.number for version in asking if version is not None}
+        for at in reversed(range(len(record.tips) - self.config.versions)):
+            if facts.versions[at].number not in kept:
+                self.refer(record, [record.tips[at]], -1)
+                del record.tips[at], facts.versions[at]
+
+    def refer(self, record: ConversationRecord, tips: Sequence[int], sign: int) -> None:
+        """Add or remove the references of a conversation's versions, with their holds."""
+        for tip in tips:
+            self.tree.refer(tip, sign)
+            if record.facts.leases:
+                self.holds.change(record.facts.namespace, self.tree.hold(tip, sign), sign)
+
+    # Holds
+
+    def hold(self, record: ConversationRecord, asked: ConversationHold, now_ms: int) -> list[bytes]:
+        """Change a lease, and end those that have run out. Return the keys of a new hold."""
+        facts, was_held, drafts = record.facts, bool(record.facts.leases), list[Draft]()
+        leases = {name: end for name, end in facts.leases.items() if end > now_ms}
+        former_ms = leases.pop(asked.lease, 0)
+        if asked.ttl_ms:
+            leases[asked.lease] = max(now_ms + asked.ttl_ms, former_ms if asked.lease else 0)
+            facts.used_ms = now_ms
+        if len(leases) > MAX_LEASES:
+            raise CapacityError(f"a conversation has {MAX_LEASES} leases at most; release one")
+        sign, turned = bool(leases) - was_held, list[tuple[bytes, int]]()
+        with self.changing(record):
+            facts.leases.clear()
+            facts.leases.update(leases)
+            if sign:
+                drafts = [each for each in self.drafts.of(facts.id) if each.is_held != bool(leases)]
+                turned = [each for tip in record.tips for each in self.tree.hold(tip, sign)]
+                self.holds.change(facts.namespace, turned, sign)
+            for draft in drafts:
+                self.holds.change(facts.namespace, draft.blocks, sign)
+        for draft in drafts:
+            draft.is_held = bool(leases)
+        return [key for key, _ in turned] if sign > 0 else []
+
+    # Removal
+
+    def remove(self, records: Sequence[ConversationRecord], *, durable: bool = True) -> None:
+        """Remove conversations, whose nodes are then garbage."""
+        with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
+            for record in records:
+                self.refer(record, record.tips, -1)
+                self.catalogue.delete(record.facts.id)
+        if any(record.facts.is_rival for record in records):
+            self.list_rivals()
+
+    def unneeded(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the keys that no version and no draft has."""
+        return [key for key in keys if key not in self.drafts.keys and not self.tree.has(key)]
+
+
+def _expiry_ms(facts: Conversation, terms: ConversationTerms | None = None) -> int:
+    terms = terms or facts.terms
+    spans = (facts.used_ms, terms.idle_s), (facts.created_ms, terms.max_age_s)
+    return min((since + 1000 * span_s for since, span_s in spans if span_s), default=NEVER_MS)
+
+
+def _runs(blocks: Sequence[StoredBlock]) -> list[Sequence[StoredBlock]]:
+    """Split blocks wherever one does not begin at the end of the one before."""
+    breaks = [at for at, (a, b) in enumerate(pairwise(blocks), 1) if a.start + a.size != b.start]
+    return [blocks[a:b] for a, b in pairwise([0, *breaks, len(blocks)]) if b]

@@ -1,0 +1,242 @@
+"""A conversation on its way between members, its copies, and the rule for two sides of one.
+
+The functions run in the ledger's thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+
+from dpu_agent.features.conversations.ledger import Ledger, number_of, stamp_of
+from dpu_agent.features.conversations.tree import StoredBlock, root_of
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationParcel
+from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.limits import MAX_CONVERSATION_NAME_CHARS
+
+_KEPT_ARRIVALS = 8
+_KEPT_TAKEOVERS = 64
+
+
+def pack(ledger: Ledger, record: ConversationRecord) -> ConversationParcel:
+    """Return a conversation with the nodes of all its versions."""
+    nodes = ledger.tree.nodes(record.tips)
+    numbers = {node: number for number, node in enumerate(nodes, 1)}
+    parcel = _parcel_of(record, [block for _, block in nodes.values()])
+    parcel.parents[:] = [numbers.get(parent, 0) for parent, _ in nodes.values()]
+    parcel.record.tips[:] = [numbers.get(tip, 0) for tip in record.tips]
+    return parcel
+
+
+def pack_newest(ledger: Ledger, record: ConversationRecord) -> ConversationParcel:
+    """Return the last of several versions, for a member whose copy has the others."""
+    shared, blocks = ledger.tree.beyond(record.tips[-1], record.tips[-2])
+    parcel = _parcel_of(record, blocks)
+    parcel.shared_blocks = shared
+    return parcel
+
+
+def _parcel_of(record: ConversationRecord, blocks: Sequence[StoredBlock]) -> ConversationParcel:
+    return ConversationParcel(
+        record=record,
+        blocks=blocks_message([block.listed for block in blocks]),
+        stored_keys=[block.stored_key for block in blocks],
+        stored_lengths=[block.stored_length for block in blocks],
+    )
+
+
+def blocks_in(parcel: ConversationParcel) -> list[StoredBlock]:
+    """Return a parcel's blocks."""
+    rows = zip(parcel.stored_keys, parcel.stored_lengths, blocks_of(parcel.blocks), strict=True)
+    return [StoredBlock(key, length, *block) for key, length, block in rows]
+
+
+def unpack(ledger: Ledger, parcel: ConversationParcel) -> None:
+    """Add a conversation that is not here, in the place of its copy."""
+    record = _arrived(parcel.record)
+    ledger.require_room()
+    _fork_diverged_copy(ledger, record)
+    with ledger.changing(record):
+        _place(ledger, record, parcel)
+        _remove_within(ledger, copy_id(record.facts.id))
+    ledger.counts["taken_total"] += 1
+    ledger.list_rivals()
+
+
+def _arrived(sent: ConversationRecord) -> ConversationRecord:
+    record = ConversationRecord()
+    record.CopyFrom(sent)
+    record.moves += 1
+    record.arrivals[:] = [*record.arrivals, stamp_of(record)][-_KEPT_ARRIVALS:]
+    return record
+
+
+def _place(ledger: Ledger, record: ConversationRecord, parcel: ConversationParcel) -> None:
+    nodes = [root := root_of(record)]
+    for parent, block in zip(parcel.parents, ledger.placeable(blocks_in(parcel)), strict=True):
+        nodes.append(ledger.tree.extend(root, nodes[parent], [block]))
+    record.tips[:] = [nodes[tip] for tip in record.tips]
+    ledger.refer(record, record.tips, 1)
+
+
+def _remove_within(ledger: Ledger, conversation: bytes) -> None:
+    if (record := ledger.catalogue.load(conversation)) is not None:
+        ledger.refer(record, record.tips, -1)
+        ledger.catalogue.delete(conversation)
+
+
+def copy_id(conversation: bytes) -> bytes:
+    """Return the id under which a member keeps its copy of a conversation."""
+    return blake2b(conversation, digest_size=len(conversation), person=b"copy").digest()
+
+
+def takes_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
+    """Return whether a parcel may replace the copy here, and that has the versions it omits."""
+    sent, is_part = parcel.record, parcel.HasField("shared_blocks")
+    if (kept := ledger.catalogue.load(copy_id(sent.facts.id))) is None:
+        return not is_part
+    stamps = {each.stamp for each in kept.facts.versions}
+    if is_part and not stamps.issuperset(each.stamp for each in sent.facts.versions[:-1]):
+        return False
+    return supersedes(sent, kept)
+
+
+def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
+    """Add or replace the copy of another member's conversation; return as ``takes_copy``."""
+    if not takes_copy(ledger, parcel):
+        return False
+    record = ConversationRecord()
+    record.CopyFrom(parcel.record)
+    record.copy_of, record.facts.id = record.facts.id, copy_id(record.facts.id)
+    kept = ledger.catalogue.load(record.facts.id)
+    ledger.require_room()
+    with ledger.changing(record):
+        if kept is not None and parcel.HasField("shared_blocks"):
+            tips = dict(zip((each.stamp for each in kept.facts.versions), kept.tips, strict=True))
+            older = [tips[each.stamp] for each in record.facts.versions[:-1]]
+            shared = ledger.tree.ancestor(older[-1], parcel.shared_blocks)
+            blocks = ledger.placeable(blocks_in(parcel))
+            record.tips[:] = *older, ledger.tree.extend(root_of(record), shared, blocks)
+            ledger.refer(record, record.tips, 1)
+        else:
+            _place(ledger, record, parcel)
+        _remove_within(ledger, record.facts.id)
+    return True
+
+
+def demote(ledger: Ledger, record: ConversationRecord) -> None:
+    """Keep a conversation that has moved to another member as a copy."""
+    _fork_diverged_copy(ledger, record)
+    conversation = record.copy_of = record.facts.id
+    record.facts.id = copy_id(conversation)
+    with ledger.changing(record):
+        _remove_within(ledger, record.facts.id)
+        ledger.catalogue.delete(conversation)
+    ledger.list_rivals()
+
+
+def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int) -> None:
+    """Make a copy the conversation, unless that is here."""
+    kept = ledger.catalogue.load(copy_id(conversation))
+    if kept is None or ledger.catalogue.load(conversation) is not None:
+        return
+    record = _arrived(kept)
+    record.copy_of, record.facts.id, record.facts.used_ms = b"", conversation, now_ms
+    record.is_restored |= is_restored
+    record.takeovers[now_ms] = number_of(record)
+    if len(record.takeovers) > _KEPT_TAKEOVERS:
+        del record.takeovers[min(record.takeovers)]
+    with ledger.changing(record):
+        ledger.catalogue.delete(kept.facts.id)
+    ledger.counts["taken_total"] += 1
+    ledger.list_rivals()
+
+
+def settle(
+    ledger: Ledger,
+    ours: ConversationRecord,
+    theirs: ConversationRecord,
+    is_head: Sequence[bool],
+    is_first: bool,
+) -> bool:
+    """Return whether our copy wins. If not, remove it, or rename it if it has commits of its own.
+
+    ``is_head`` says which of the two etcd names, and ``is_first`` breaks a tie.
+    """
+
+    def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:
+        number = number_of(one)
+        return follows(one, other), is_head[at], number, one.moves, stamp_of(one), is_first != at
+
+    if rank(ours, theirs, 0) > rank(theirs, ours, 1):
+        return True
+    if continues(theirs, ours):
+        ledger.remove([ours])
+    else:
+        _rename_as_fork(ledger, ours)
+    return False
+
+
+def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
+    """Remove the copy beside a conversation that is here, or keep it as a fork."""
+    _fork_diverged_copy(ledger, record)
+    if (copy := ledger.catalogue.load(copy_id(record.facts.id))) is not None:
+        ledger.remove([copy])
+
+
+def _fork_diverged_copy(ledger: Ledger, record: ConversationRecord) -> None:
+    copy = ledger.catalogue.load(copy_id(record.facts.id))
+    if copy is not None and not supersedes(record, copy):
+        _rename_as_fork(ledger, copy)
+
+
+def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
+    facts = record.facts
+    mark = f"~fork-{stamp_of(record).hex()}"
+    name = facts.name[: MAX_CONVERSATION_NAME_CHARS - len(mark)] + mark
+    fork = conversation_id(facts.namespace, record.scope, name)
+    if ledger.catalogue.load(fork) is not None:  # it was made from the same version
+        ledger.remove([record])
+        return
+    former = facts.id
+    facts.id = fork
+    facts.name = name
+    facts.is_rival = True
+    record.copy_of = b""
+    with ledger.changing(record):
+        ledger.catalogue.delete(former)
+    ledger.list_rivals()
+
+
+def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
+    """Return whether a record has all commits of a copy, which may be older than its versions."""
+    if follows(record, copy):
+        return True
+    if not record.tips or record.facts.created_ms != copy.facts.created_ms:
+        return False
+    kept = [each.number for each in record.facts.versions]  # a hold may leave gaps
+    if number_of(copy) in kept or number_of(copy) > kept[-1]:
+        return False
+    # Two histories part at a takeover that only one of them has seen.
+    partings = set(record.takeovers.items()) ^ set(copy.takeovers.items())
+    return all(number >= number_of(copy) for _, number in partings)
+
+
+def continues(one: ConversationRecord, other: ConversationRecord) -> bool:
+    """Return whether a side has all commits of another.
+
+    Two sides may also part without a takeover, by a broken move or a restore. So an old side
+    counts as contained only if a copy has taken over at its very version.
+    """
+    is_taken_over = number_of(other) in one.takeovers.values()
+    return follows(one, other) or (is_taken_over and supersedes(one, other))
+
+
+def follows(one: ConversationRecord, other: ConversationRecord) -> bool:
+    """Return whether a copy has seen the other's newest version, or a later try of its commit."""
+    if stamp_of(other) in {b"", *one.arrivals, *(each.stamp for each in one.facts.versions)}:
+        return True
+    tried = other.facts.versions[-1]
+    tries = [each for each in one.repeats if each.commit_id == tried.commit_id != 0]
+    return any(each.tokens >= tried.tokens for each in tries)

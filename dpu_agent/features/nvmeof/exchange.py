@@ -1,0 +1,126 @@
+"""One command with its data, the buffers for that data, and the part that a transport plays."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Protocol
+
+from dpu_agent.config.nvmeof import PortAddress
+from dpu_agent.features.nvmeof.limits import (
+    IDLE_BUFFER_BYTES,
+    IN_CAPSULE_BYTES,
+    MAX_ADMIN_DATA_BYTES,
+)
+from dpu_agent.features.nvmeof.tasks import Allowance
+from dpu_agent.features.nvmeof.wire import NvmeCommand, NvmeStatusError, Status
+from kvlane.errors import TransferError
+from kvlane.system.anonymous_pages import anonymous_memory
+from kvlane.verbs.protocols import MemoryRegion
+
+
+class QueueEndedError(TransferError):
+    """The queue's connection has ended, so its command gets no answer."""
+
+
+class Buffer:
+    """Memory between a transport and the lane. The RDMA transport registers it at first use."""
+
+    def __init__(self, nbytes: int) -> None:
+        self.memory = anonymous_memory(nbytes)
+        self.view, self.address = self.memory.data, int(self.memory.ctypes.data)
+        self.region: MemoryRegion | None = None
+
+
+def buffer_bytes(nbytes: int) -> int:
+    """Return the size of the buffer for so many bytes, which is a power of two."""
+    return 1 << (max(nbytes, IN_CAPSULE_BYTES) - 1).bit_length()
+
+
+class Buffers:
+    """Keeps idle buffers, because new pages cost more than a copy."""
+
+    def __init__(self) -> None:
+        self._idle: defaultdict[int, list[Buffer]] = defaultdict(list)
+        self._idle_bytes = 0
+
+    def take(self, size: int) -> Buffer:
+        """Return the buffer of this size that was used last, or a new one."""
+        if idle := self._idle[size]:
+            self._idle_bytes -= size
+            return idle.pop()
+        return Buffer(size)
+
+    def give_back(self, buffer: Buffer) -> None:
+        """Keep a buffer. Beyond the limit, free one of the size that takes the most room."""
+        self._idle[len(buffer.view)].append(buffer)
+        self._idle_bytes += len(buffer.view)
+        while self._idle_bytes > IDLE_BUFFER_BYTES:
+            size = max(self._idle, key=lambda each: each * len(self._idle[each]))
+            if region := self.take(size).region:
+                region.close()
+
+
+class QueueLink(Protocol):
+    """The connection of one queue. Its waits raise ``QueueEndedError`` once it is closed."""
+
+    port: PortAddress
+    """The address at which the host has reached the target."""
+
+    def require_span(self, exchange: Exchange, nbytes: int) -> None:
+        """Raise ``NvmeStatusError`` unless the command describes at least so many bytes."""
+
+    async def fetch(self, exchange: Exchange, buffer: Buffer, nbytes: int) -> None:
+        """Bring the command's data from the host."""
+
+    async def answer(self, exchange: Exchange, completion: bytes) -> None:
+        """Send the data and the completion; return when the buffer is free."""
+
+    def close(self) -> None:
+        """End the connection; it uses no buffer afterwards."""
+
+
+class Exchange:
+    """One command, from its arrival to its answer."""
+
+    __slots__ = ("_allowance", "_buffers", "_link", "buffer", "command", "inline", "reply_bytes")
+
+    def __init__(
+        self, link: QueueLink, buffers: Buffers, command: NvmeCommand, inline: bytes
+    ) -> None:
+        self.command, self.inline = command, inline
+        self.buffer: Buffer | None = None
+        self.reply_bytes = 0
+        """The number of the buffer's bytes that go to the host."""
+        self._link, self._buffers = link, buffers
+        self._allowance: Allowance | None = None
+
+    async def room(self, nbytes: int, allowance: Allowance | None = None) -> Buffer:
+        """Check that the host has a buffer of this length, and return one of the target."""
+        if allowance is None and nbytes > MAX_ADMIN_DATA_BYTES:
+            raise NvmeStatusError(Status.INVALID_FIELD)
+        if nbytes:
+            self._link.require_span(self, nbytes)
+        size = buffer_bytes(nbytes)
+        if allowance is not None:
+            await allowance.take(size)
+        self.buffer, self._allowance = self._buffers.take(size), allowance
+        return self.buffer
+
+    async def receive(self, nbytes: int, allowance: Allowance | None = None) -> Buffer:
+        """Return a buffer with the host's data."""
+        buffer = await self.room(nbytes, allowance)
+        if nbytes:
+            await self._link.fetch(self, buffer, nbytes)
+        return buffer
+
+    async def reply(self, data: bytes, nbytes: int) -> None:
+        """Answer with so many bytes: those of ``data``, and then zeros."""
+        buffer = await self.room(nbytes)
+        buffer.view[:nbytes], self.reply_bytes = data[:nbytes].ljust(nbytes, b"\0"), nbytes
+
+    def release(self) -> None:
+        """Give the buffer back."""
+        if self.buffer is not None:
+            self._buffers.give_back(self.buffer)
+            if self._allowance is not None:
+                self._allowance.give_back(len(self.buffer.view))

@@ -1,0 +1,81 @@
+"""The Key Value commands: their fields, limits and data (KV 3.2)."""
+
+from __future__ import annotations
+
+import struct
+
+from dpu_agent.features.nvmeof.admin_commands import namespace_of
+from dpu_agent.features.nvmeof.exchange import Exchange
+from dpu_agent.features.nvmeof.limits import MAX_LISTED_KEYS, MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.subsystem import Controller
+from dpu_agent.features.nvmeof.values import Values
+from dpu_agent.features.nvmeof.wire import (
+    ONLY_IF_ABSENT,
+    ONLY_IF_PRESENT,
+    Kv,
+    NvmeStatusError,
+    Status,
+)
+
+_BOTH_CONDITIONS = ONLY_IF_PRESENT | ONLY_IF_ABSENT
+_ALL_NAMESPACES = 0xFFFF_FFFF
+_COUNT_BYTES = _LEAST_ENTRY_BYTES = 4
+
+
+async def run_io(controller: Controller, exchange: Exchange) -> int:
+    """Run a command of an I/O queue, and return its completion's result."""
+    command, subsystem = exchange.command, controller.subsystem
+    opcode, nbytes, length = command.opcode, command.dword10, command.dword11 & 0xFF
+    if opcode not in subsystem.opcodes:
+        raise NvmeStatusError(Status.INVALID_OPCODE)
+    if opcode == Kv.FLUSH:  # the controller reports no write cache
+        if command.nsid != _ALL_NAMESPACES:
+            namespace_of(controller, command)
+        return 0
+    values, session = namespace_of(controller, command), controller.session
+    if length > MAX_NVME_KEY_BYTES:
+        raise NvmeStatusError(Status.INVALID_KEY_SIZE)
+    key = (command.key_low + command.key_high)[:length]
+    if opcode == Kv.LIST:
+        await session(values)  # an agent that refuses sessions lists no key
+        await _list(controller, exchange, values, key)
+    elif not key:
+        raise NvmeStatusError(Status.INVALID_KEY_SIZE)
+    elif opcode == Kv.RETRIEVE:
+        nbytes = min(nbytes, MAX_VALUE_BYTES)
+        buffer = await exchange.room(nbytes, controller.allowance)
+        length = await values.in_turn(key, session, values.retrieve, buffer, nbytes)
+        exchange.reply_bytes = min(nbytes, length)
+        return length
+    elif opcode == Kv.STORE:
+        if command.dword11 & _BOTH_CONDITIONS == _BOTH_CONDITIONS:
+            raise NvmeStatusError(Status.INVALID_FIELD)
+        if nbytes > subsystem.facts.value_bytes:
+            raise NvmeStatusError(Status.INVALID_VALUE_SIZE)
+        # The whole value comes first, so a host that stalls holds no key and no room of the store.
+        buffer = await exchange.receive(nbytes, controller.allowance)
+        await values.in_turn(key, session, values.store, buffer, nbytes, command.dword11)
+    elif opcode == Kv.EXIST:
+        if not await values.in_turn(key, session, values.exist):
+            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
+    else:
+        was_there = await values.in_turn(key, session, values.delete)
+        if not was_there and command.nsid not in controller.forgiving:
+            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
+    return 0
+
+
+async def _list(controller: Controller, exchange: Exchange, values: Values, first: bytes) -> None:
+    """Answer with a count, and with as many whole keys as fit (KV 3.2.2)."""
+    room = min(exchange.command.dword10, MAX_VALUE_BYTES)
+    if room < _COUNT_BYTES:
+        raise NvmeStatusError(Status.INVALID_FIELD)
+    buffer, end, count = await exchange.room(room, controller.allowance), _COUNT_BYTES, 0
+    most = min(room // _LEAST_ENTRY_BYTES, MAX_LISTED_KEYS)
+    for key in await controller.subsystem.agent.list_keys(values, first, most):
+        entry = struct.pack(f"<H{len(key)}s", len(key), key) + bytes(-(2 + len(key)) % 4)
+        if end + len(entry) > room:
+            break
+        buffer.view[end : end + len(entry)] = entry
+        end, count = end + len(entry), count + 1
+    buffer.view[:_COUNT_BYTES], exchange.reply_bytes = struct.pack("<I", count), end

@@ -1,0 +1,74 @@
+"""The keys of the blocks that hold an NVMe key's value. Stored blocks depend on this rule.
+
+A block's key is E, E0 XOR T, E1 XOR M. E is the padded NVMe key under AES, which spreads it and
+which List can undo; nothing is secret. T is the tenant's digest, by which quotas count room. M
+marks the namespace, the key's length and the place, so that these never meet a rewritten key.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from itertools import permutations
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from numpy.typing import NDArray
+
+from dpu_agent.data.terms import tenant_digest
+from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
+from kvlane.capsule import KeyArray
+
+PLACES = FIRST, SECOND, EMPTY = range(3)
+"""A key's values take the first two places in turn; a block in the third stands for no bytes."""
+_HALVES, _BLOCK_KEY = struct.Struct("<2q"), struct.Struct("<4q")
+
+
+class KeyMap:
+    """One namespace's keys."""
+
+    def __init__(self, namespace: str) -> None:
+        self._tenant = tenant_digest(namespace.partition("/")[0])[0]
+        self._ciphers, self._marks = {}, {}
+        for length in range(1, MAX_NVME_KEY_BYTES + 1):
+            seed = blake2b(bytes([length]) + namespace.encode(), person=b"kvlane nvme key").digest()
+            self._ciphers[length] = Cipher(algorithms.AES(seed[:16]), modes.ECB())
+            self._marks[length] = struct.unpack_from(f"<{len(PLACES)}q", seed, 16)
+        self._spread = {length: each.encryptor().update for length, each in self._ciphers.items()}
+
+    def places_of(self, key: bytes) -> list[bytes]:
+        """Return the block's key for each place; only one thread may call."""
+        low, high = _HALVES.unpack(self._spread[len(key)](key.ljust(MAX_NVME_KEY_BYTES, b"\0")))
+        marked = low ^ self._tenant
+        return [_BLOCK_KEY.pack(low, high, marked, high ^ mark) for mark in self._marks[len(key)]]
+
+    def listed(self, tiers: Iterable[KeyArray], first: bytes, most: int) -> list[bytes]:
+        """Return up to ``most`` NVMe keys of these blocks, in their order from ``first`` on."""
+        tables = (keys.view(np.int64) for keys in tiers)
+        words = np.concatenate([t[t[:, 0] ^ t[:, 2] == self._tenant] for t in tables])
+        rows = np.concatenate([self._rows(words, length) for length in self._marks])
+        names = np.unique(rows.view(f"S{rows.shape[1]}"))
+        start = np.searchsorted(names, first.ljust(MAX_NVME_KEY_BYTES, b"\0") + bytes([len(first)]))
+        return [name[: name[-1]] for name in names[start : start + most].tolist()]
+
+    def are_superseded(
+        self, blocks: KeyArray, are_present: Callable[[KeyArray], NDArray[np.bool_]]
+    ) -> NDArray[np.bool_]:
+        """For each block, whether it is of an NVMe key that has a block in another place."""
+        words, found = blocks.view(np.int64), np.zeros(len(blocks), np.bool_)
+        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self._tenant)
+        for marks in self._marks.values():
+            for mark, other in permutations(marks, 2):
+                if len(rows := own[words[own, 1] ^ words[own, 3] == mark]):
+                    moved = words[rows] ^ np.array([0, 0, 0, mark ^ other])
+                    found[rows] |= are_present(moved.view(np.uint8))
+        return found
+
+    def _rows(self, words: NDArray[np.int64], length: int) -> NDArray[np.uint8]:
+        """Return the padded keys of one length, each followed by that length."""
+        spread = words[np.isin(words[:, 1] ^ words[:, 3], self._marks[length]), :2]
+        plain = self._ciphers[length].decryptor().update(spread.tobytes())
+        rows = np.full((len(spread), MAX_NVME_KEY_BYTES + 1), length, np.uint8)
+        rows[:, :-1] = np.frombuffer(plain, np.uint8).reshape(-1, MAX_NVME_KEY_BYTES)
+        return rows

@@ -1,0 +1,163 @@
+"""The target as a part of an agent: its checks at the start, its lane and its sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from dpu_agent.base.interface import Applicant, OpenedSession
+from dpu_agent.config import AgentConfig
+from dpu_agent.config.nvmeof import CMX, NvmeofConfig
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.data.worker import WorkerDeadError
+from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
+from dpu_agent.features.nvmeof.bridge import ALL_BUFFERS, BridgeSession, NvmeBridge
+from dpu_agent.features.nvmeof.limits import MAX_CMX_VALUE_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.ports import Ports
+from dpu_agent.features.nvmeof.subsystem import Subsystem
+from dpu_agent.features.nvmeof.tasks import Promise
+from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
+from dpu_agent.offload.opening import Offload
+from dpu_agent.security.guard import is_loopback
+from dpu_agent.tiers.lower_tiers import published_keys
+from kvlane.codecs.steps import QUANTISE, parse_pipeline
+from kvlane.errors import ConfigError, SessionNotFoundError
+from kvlane.namespace import Namespace
+from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.verbs.protocols import QpEndpoint
+
+T = TypeVar("T")
+_NO_PEER = QpEndpoint(bytes(16), 0, 0, 0, 0)
+_log = logging.getLogger(__name__)
+
+
+def read_chap_keys(config: NvmeofConfig) -> dict[str, ChapKey]:
+    """Read ``keys_file``, if there is one, or raise ``ConfigError``."""
+    where = f"nvmeof.keys_file {config.keys_file}"
+    try:
+        return parse_keys(read_text(Path(config.keys_file)), where) if config.keys_file else {}
+    except (OSError, UnreadableFileError) as error:
+        cause = getattr(error, "strerror", None) or error
+        raise ConfigError(f"{where} cannot be read ({cause}); name a file of keys") from error
+
+
+class NvmeTarget:
+    """Create, start and close it on the agent's loop. As an ``AgentSide`` the lane calls it."""
+
+    def __init__(
+        self, config: AgentConfig, agent: Agent, tiers: OpenedTiers, offload: Offload
+    ) -> None:
+        """Listen, and give the agent a lane; or raise ``ConfigError``."""
+        settings, top = config.nvmeof, tiers.ports[0]
+        self._agent, self._stores, self._loop = agent, top.stores, asyncio.get_running_loop()
+        self._listing = asyncio.Lock()
+        for name in settings.served():
+            pipeline = offload.pipeline_for(Namespace(name=name), "", agent.max_block_bytes)
+            if QUANTISE in parse_pipeline(pipeline.text):
+                raise ConfigError(
+                    f"the NVMe namespace {name} has the lossy pipeline {pipeline.text}, and its "
+                    f"values may be any bytes; give it a pipeline without that step"
+                )
+        most = MAX_CMX_VALUE_BYTES if settings.profile == CMX else MAX_VALUE_BYTES
+        facts = AgentFacts(
+            top.stores[-1].shape.capacity_bytes,
+            min(most, agent.max_block_bytes),
+            has_files=top.cold is not None,
+            is_member=bool(config.cluster.listen),
+        )
+        self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
+        self._ports = Ports(self._subsystem, settings.ports(), config.device)
+        self._is_started = False
+        self._bridge = NvmeBridge(top.pool.arena, self._step, self._sleep)
+        self._lane = agent.add_lane(self._bridge, top)
+        agent.count_nvmeof = self.figures
+        agent.nic_ports.add(self._ports.device)
+        if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
+            _log.warning("NVMe hosts need not prove their names; set nvmeof.keys_file")
+
+    def start(self) -> tuple[str, ...]:
+        """Serve hosts from now on; return the addresses, as bound."""
+        self._is_started = True
+        return tuple(map(str, self._subsystem.ports))
+
+    def close(self) -> None:
+        """Close the ports, after the agent's stop."""
+        self._ports.close()
+
+    def _step(self, now: int) -> bool:
+        return self._is_started and self._ports.step(now)
+
+    def _sleep(self, timeout_ns: int, wake_fd: int) -> None:
+        self._ports.sleep(timeout_ns, wake_fd)
+
+    def figures(self) -> dict[str, int]:
+        """Return gauges and counters; any thread may call."""
+        gauges = {
+            "nvmeof_controllers": len(self._subsystem.controllers),
+            "nvmeof_connections": self._ports.connection_count,
+            "nvmeof_authenticates": int(bool(self._subsystem.keys)),
+        }
+        return gauges | dict(self._subsystem.counts)
+
+    def is_draining(self) -> bool:
+        """Return whether new hosts are refused."""
+        return self._agent.is_draining()
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes that no host can foresee."""
+        return secrets.token_bytes(count)
+
+    async def open_session(
+        self, host: str, namespace: str, on_end: Callable[[], None]
+    ) -> LaneSession:
+        """Open a session in the target's lane."""
+        opened = await self._on_loop(self._open(host, namespace))
+        if (session := self._bridge.sessions.get(opened.endpoint.qp_num)) is None:
+            raise SessionNotFoundError("the agent has closed the session; connect again")
+        session.begin(opened.session_id, opened.queue_depth, on_end)
+        return session
+
+    async def _open(self, host: str, namespace: str) -> OpenedSession:
+        agent, who = self._agent, Applicant(host, namespace, is_nvme_host=True)
+        facts = Namespace(name=namespace), _NO_PEER, [ALL_BUFFERS], agent.max_queue_depth
+        return await agent.open_session(host, *facts, applicant=who)
+
+    def close_session(self, session: LaneSession) -> None:
+        """Close a session that has no capsule in flight."""
+        assert isinstance(session, BridgeSession)
+        if session.handle in self._bridge.sessions:
+            self._on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
+
+    def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:
+        """Look through all tiers in another thread, for one command at a time."""
+
+        async def listed() -> list[bytes]:
+            async with self._listing:
+                tiers = map(published_keys, self._stores)
+                return await asyncio.to_thread(values.keys.listed, tiers, first, most)
+
+        return self._on_loop(listed())
+
+    def note_refusal(self, host: str, reason: str) -> None:
+        """Audit a refused host."""
+        self._agent.guard.note("refused_calls", host, "NvmeConnect", reason, "permission_denied")
+
+    def _on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
+        pending: Promise[Any] = Promise()
+
+        def hand_over(future: Future[T]) -> None:
+            if future.cancelled():
+                return
+            error: Any = future.exception()
+            with suppress(WorkerDeadError):
+                self._lane.worker.call(lambda: pending.give(error or future.result(), error))
+
+        asyncio.run_coroutine_threadsafe(work, self._loop).add_done_callback(hand_over)
+        return pending

@@ -1,0 +1,235 @@
+"""Every metric of the agent: name, kind, labels and meaning; see docs/reference/metrics.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+from dpu_agent.telemetry.metrics import conversation_catalogue as conversations
+from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES, PREFIX
+
+SECURITY_FIGURES = {
+    "security_calls": "control calls that were served, if TLS or the audit log is on",
+    "security_refused_calls": "control calls that were denied, invalid or incomplete",
+    "security_refused_commands": "commands that were refused, or named unregistered memory",
+    "security_sampled_commands": "successful commands that went to the audit log",
+    "security_refused_packets": "packets that a NIC or the cluster's port has rejected",
+    "security_refused_members": "failed TLS handshakes between members",
+    "security_ended_sessions": "sessions that have ended, for any reason",
+    "security_reloads": "changed policies and certificates that came into force",
+    "security_refused_reloads": "changed policies and certificates that were unusable",
+    "quota_waited": "commands that started late because of a quota",
+    "quota_refused": "commands that a quota has refused",
+    "audit_records": "records written to the audit log",
+    "audit_lost_records": "records that the audit log had to drop",
+    "audit_write_errors": "failed writes of the audit log",
+}
+OFFLOAD_FIGURES = {
+    "buffers": "buffers of jobs that succeeded",
+    "failed_buffers": "buffers of jobs that failed or were refused",
+    "bad_tags": "buffers of jobs whose tag did not match",
+    "encoded_blocks": "blocks that a pipeline encoded",
+    "plain_bytes": "bytes of those blocks before the pipeline",
+    "encoded_bytes": "bytes of those blocks after the pipeline",
+    "decoded_blocks": "blocks that were decoded for a RETRIEVE",
+    "recoded_blocks": "cold blocks that have changed to a stronger step",
+    "recoded_saved_bytes": "bytes that this has saved",
+    "unreadable_blocks": "blocks that were deleted because of damage, or after keys destroy",
+}
+
+
+class MetricKind(Enum):
+    """Kinds of metrics, as Prometheus has them."""
+
+    COUNTER = "counter"
+    GAUGE = "gauge"
+    HISTOGRAM = "histogram"
+    SUMMARY = "summary"
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """One metric; its name says the unit."""
+
+    name: str
+    kind: MetricKind
+    labels: tuple[str, ...]
+    meaning: str
+
+
+_RENAMED = {
+    "kvlane_tier_stored_blocks_total": "kvlane_tier_published_blocks_total",
+    "kvlane_tier_already_stored_blocks_total": "kvlane_tier_duplicate_blocks_total",
+    "kvlane_no_room_blocks_total": "kvlane_promotions_refused_total",
+    "kvlane_prefetched_blocks_total": "kvlane_prefetch_started_blocks_total",
+    "kvlane_prefetched_bytes_total": "kvlane_prefetch_started_bytes_total",
+}
+FORMER_NAMES: dict[str, tuple[str, ...]] = {
+    "kvlane_dropped_blocks_total": ("kvlane_lost_blocks_total", "dropped"),
+    "kvlane_damaged_blocks_total": ("kvlane_lost_blocks_total", "damaged"),
+    **{name: (former,) for name, former in _RENAMED.items()},
+}
+"""The former name, and its extra labels, under which a metric is served too."""
+
+_MEANINGS = {
+    "Commands": {
+        "kvlane_commands_total operation": "commands executed",
+        "kvlane_command_latency_seconds operation tier": (
+            "time from receiving a command to posting its response; `tier` is the tier that it "
+            "waited for, else the top tier"
+        ),
+        "kvlane_command_jitter_seconds operation tier": (
+            "latency difference between consecutive commands of one session, operation and tier"
+        ),
+        "kvlane_commands_in_flight": "commands that move blocks, or wait for tiers or the cluster",
+        "kvlane_commands_unread": "received commands that wait for an earlier response's delivery",
+        "kvlane_lane_busy_seconds_total lane": "time in which a lane has worked, without polling",
+    },
+    "Offload": {
+        **{f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
+        "kvlane_offload_recoding_seconds_total": "processor time that recoding has taken",
+    },
+    "Security and fairness": {
+        **{f"kvlane_{name}_total": text for name, text in SECURITY_FIGURES.items()},
+        "kvlane_certificate_expiry_timestamp_seconds": (
+            "the earliest end of the TLS certificate in use and its issuers, as Unix time"
+        ),
+    },
+    "Hits and misses": {
+        "kvlane_lookup_hits_total namespace operation tier": (
+            "keys found in the tier; MATCH counts only the prefix"
+        ),
+        "kvlane_lookup_misses_total namespace operation tier": (
+            "keys not found in the tier; MATCH counts all keys after the prefix"
+        ),
+    },
+    "Bytes moved": {
+        "kvlane_host_bytes_total namespace direction": "payload `stored` or `retrieved` by hosts",
+        "kvlane_tier_moved_bytes_total tier direction": (
+            "payload `promoted` from the tier, `demoted` to it, or `compacted` within nvme"
+        ),
+        "kvlane_tier_moved_blocks_total tier direction": (
+            "blocks `promoted` from the tier, or `demoted` to it"
+        ),
+    },
+    "Tiers": {
+        "kvlane_tier_blocks tier": "published blocks",
+        "kvlane_tier_capacity_blocks tier": "the capacity in blocks, of the set or mean size",
+        "kvlane_tier_bytes tier": "payload of the published blocks",
+        "kvlane_tier_used_bytes tier": "room of the blocks, also of those being written",
+        "kvlane_tier_gathered_bytes_total tier": "bytes moved within memory to make a hole",
+        "kvlane_tier_capacity_bytes tier": "bytes that the tier may take",
+        "kvlane_tier_pinned_blocks tier": "blocks that are being read",
+        "kvlane_tier_writing_blocks tier": "blocks that are being written",
+        "kvlane_tier_fragmentation_ratio tier": (
+            "fraction of the used space without payload: page ends in memory, dead bytes in nvme"
+        ),
+        "kvlane_tier_stored_blocks_total tier": "blocks stored by hosts or from another tier",
+        "kvlane_tier_already_stored_blocks_total tier": "blocks already present or being written",
+        "kvlane_tier_refused_blocks_total tier": (
+            "blocks refused for lack of room or by the policy"
+        ),
+        "kvlane_tier_aborted_blocks_total tier": "blocks whose transfer failed",
+        "kvlane_tier_policy_faults_total tier": "eviction policy failures; the first disables it",
+    },
+    "Evictions and losses": {
+        "kvlane_evicted_blocks_total tier cause": (
+            "evicted blocks: `capacity`, at once for a new block; `demotion`, by the mover; "
+            "`space`, early so that nvme does not fill up"
+        ),
+        "kvlane_evicted_block_age_seconds tier": "time from storing to eviction, in sampled slots",
+        "kvlane_evicted_persistent_blocks_total": (
+            "blocks evicted from nvme that were stored as persistent"
+        ),
+        "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
+        "kvlane_dropped_blocks_total tier": (
+            "blocks evicted from above without a copy in this tier: this tier was full or "
+            "stalled, or the write failed"
+        ),
+        "kvlane_damaged_blocks_total tier": "blocks lost because their checksum was wrong",
+        "kvlane_unread_blocks_total tier": "blocks kept but not promoted, because a device failed",
+        "kvlane_no_room_blocks_total tier": (
+            "blocks that a RETRIEVE did not get, because no upper slot came free in time"
+        ),
+    },
+    "Shares": {
+        "kvlane_tenant_share_blocks namespace tier": "a tenant's share in blocks",
+        "kvlane_tenant_share_bytes namespace tier": "a tenant's share",
+        "kvlane_tenant_used_bytes namespace tier": "room of a tenant's published blocks",
+        "kvlane_tenant_blocks namespace tier": "published blocks of a tenant",
+        "kvlane_tenant_evicted_blocks_total namespace tier": "evicted blocks of a tenant",
+    },
+    "Prefetch": {
+        "kvlane_prefetched_blocks_total tier": "blocks prefetched from the tier",
+        "kvlane_prefetched_bytes_total tier": "payload prefetched from the tier",
+        "kvlane_prefetch_skipped_blocks_total tier": "prefetches skipped as too late or too many",
+        "kvlane_prefetch_blocks_total tier outcome": (
+            "prefetched blocks that a RETRIEVE used (`useful`), or that left unused (`wasted`)"
+        ),
+        "kvlane_prefetch_bytes_total tier outcome": "prefetched payload: `useful` or `wasted`",
+        "kvlane_prefetch_open_blocks tier": "prefetched blocks without an outcome yet",
+    },
+    "Compression": {
+        "kvlane_compression_blocks_total kind": "blocks `compressed`, left `raw` or `decompressed`",
+        "kvlane_compression_bytes_total form": "payload given to nvme (`plain`), and as `stored`",
+        "kvlane_compression_cpu_seconds_total direction": "time to `compress` and `decompress`",
+    },
+    "Segment log": {
+        "kvlane_segment_log_bytes state": "file bytes: `live`, `dead` until compaction, or `free`",
+        "kvlane_segment_log_appended_bytes_total": "payload appended to the log",
+        "kvlane_segment_log_written_bytes_total": "bytes written, with headers and compaction",
+        "kvlane_segment_log_errors_total kind": "device errors: `checksum` or `io`",
+        "kvlane_segment_log_failed_directories": "directories that are not written to any more",
+    },
+    "NVMe over Fabrics": {
+        "kvlane_nvmeof_controllers": "controllers of NVMe hosts; absent without the target",
+        "kvlane_nvmeof_connections": "open connections, one for each queue",
+        "kvlane_nvmeof_refused_hosts_total": "hosts that were unknown, had a wrong key or found no "
+        "free controller",
+        "kvlane_nvmeof_failed_connections_total": "connections that were refused, or ended by bad "
+        "input, a stall or a missed keep-alive",
+        "kvlane_nvmeof_failed_commands_total": "commands that ended with a status that may pass",
+    },
+    "Parity and backups": {
+        "kvlane_parity_directories": "the setting `nvme.parity`; absent without parity",
+        "kvlane_parity_lost_directories": "directories that wait for a rebuild",
+        "kvlane_parity_repaired_pages_total": "pages of 4 KiB that were written again from parity",
+        "kvlane_backup_age_seconds": "age of the newest backup in `backup.target`; +Inf for none",
+        "kvlane_backup_verified_age_seconds": "age of the newest verified backup; +Inf for none",
+    },
+    "NIC": {
+        "kvlane_nic_events_total counter": "the NIC's counters, summed over its ports",
+    },
+    "Conversations": {
+        **{conversations.PREFIX + name: meaning for name, meaning in conversations.FIGURES.items()},
+        "kvlane_tenant_held_bytes tenant": "held room by the tenants that the settings name",
+    },
+    "Cluster": {PREFIX + name: meaning for name, meaning in FIGURES.items()},
+    "Agent": {
+        "kvlane_build_info version boot_id device": "always 1; `boot_id` is new at every start",
+        "kvlane_uptime_seconds": "time since the agent was started",
+        "kvlane_sessions": "sessions that are open",
+        "kvlane_draining": "1 while the agent refuses new sessions, else 0",
+        "kvlane_condition condition": "1 while the agent has this condition, else 0",
+    },
+    "Former names": {
+        "kvlane_lost_blocks_total tier cause": "the `dropped` and `damaged` blocks, by `cause`",
+        **{f"{former} tier": f"same as `{name}`" for name, former in _RENAMED.items()},
+    },
+}
+"""Heading -> a metric's name and labels -> its help text."""
+_DISTRIBUTIONS = {
+    "kvlane_command_latency_seconds": MetricKind.HISTOGRAM,
+    "kvlane_command_jitter_seconds": MetricKind.SUMMARY,
+    "kvlane_evicted_block_age_seconds": MetricKind.SUMMARY,
+}
+
+
+def _metric(name_and_labels: str, meaning: str) -> Metric:
+    name, *labels = name_and_labels.split()
+    kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
+    return Metric(name, _DISTRIBUTIONS.get(name, kind), tuple(labels), meaning)
+
+
+SECTIONS = {head: tuple(map(_metric, rows, rows.values())) for head, rows in _MEANINGS.items()}
+CATALOGUE = tuple(metric for section in SECTIONS.values() for metric in section)

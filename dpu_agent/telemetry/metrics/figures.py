@@ -1,0 +1,101 @@
+"""Snapshots of the agent's counters, from which metrics are made."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from dpu_agent.base.interface import StoreStats
+from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
+from dpu_agent.data.counting import Words
+from dpu_agent.segments.requests import Usage
+from dpu_agent.tiers.compressed_medium import CompressionFigures
+from dpu_agent.tiers.figures import TierFigures
+
+
+@dataclass(frozen=True, slots=True)
+class DataFigures:
+    """The data path's counters, summed over all lanes."""
+
+    commands: Mapping[str, int]
+    """Executed commands by opcode name."""
+    latencies: Words
+    """This array and ``tenants`` have the rows of ``LaneCounts``."""
+    tenants: Words
+    in_flight: int
+    unread: int
+    nic_counters: Mapping[str, int]
+    """Empty when the lanes do not answer any more."""
+    busy_ns: Sequence[int] = ()
+    """The working time of each lane."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreFigures:
+    """The counters of one tier's block store."""
+
+    stats: StoreStats
+    displaced: int
+    """Blocks evicted at once for a new block; ``demoted`` counts those evicted ahead of need."""
+    demoted: int
+    owners: Sequence[ShareFigures] = ()
+    """One entry per share and one for all other tenants; empty without shares."""
+
+    @classmethod
+    def of(cls, store: BlockStore) -> StoreFigures:
+        """Take a snapshot of a store."""
+        return cls(store.stats(), store.displaced_blocks, store.demoted_blocks, store.shares())
+
+
+@dataclass(frozen=True, slots=True)
+class TierBelowFigures:
+    """The counters of a lower tier."""
+
+    store: StoreFigures
+    moves: TierFigures
+    guesses: Guesses
+    """The outcomes of prefetches from this tier."""
+
+
+@dataclass(frozen=True, slots=True)
+class NvmeFigures:
+    """The counters of the nvme tier."""
+
+    below: TierBelowFigures
+    compression: CompressionFigures
+    log: Usage
+    evicted_persistent: int
+    parity: Mapping[str, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AgentFigures:
+    """A snapshot of the whole agent."""
+
+    boot_id: bytes
+    device: str
+    uptime_ns: int
+    sessions: int
+    draining: bool
+    tenants: Mapping[int, str]
+    """The names of the used rows of ``data.tenants``."""
+    data: DataFigures
+    reached: StoreFigures
+    """The top tier: hbm if the agent has it, else dram."""
+    memory: TierBelowFigures | None
+    """Memory below hbm."""
+    nvme: NvmeFigures | None
+    cluster: Mapping[str, float] | None = None
+    offload: Mapping[str, int] | None = None
+    security: Mapping[str, int] | None = None
+    """The counters of the guard, the audit log and fairness."""
+    conditions: tuple[str, ...] = ()
+    certificate_expires: datetime | None = None
+    conversations: Mapping[str, int] | None = None
+    held_bytes: Mapping[str, int] | None = None
+    """The held bytes of each tenant that the settings name, and of all others."""
+    backups: Mapping[str, int] | None = None
+    nvmeof: Mapping[str, int] | None = None
+    evicted_ages: Sequence[tuple[int, float]] = ()
+    """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""
