@@ -34,7 +34,7 @@ from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")
 PATIENT = {"control_timeout_ms": 60_000, "verify_checksums": True}
-CONTRACT = "tests/unit/kvlane/test_verbs_contract.py"
+CONTRACT = "tests/unit/kvlane/verbs/test_verbs_contract.py"
 KEYS = keys_of(1, 64)
 NUMBERS = np.random.default_rng(1).normal(size=(len(KEYS), 16384)).astype(np.float16)
 STEPS = [Step(name) for name in ("zstd", "lz4", "deflate", "crc32c", "sha256")]

@@ -116,7 +116,10 @@ def output_of(command, environment):
 
 def test_the_contract_of_the_verbs_holds(verbs, environment, tmp_path):
     command = [sys.executable, "-m", "pytest", "-n0", "-q", "-pno:cacheprovider"]
-    command += [f"--basetemp={tmp_path / 'inner'}", "tests/unit/kvlane/test_verbs_contract.py"]
+    command += [
+        f"--basetemp={tmp_path / 'inner'}",
+        "tests/unit/kvlane/verbs/test_verbs_contract.py",
+    ]
     summary = output_of(command, environment | {"KVLANE_TEST_VERBS": verbs}).splitlines()[-1]
     assert int(summary.split()[0]) >= 50
     assert "skipped" not in summary

@@ -45,7 +45,8 @@ BANS = (
         "`now` passed in (kvlane.seams.Clock); time.monotonic_ns at an edge",
         # Completions, KV events, members, reports, certificates and audit records carry a date.
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
-        r"^(emulator/pyverbs/cq|tests/unit/emulator/test_pyverbs_cq|dpu_agent/(telemetry/events|features/cluster)/opening"
+        r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
+        r"|dpu_agent/(telemetry/events|features/cluster)/opening"
         r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
         r"|dpu_agent/(security/audit|base/conditions|control/opi/services|features/conversations/keeper))\.py$",
     ),

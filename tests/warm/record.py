@@ -57,17 +57,24 @@ RECIPES = {
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
     "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
     warm_ups.HARDWARE: Recipe(
-        (_tests("kvlane/test_hardware_device"),),
+        (_tests("kvlane/hardware/test_hardware_device"),),
         ("kvlane.hardware", "kvlane.native._sleep_kernels"),
     ),
     warm_ups.FABRIC: Recipe(
-        (f"{_KVLANE} fabric simulate victim", _tests("emulator/test_live_switch")),
+        (f"{_KVLANE} fabric simulate victim", _tests("emulator/fabric/test_live_switch")),
         ("emulator.fabric",),
     ),
     warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}",), without=_START),
     warm_ups.CLUSTER: Recipe(("tests.warm.programs cluster",), without=_START),
     warm_ups.PYVERBS: Recipe(
-        (_tests(*(f"emulator/test_pyverbs_{part}" for part in ("qp", "posting", "cq", "srq"))),),
+        (
+            _tests(
+                *(
+                    f"emulator/pyverbs/test_pyverbs_{part}"
+                    for part in ("qp", "posting", "cq", "srq")
+                )
+            ),
+        ),
         without=("nic-udp",),
     ),
     warm_ups.IBVERBS: Recipe(
@@ -98,7 +105,9 @@ RECIPES = {
             f"{_SERVE} udp --batching=messages",
             f"{_SERVE} pcie '--set=tenants.default={{stored_bytes: 1GiB}}'",
             _tests(
-                "emulator/test_raw_bursts", "emulator/test_link_peers", "kvlane/test_key_batches"
+                "emulator/link/test_raw_bursts",
+                "emulator/link/test_link_peers",
+                "kvlane/native/test_key_batches",
             ),
             f"{_RESTART} pcie {_FILES} --set=hbm.capacity_bytes=2MiB --set=nvme.compression=zstd "
             f"--set=nvme.prefetch=next_turn --policy=reuse --set=state.directory=.",

@@ -63,7 +63,7 @@ def run(ends: Ends, report: Report) -> None:
 
 def _contract(ends: Ends, verbs: str) -> None:
     words = [sys.executable, "-m", "pytest", "-q", "-pno:xdist", "-pno:cacheprovider"]
-    words += ["-pno:hypothesispytest", "tests/unit/kvlane/test_verbs_contract.py"]
+    words += ["-pno:hypothesispytest", "tests/unit/kvlane/verbs/test_verbs_contract.py"]
     status, said = run_in_guest(ends, words, {"KVLANE_TEST_VERBS": verbs})
     require(status == 0, said[-3000:])
 

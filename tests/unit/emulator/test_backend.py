@@ -1,6 +1,6 @@
 """The options of the emulator backend.
 
-Behaviour common to all backends is tested in ``tests/unit/kvlane/test_verbs_contract.py``.
+Behaviour common to all backends is tested in ``tests/unit/kvlane/verbs/test_verbs_contract.py``.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class Lack(NamedTuple):
 
 LACKS = {
     "tshark": Lack(
-        "tests/unit/emulator/test_wire_cm.py::test_tshark_reads_the_same_path",
+        "tests/unit/emulator/wire/test_wire_cm.py::test_tshark_reads_the_same_path",
         "tshark is not installed; it is Debian's package of that name",
         {"PATH": ""},
     ),
@@ -45,7 +45,7 @@ LACKS = {
         _CAP_SYS_ADMIN,
     ),
     "packet sockets": Lack(
-        "tests/unit/emulator/test_udp_link.py::test_descriptors_tell_what_the_ip_header_says",
+        "tests/unit/emulator/link/test_udp_link.py::test_descriptors_tell_what_the_ip_header_says",
         "a packet socket needs CAP_NET_RAW; run the tests as root",
         {},
         _CAP_NET_RAW,
@@ -99,19 +99,31 @@ OTHER_REASONS = {
     "tests/meta/test_entries.py": "plain Python has no entries",
     "tests/support/requirements.py": "is where tests are skipped",
     "tests/support/tshark.py": "asks whether all is required",
-    "tests/unit/kvlane/test_descriptors.py": "conda-forge's Python lacks the names to compare",
-    "tests/unit/host_driver/test_cli.py": "without an installed distribution there is no version",
+    "tests/unit/kvlane/system/test_descriptors.py": (
+        "conda-forge's Python lacks the names to compare"
+    ),
+    "tests/unit/kvlane_tools/command_line/test_cli.py": (
+        "without an installed distribution there is no version"
+    ),
     "tests/meta/test_policy_docs.py": "interpreted, so many accesses take hours",
     "tests/support/conversation_trace.py": "Mooncake's trace cannot be installed",
-    "tests/unit/dpu_agent/test_reuse_policy.py": "interpreted, what learns takes hours to learn",
-    "tests/unit/dpu_agent/test_hierarchy.py": "interpreted, so many accesses take hours",
-    "tests/unit/kvlane_tools/test_fabric_scenarios.py": "interpreted, the scenarios take hours",
+    "tests/unit/dpu_agent/cache/test_reuse_policy.py": (
+        "interpreted, what learns takes hours to learn"
+    ),
+    "tests/unit/kvlane_tools/planning/test_hierarchy.py": (
+        "interpreted, so many accesses take hours"
+    ),
+    "tests/unit/kvlane_tools/fabric/test_fabric_scenarios.py": (
+        "interpreted, the scenarios take hours"
+    ),
     "tests/unit/kvlane_tools/bench/test_bench_trace.py": "interpreted, five agents take minutes",
     "tests/unit/kvlane_tools/bench/test_bench_gains.py": "interpreted, the study takes minutes",
     "tests/integration/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
     "tests/property/test_roce_twins.py": "interpreted, it compares the same two ways again",
-    "tests/unit/dpu_agent/test_metrics_server.py": "without IPv6 there is no such address",
-    "tests/unit/host_driver/test_route.py": "without a route there is no source address",
+    "tests/unit/dpu_agent/telemetry/test_metrics_server.py": (
+        "without IPv6 there is no such address"
+    ),
+    "tests/unit/host_driver/connection/test_route.py": "without a route there is no source address",
     "tests/engines/sglang/test_sglang_ranks.py": "each release has its own cases",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
     "tests/engines/unpacked.py": "only --newest has a second release of vLLM",

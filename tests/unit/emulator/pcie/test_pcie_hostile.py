@@ -26,7 +26,7 @@ from emulator.pcie.layout import (
 )
 from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
 from tests.support.pcie_ends import End, Place, not_permitted
-from tests.unit.emulator.test_pcie_ranges import WORDS
+from tests.unit.emulator.pcie.test_pcie_ranges import WORDS
 
 _ROOM_BYTES = 4096
 _GUARD = 0xA5

@@ -39,7 +39,7 @@ def test_a_wrong_fault_names_its_option_once(words: list[str]) -> None:
 
 
 def test_the_manual_lists_every_section() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "operating.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "operating.md").read_text()
     table = page.partition("| section | configures |")[2].partition("\n\n")[0]
     listed = "".join(row.split("|")[1] for row in table.strip().splitlines())
     assert [each.name for each in fields(AgentConfig) if f"`{each.name}`" not in listed] == []

@@ -21,7 +21,7 @@ def changed() -> dict[str, list[str]]:
     """Compiled code cannot be patched, so the experiment runs as plain Python."""
     output = subprocess.check_output(
         [sys.executable, "-m", "tests.support.changed_rules"],
-        cwd=Path(__file__).parents[3],
+        cwd=Path(__file__).parents[4],
         env={**os.environ, "NUMBA_DISABLE_JIT": "1"},
     )
     return json.loads(output)

@@ -10,7 +10,7 @@ from kvlane.capsule import CommandStatus, Opcode
 from kvlane.verbs.enums import WrOpcode
 from tests.support.capsule_host import BLOCK_BYTES
 from tests.support.shared_lane import SharedLane, limited, send
-from tests.unit.dpu_agent.test_offload_server import OffloadRig, job
+from tests.unit.dpu_agent.offload.test_offload_server import OffloadRig, job
 
 OK, OVER_QUOTA = CommandStatus.OK, CommandStatus.OVER_QUOTA
 BLOCK_IN_10_MS = BLOCK_BYTES / 1e7
