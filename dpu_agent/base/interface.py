@@ -127,6 +127,8 @@ class AgentStats:
     members: dict[str, int] = field(default_factory=dict)
     tenants: Sequence[TenantStats] = ()
     conversations: dict[str, int] = field(default_factory=dict)
+    trouble_counters: list[str] = field(default_factory=list)
+    """The names of the ``device_counters`` that are declared to count errors."""
 
 
 class AgentCore(Protocol):

@@ -33,6 +33,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         conditions=stats.conditions,
         members=stats.members,
         conversations=stats.conversations,
+        trouble_counters=stats.trouble_counters,
         tenants=[
             control_pb2.TenantStats(**asdict(each)) for each in stats.tenants[:MAX_TENANT_ENTRIES]
         ],

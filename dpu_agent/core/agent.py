@@ -46,6 +46,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.security.guard import ANONYMOUS, Guard
+from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tenants.traffic import TenantRows, traffic_of
@@ -89,6 +90,7 @@ class Agent:
         offload: Offload | None = None,
         guard: Guard | None = None,
         fairness: Fairness | None = None,
+        supervisor: Supervisor | None = None,
     ) -> None:
         """Call this on the loop that will use the agent. ``boot_id`` is new at every start.
 
@@ -118,20 +120,17 @@ class Agent:
         self._gid_of: dict[int, bytes] = {}
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
         self._without_descriptors, files = 0, lower.nvme if lower else None
-        self.supervisor = Supervisor()
+        self.supervisor = supervisor or Supervisor()
         self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.mirrored = MirroredFiles()
         self.mirrored.each.append(self._offload.needed_keys.file)
         self.conditions.sources.append(self.mirrored.causes)
-        self.count_members: Callable[[], dict[str, int]] = dict
-        """Counts the members of the agent's cluster by state."""
+        self.status_sources: list[Callable[[AgentStats], Awaitable[None]]] = []
+        """The features, each of which adds its figures to a status."""
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
         """The gate of all hosts. A member's raises while it withholds its blocks."""
-        self.count_conversations: Callable[[], Awaitable[dict[str, int]]] | None = None
-        self.count_backups: Callable[[], dict[str, int]] = dict
-        self.count_nvmeof: Callable[[], dict[str, int]] = dict
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
@@ -396,15 +395,10 @@ class Agent:
         for lane in self._lanes:
             commands.update(await lane.run(partial(parts.executed_by, lane)))
         counters = await self.nic_counters()
-        if self._lower is not None:
-            counters.update(await asyncio.to_thread(self._lower.counters))
-        offloaded = parts.offload_counts(self._lanes, self._offload.counts)
-        counters.update({f"offload_{name}": n for name, n in offloaded.items()})
-        counters.update(self._security_counts() | self.count_backups() | self.count_nvmeof())
-        if self._without_descriptors:
-            counters["refused_without_descriptors"] = self._without_descriptors
+        # The tiers' counters wait for the log's lock.
+        counters.update(await asyncio.to_thread(self.counters) if self._lower else self.counters())
         words = np.sum([lane.server.counts.tenants for lane in self._lanes], axis=0)
-        return AgentStats(
+        stats = AgentStats(
             uptime_ms=(self._clock() - self._started_at) // 1_000_000,
             sessions=len(self._table),
             draining=self._table.draining,
@@ -414,13 +408,24 @@ class Agent:
             commands=dict(commands),
             device_counters=dict(counters),
             conditions=self.conditions.present,
-            members=self.count_members(),
             tenants=self._tenant_table.stats(self._stores, self._fairness),
-            conversations=await self.count_conversations() if self.count_conversations else {},
+            trouble_counters=[name for group in CORE_COUNTERS for name in group.troubles()],
         )
+        for add_to in self.status_sources:
+            await add_to(stats)
+        return stats
 
-    def _security_counts(self) -> dict[str, int]:
-        return self.guard.counters() | (self._fairness.counters() if self._fairness else {})
+    def counters(self) -> dict[str, int]:
+        """Return the counters of tiers, offload, security and fairness. Any thread may call."""
+        counters = self._lower.counters() if self._lower is not None else {}
+        offloaded = parts.offload_counts(self._lanes, self._offload.counts)
+        counters |= {f"offload_{name}": count for name, count in offloaded.items()}
+        counters |= self.guard.counters()
+        if self._fairness is not None:
+            counters |= self._fairness.counters()
+        if self._without_descriptors:
+            counters["refused_without_descriptors"] = self._without_descriptors
+        return counters
 
     def figures(self) -> AgentFigures:
         """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""
@@ -434,15 +439,13 @@ class Agent:
             draining=self._table.draining,
             tenants=self._tenants.names(),
             data=parts.figures_of_lanes(self._lanes),
-            offload=parts.offload_counts(self._lanes, self._offload.counts),
-            security=self._security_counts(),
+            counters=self.counters(),
             conditions=tuple(self.conditions.present),
             certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
             reached=StoreFigures.of(self._store),
             memory=parts.figures_of_lower(memory) if memory is not None else None,
             nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
-            nvmeof=self.count_nvmeof(),
         )
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:

@@ -122,6 +122,11 @@ class OpenedTiers:
     ports: Sequence[Blocks]
     lower: LowerTiers | None
 
+    @property
+    def files(self) -> NvmeTier | None:
+        """The nvme tier."""
+        return self.lower.nvme if self.lower else None
+
 
 def open_tiers(
     devices: Sequence[Device],

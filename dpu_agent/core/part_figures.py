@@ -81,7 +81,4 @@ def figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:
 
 def figures_of_nvme(tier: NvmeTier) -> NvmeFigures:
     """The counters of the files."""
-    below = figures_of_lower(tier)
-    return NvmeFigures(
-        below, tier.compression, tier.usage(), tier.evicted_persistent, tier.parity_figures()
-    )
+    return NvmeFigures(figures_of_lower(tier), tier.compression, tier.usage())

@@ -7,32 +7,24 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, fields, is_dataclass, replace
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.core.agent import Agent
-from dpu_agent.data.blocks import Blocks
+from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.fairness.config import TenantQuota
-from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.runtime.features import FEATURES
 from dpu_agent.runtime.signals import AgentSignals
 from kvlane.errors import ConfigError
 
-if TYPE_CHECKING:
-    from dpu_agent.features.cluster.member import ClusterMember
-
 RELOADABLE = (
-    "backup.*",
-    "cluster.handover_ms",
-    "cluster.shared.*",
     "control.drain_ms",
-    "conversations.*",
     "data.spin_us",
     "fairness.*",
     "nvme.write_out_ms",
     "sessions.watch_grace_ms",
-    "tenants.*.held_bytes",
     "tenants.*.share",
+    *(pattern for feature in FEATURES for pattern in feature.RELOADABLE),
 )
 _log = logging.getLogger(__name__)
 
@@ -85,15 +77,9 @@ class Reloader:
     def __init__(self, config: AgentConfig, read_again: Callable[[], AgentConfig] | None) -> None:
         self.config, self._read_again = config, read_again
 
-    async def follow(
-        self,
-        signals: AgentSignals,
-        agent: Agent,
-        blocks: Blocks,
-        member: ClusterMember | None,
-        keeper: Keeper | None = None,
-    ) -> None:
+    async def follow(self, signals: AgentSignals, parts: AgentParts) -> None:
         """Reload after each SIGHUP."""
+        agent = parts.agent
         loop, asked = asyncio.get_running_loop(), asyncio.Event()
         signals.reload_with(lambda: loop.call_soon_threadsafe(asked.set))
         while self._read_again is not None and await asked.wait():
@@ -101,15 +87,18 @@ class Reloader:
             try:
                 new = await _read_in_thread(self._read_again)
                 require_reloadable(self.config, new)
-                _set_shares(new, blocks, member)  # first, because no other step can refuse
+                for feature in parts.features:
+                    feature.check_reload(new)
             except ConfigError as error:
                 agent.conditions.reload_refusal = str(error)
                 _log.error("the reload is refused, and no setting has changed: %s", error)
                 continue
             changed, self.config = list(changed_settings(self.config, new)), new
+            if not new.cluster.listen:  # a member's shares follow the shared settings too
+                new.tenant_table().set_shares({}, parts.blocks.stores)
             await agent.reconfigure(new)
-            if keeper is not None:
-                await keeper.reconfigure(new)
+            for feature in parts.features:
+                await feature.reconfigure(new)
             agent.conditions.reload_refusal = ""
             _log.info("reloaded; changed: %s", ", ".join(changed) or "nothing")
 
@@ -121,10 +110,3 @@ async def _read_in_thread(read: Callable[[], AgentConfig]) -> AgentConfig:
         raise ConfigError(
             f"the file cannot be read ({error!r}); free memory, and reload again"
         ) from error
-
-
-def _set_shares(config: AgentConfig, blocks: Blocks, member: ClusterMember | None) -> None:
-    if member is not None:
-        member.reconfigure(config)
-    else:
-        config.tenant_table().set_shares({}, blocks.stores)

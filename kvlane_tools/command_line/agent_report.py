@@ -81,6 +81,8 @@ class AgentReport:
     tenants: Sequence[Mapping[str, Any]] = ()
     """The fields of each tenant that the agent's settings name."""
     conversations: Mapping[str, int] = field(default_factory=dict)
+    trouble_counters: Sequence[str] = ()
+    """The counters that the agent declares as trouble. The NIC's are known by their names."""
 
     @classmethod
     def of(
@@ -121,6 +123,7 @@ class AgentReport:
             members=dict(sorted(stats.members.items())),
             tenants=[_tenant_fields(each) for each in stats.tenants],
             conversations=dict(sorted(stats.conversations.items())),
+            trouble_counters=list(stats.trouble_counters),
         )
 
     @property
@@ -135,6 +138,9 @@ class AgentReport:
     def trouble(self) -> dict[str, int]:
         """Nonzero counters of errors that were not repaired."""
         found = _above_zero({**self.store, **self.device_counters}, _TROUBLE)
+        found |= {
+            name: n for name in self.trouble_counters if (n := number(self.device_counters, name))
+        }
         return {name: value for name, value in found.items() if not _MENDED.search(name)}
 
     @property
@@ -161,6 +167,7 @@ class AgentReport:
     def to_json(self) -> str:
         """Return all figures as one JSON object."""
         figures = {name: getattr(self, name) for name in self.__slots__}
+        del figures["trouble_counters"]
         hit_rate = self.lookups.hit_rate
         return json.dumps({**figures, "hit_rate": hit_rate, "trouble": self.trouble})
 

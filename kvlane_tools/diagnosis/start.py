@@ -12,18 +12,14 @@ from pathlib import Path
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.feature import Check
 from dpu_agent.core.open_tiers import top_shape
-from dpu_agent.features.backup.targets import open_target
-from dpu_agent.features.cluster import sockets
-from dpu_agent.features.cluster.etcd import require_etcd_client
-from dpu_agent.features.cluster.known_members import KnownMembers
-from dpu_agent.features.conversations.catalogue import catalogue_path
-from dpu_agent.features.nvmeof.target import read_chap_keys
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.tables_directory import TablesDirectory
+from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key
@@ -40,20 +36,17 @@ from emulator.nic.options import NicOptions
 from kvlane.control.choices import require_protection
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.settings.config import load_mapping, parse_endpoint
-from kvlane.settings.key_file import read_keys
 from kvlane.system.processors import usable_processors
 from kvlane.tls import TlsDirectory
 from kvlane.verbs.backends import options_type
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
-_Check = tuple[str, Callable[[], object]]
-"""A name, and a function that raises an error or may return a finding."""
 _IN_USE = os.strerror(errno.EADDRINUSE)
 
 
 def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
     """Yield a finding for each cause; one failed check does not hide the next."""
-    for part in _security, _offload, _cluster, _nic, _addresses, _storage, _extras:
+    for part in _security, _offload, _features, _nic, _addresses, _storage, _extras:
         for name, check in part(machine.config):
             try:
                 if isinstance(result := check(), Finding):
@@ -69,7 +62,7 @@ def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
                     yield Finding(PROBLEM, name, found, remedy or "correct the setting")
 
 
-def _security(config: AgentConfig) -> Iterator[_Check]:
+def _security(config: AgentConfig) -> Iterator[Check]:
     security, audit = config.security, config.audit
     if security.tls_directory:
         yield "TLS", partial(_certificate, config)
@@ -81,8 +74,6 @@ def _security(config: AgentConfig) -> Iterator[_Check]:
     if audit.file:
         yield "audit key", partial(read_signing_key, Path(audit.signing_key_file))
         yield "audit log", partial(_audit_log, config)
-    if config.nvmeof.listen:
-        yield "NVMe keys", partial(read_chap_keys, config.nvmeof)
 
 
 def _certificate(config: AgentConfig) -> Finding:
@@ -106,7 +97,7 @@ def _audit_log(config: AgentConfig) -> None:
     end_of_chain(path, key.public_key())
 
 
-def _offload(config: AgentConfig) -> Iterator[_Check]:
+def _offload(config: AgentConfig) -> Iterator[Check]:
     yield "profile", partial(Accelerators, config.offload.profile, model_rates=False)
     if config.offload.tables_directory:
         yield "tables", partial(TablesDirectory, config.offload.tables_directory)
@@ -138,15 +129,9 @@ def _keys(config: AgentConfig) -> None:
             _require_folder(path)
 
 
-def _cluster(config: AgentConfig) -> Iterator[_Check]:
-    if (cluster := config.cluster).listen:
-        shares = {name: quota.share for name, quota in cluster.shared.quotas.items()}
-        yield "cluster keys", partial(read_keys, Path(cluster.key_file))
-        yield "members", partial(KnownMembers, config)
-        yield "etcd", partial(require_etcd_client, cluster)
-        yield "quotas", partial(config.tenant_table().set_shares, shares, ())
-        yield "cluster NIC", partial(_cluster_nic, config)
-        yield "address", lambda: sockets.bind(cluster).close()
+def _features(config: AgentConfig) -> Iterator[Check]:
+    for feature in features_of(config):
+        yield from feature.checks(config)
 
 
 def _cluster_nic(config: AgentConfig) -> None:
@@ -165,9 +150,11 @@ def _emulated_nic(config: AgentConfig) -> NicOptions | None:
     return load_mapping(NicOptions, config.device.options, "device.options")
 
 
-def _nic(config: AgentConfig) -> Iterator[_Check]:
+def _nic(config: AgentConfig) -> Iterator[Check]:
     """Opening the NIC itself would compile kernels and replace its captures."""
     nic = _emulated_nic(config)
+    if config.cluster.listen:
+        yield "cluster NIC", partial(_cluster_nic, config)
     if config.security.requires_psp() and (nic is None or nic.link == RAW):
         yield "data path", partial(require_protection, "none", "security.data_path")
     if nic is not None:
@@ -186,7 +173,7 @@ def _require_raw_link(interface: str) -> None:
         raise ConfigError("the raw link needs CAP_NET_RAW; grant it, or use the udp link") from None
 
 
-def _addresses(config: AgentConfig) -> Iterator[_Check]:
+def _addresses(config: AgentConfig) -> Iterator[Check]:
     listens = {
         "control.listen": config.control.listen,
         "control.health_listen": config.control.health_listen,
@@ -199,9 +186,9 @@ def _addresses(config: AgentConfig) -> Iterator[_Check]:
             listens[f"events.{name}"] = f"{host}:{port}"
         elif scheme not in ("", "tcp", "ipc", "inproc", "ws"):
             yield "address", partial(_refuse, f"events.{name} is no endpoint; write tcp://*:PORT")
+    for feature in features_of(config):
+        listens |= feature.addresses(config)
     taken: dict[str, str] = {}
-    if config.cluster.listen:
-        taken["cluster.listen"] = config.cluster.listen
     for name, listen in listens.items():
         if listen:
             yield "address", partial(_require_tcp_port, name, listen, taken)
@@ -250,20 +237,14 @@ class _UnlockedVolume(DirectoryVolume):
         return self._segment_path(number)
 
 
-def _storage(config: AgentConfig) -> Iterator[_Check]:
+def _storage(config: AgentConfig) -> Iterator[Check]:
     if config.state.directory:
         yield "state", partial(_require_folder, Path(config.state.directory))
     if config.nvme.directories:
         yield "nvme log", partial(_parity if config.nvme.parity else _segment_log, config)
-    for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
-        yield "backup", partial(_backup_target, url, config)
     if config.hbm.capacity_bytes and config.hbm.memory == "cuda" and _emulated_nic(config):
         text = "the emulated NIC cannot access GPU memory; set device.verbs, or hbm.memory: host"
         yield "hbm", partial(_refuse, text)
-
-
-def _backup_target(url: str, config: AgentConfig) -> None:
-    open_target(url, config.backup).list("backups")
 
 
 def _parity(config: AgentConfig) -> Finding:
@@ -287,7 +268,6 @@ def _segment_log(config: AgentConfig) -> None:
     log = log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     if not all(map(os.path.isdir, log.directories)):
         return  # each has a finding of its own
-    catalogue_path(log.directories)
     volumes = [*map(_UnlockedVolume, log.directories)]
     agree_on_log(volumes, b"")
     for volume in volumes:
@@ -301,7 +281,7 @@ def _segment_log(config: AgentConfig) -> None:
                 )
 
 
-def _extras(config: AgentConfig) -> Iterator[_Check]:
+def _extras(config: AgentConfig) -> Iterator[Check]:
     on_gpu = config.hbm.capacity_bytes and config.hbm.memory == "cuda"
     for is_used, extra, modules in (
         (config.events.endpoint, "events", ("zmq", "msgspec")),

@@ -142,11 +142,16 @@ MOVED = {
     "dpu_agent.cluster_config": "dpu_agent.config.cluster",
     "dpu_agent.conditions": "dpu_agent.base.conditions",
     "dpu_agent.descriptors": "dpu_agent.base.descriptors",
-    "dpu_agent.durability.file_tasks": "dpu_agent.features.scrub.file_tasks",
+    "dpu_agent.durability.file_tasks": "dpu_agent.features.scrub.feature",
     "dpu_agent.durability.tasks": "dpu_agent.core.long_tasks",
     "dpu_agent.interface": "dpu_agent.base.interface",
     "dpu_agent.lane": "dpu_agent.core.lane",
     "dpu_agent.load_meter": "dpu_agent.core.load_meter",
+    "dpu_agent.metrics.cluster_catalogue": "dpu_agent.features.cluster.counters",
+    "dpu_agent.metrics.conversation_catalogue": "dpu_agent.features.conversations.counters",
+    "dpu_agent.cluster.own_blocks": "dpu_agent.core.local_blocks",
+    "dpu_agent.conversations.blocks": "dpu_agent.core.local_blocks",
+    "dpu_agent.recoding.rewriting": "dpu_agent.core.local_blocks",
     "dpu_agent.metrics.tenants": "dpu_agent.tenants.traffic",
     "dpu_agent.nic_ports": "dpu_agent.core.nic_ports",
     "dpu_agent.nvmeof_config": "dpu_agent.config.nvmeof",
@@ -198,6 +203,9 @@ MOVED_PACKAGES = {
 """Today's package for each former one; its modules have kept their names."""
 
 RENAMED = {
+    "dpu_agent.core.local_blocks": dict.fromkeys(
+        ("ConversationBlocks", "OwnBlocks", "RewrittenBlocks"), "LocalBlocks"
+    ),
     "dpu_agent.data.awaited": {"ColderTier": "TiersBelow"},
     "dpu_agent.data.regions": {"RegionTable": "SessionRegions"},
     "dpu_agent.telemetry.metrics.catalogue": {"Kind": "MetricKind"},
@@ -240,6 +248,10 @@ RELOCATED = {
         "PolicyFunctions": "dpu_agent.cache.policy.functions:PolicyFunctions"
     },
     "dpu_agent.data.state": {"CommandState": "dpu_agent.data.command_states:CommandState"},
+    "dpu_agent.telemetry.metrics.catalogue": {
+        "CATALOGUE": "dpu_agent.runtime.features:CATALOGUE",
+        "SECTIONS": "dpu_agent.runtime.features:SECTIONS",
+    },
     "emulator.bench.exist": {
         "run": "kvlane_tools.bench.lookup:run_exist",
         "SIZE": "kvlane_tools.bench.lookup:EXIST_SIZE",

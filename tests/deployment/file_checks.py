@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.health import LIVENESS
 from dpu_agent.runtime.draining import longest_stop_ms
-from dpu_agent.telemetry.metrics.catalogue import CATALOGUE
+from dpu_agent.runtime.features import CATALOGUE
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
 from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.system.release import installed_release

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from dpu_agent.features.conversations.keeper import now_ms
+from dpu_agent.base.environment import THIS_MACHINE
 from host_driver import ConversationClient, errors
 from kvlane.control.conversations import ListedBlock
 from kvlane.limits import MAX_LEASES
@@ -82,7 +82,7 @@ def test_a_lease_that_has_run_out_keeps_nothing_while_another_runs(engine):
     engine.turn(0, "long")
     engine.turn(1, "short", ttl_s=0.001)
     end_ms = engine.calls.read().conversation.leases["short"]
-    wait_until(lambda: now_ms() > end_ms)
+    wait_until(lambda: THIS_MACHINE.wall_ms() > end_ms)
     engine.side_turns()
     assert engine.numbers == [1, 4, 5]
 

@@ -12,7 +12,8 @@ import yaml
 from prometheus_client import CollectorRegistry, ProcessCollector
 
 from dpu_agent.config import AgentConfig
-from dpu_agent.telemetry.metrics.catalogue import CATALOGUE, MetricKind
+from dpu_agent.runtime.features import CATALOGUE
+from dpu_agent.telemetry.metrics.catalogue import MetricKind
 from kvlane.settings.config import load_mapping
 from tests.support.repository import ROOT
 

@@ -52,7 +52,6 @@ BUSY = replace(
         BELOW,
         CompressionFigures(),
         Usage(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, ()),
-        evicted_persistent=0,
     ),
 )
 """One that has something to say of every metric."""

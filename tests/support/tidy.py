@@ -46,9 +46,9 @@ BANS = (
         # Completions, KV events, members, reports, certificates and audit records carry a date.
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
-        r"|dpu_agent/(telemetry/events|features/cluster)/opening"
+        r"|dpu_agent/telemetry/events/opening"
         r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
-        r"|dpu_agent/(security/audit|base/conditions|control/opi/services|features/conversations/keeper))\.py$",
+        r"|dpu_agent/(security/audit|base/(conditions|environment)|control/opi/services))\.py$",
     ),
     Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
     Ban(

@@ -14,9 +14,8 @@ from typing import Any
 
 import numpy as np
 from google.protobuf.message import DecodeError
-from numpy.typing import NDArray
 
-from dpu_agent.segments.layout import EntryFlags
+from dpu_agent.core.block_entries import ENTRY, Entries
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import CapacityError, StorageFormatError
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BLOCK_BYTES
@@ -25,36 +24,7 @@ _MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 1, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
-ENTRY = np.dtype(
-    [
-        ("key", "V32"),
-        ("length", "<u4"),
-        ("checksum", "<u4"),
-        ("stored_length", "<u4"),  # below ``length``, the pack has the block as the log compresses
-        ("stored_checksum", "<u4"),
-        ("tenant", "<u8"),
-        ("flags", "<u4"),
-        ("pack", "<u4"),
-        ("offset", "<u4"),
-    ]
-)
-Entries = Any
-"""An array of ``ENTRY``."""
-_KEY, _IDENTITY = (
-    np.dtype({"names": ["first"], "formats": [f"S{nbytes}"], "itemsize": ENTRY.itemsize})
-    for nbytes in (32, 40)
-)
-
-
-def keys_in(entries: Entries) -> Any:
-    """Return the keys as strings that numpy can sort and search."""
-    return entries.view(_KEY)["first"]
-
-
-def are_persistent(entries: Entries) -> NDArray[np.bool_]:
-    """Return which blocks a host has stored as persistent."""
-    found: NDArray[np.bool_] = entries["flags"] & EntryFlags.PERSISTENT != 0
-    return found
+_IDENTITY = np.dtype({"names": ["first"], "formats": ["S40"], "itemsize": ENTRY.itemsize})
 
 
 def identities(entries: Entries) -> Any:

@@ -13,16 +13,15 @@ from hashlib import sha256
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.features.backup.manifests import ENTRY, Backup, Entries, identities
+from dpu_agent.core.block_entries import ENTRY, Bytes, Entries
+from dpu_agent.features.backup.manifests import Backup, identities
 from dpu_agent.features.backup.repository import DAMAGED, PACKS, Repository
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.limits import PACK_BYTES
-from kvlane.native.rawmem import crc32
 
-Bytes = NDArray[np.uint8]
 Fill = Callable[[Entries, Bytes], Mask]
 """Reads blocks to their ``offset`` in a pack's memory, and returns which of them it has read."""
 _AT_ONCE, _NICENESS = 3, 10
@@ -72,13 +71,6 @@ class PackWorkers:
 def read_pack(repository: Repository, name: str, nbytes: int, memory: Bytes) -> Bytes:
     """Return what the target has of a pack, with one more byte if it is too long."""
     return memory[: max(repository.target.read(PACKS, name, memory[: nbytes + 1].data), 0)]
-
-
-def are_right(entries: Entries, pack: Bytes) -> Mask:
-    """Return which blocks lie in a pack's bytes with the right checksum."""
-    address, places = pack.ctypes.data, entries[["offset", *_PLACE[:2]]].tolist()
-    found = [at + n <= len(pack) and crc32(0, address + at, n) == crc for at, n, crc in places]
-    return np.array(found, np.bool_)
 
 
 def by_pack(entries: Entries) -> Iterator[tuple[int, Entries]]:

@@ -7,14 +7,13 @@ whole, wherever its writer was killed.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
 
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.features.backup.manifests import HEAD_BYTES, Backup, parse_backup, parse_summary
 from dpu_agent.features.backup.targets import BackupTarget
-from dpu_agent.features.conversations.keeper import now_ms
 from dpu_agent.segments.direct_file import aligned_buffer
 from kvlane.control.v1.durability_pb2 import ListedBackup
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
@@ -40,8 +39,11 @@ def made_ms(backup: str) -> int:
 class Repository:
     """``writer`` names an agent over its restarts, so that it takes its own old locks back."""
 
-    def __init__(self, target: BackupTarget, writer: str = "") -> None:
+    def __init__(
+        self, target: BackupTarget, writer: str = "", environment: Environment = THIS_MACHINE
+    ) -> None:
         self.target, self._writer = target, writer
+        self._environment = environment
 
     def ids(self, folder: str = BACKUPS) -> list[str]:
         """Return the ids, oldest first."""
@@ -59,7 +61,7 @@ class Repository:
         """Return the present time, or a later one if the clock was ahead for another backup."""
         if len(ids := self.ids()) >= MAX_BACKUPS:
             raise CapacityError(f"the target has {len(ids)} backups; run `kvlane backup prune`")
-        id_ms = max([now_ms(), *(made_ms(each) + 1 for each in ids[-1:])])
+        id_ms = max([self._environment.wall_ms(), *(made_ms(each) + 1 for each in ids[-1:])])
         return (_EPOCH + id_ms * _MS).strftime("%Y%m%d-%H%M%S-%f")[:-3]
 
     def listed(self) -> list[ListedBackup]:
@@ -132,9 +134,9 @@ class Repository:
 
         def renew(at_once: bool) -> None:
             nonlocal held, due_s
-            if not at_once and time.monotonic() < due_s:
+            if not at_once and self._environment.now_s() < due_s:
                 return
-            due_s, now_s = time.monotonic() + _RENEW_S, now_ms() // 1000
+            due_s, now_s = self._environment.now_s() + _RENEW_S, self._environment.wall_ms() // 1000
             if held and held not in self.target.list(LOCKS):
                 raise StorageError("another writer has taken this one's lock as stale; try again")
             self.target.put(LOCKS, held := f"{self._writer}.{kind}.{now_s}", b"")

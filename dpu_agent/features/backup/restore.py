@@ -5,8 +5,6 @@ Blocks pass the top tier as stored ones do, so the agent's sizes and layout do n
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
@@ -15,29 +13,36 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.cache.policy.base import SlotArray
-from dpu_agent.data.blocks import Blocks
-from dpu_agent.features.backup.checkpoint import AgentParts, key_array, tenant_settings
+from dpu_agent.core.block_entries import (
+    Bytes,
+    Entries,
+    are_persistent,
+    are_right,
+    key_array,
+    keys_in,
+)
+from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
+from dpu_agent.features.backup.checkpoint import tenant_settings
 from dpu_agent.features.backup.kept_tables import restore_tables
-from dpu_agent.features.backup.manifests import Backup, Entries, are_persistent, keys_in
-from dpu_agent.features.backup.packs import Bytes, PackWorkers, are_right, by_pack, read_pack
+from dpu_agent.features.backup.manifests import Backup
+from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
+from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import fitting
-from dpu_agent.features.conversations.blocks import ConversationBlocks
 from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import KEY_ID_BYTES, data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
+from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.lower_tier import Mask, reserve_for
-from dpu_agent.tiers.lower_tiers import LowerTiers
-from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from dpu_agent.tiers.lower_tier import Mask
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
-_ROOM_TRIES, _KEPT_AT_ONCE, _MOST_TOLD = 4, 1024, 8
+_KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 Sized = dict[str, list[tuple[bytes, int]]]
 
@@ -45,8 +50,8 @@ Sized = dict[str, list[tuple[bytes, int]]]
 class NewerValues:
     """Finds the NVMe values of a backup that would hide present ones. Any thread may call."""
 
-    def __init__(self, parts: AgentParts, entries: Entries) -> None:
-        self._tiers = parts.keeper.blocks
+    def __init__(self, parts: BackupParts, entries: Entries) -> None:
+        self._tiers = parts.blocks
         self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
         saved = keys_in(entries)
         is_twin = self._in_other_place(
@@ -70,72 +75,40 @@ class NewerValues:
         return found
 
 
-class RestoredBlocks(ConversationBlocks):
-    """All methods belong to the agent's loop."""
+async def _put(
+    parts: BackupParts, entries: Entries, contents: Sequence[Bytes], newer: NewerValues
+) -> None:
+    """Store blocks, move them to the lowest tier, and leave the upper ones as they were."""
+    blocks, keys = parts.blocks, key_array(entries)
 
-    def __init__(self, blocks: Blocks, lower: LowerTiers | None, newer: NewerValues) -> None:
-        super().__init__(blocks, lower)
-        self._newer = newer
-        self._passing: set[asyncio.Future[None]] = set()
-        """The pieces of all packs that take room in the top tier."""
+    def are_wanted(rows: Positions) -> Mask:
+        return ~newer.have_overtaken(entries[rows])
 
-    async def put(
-        self, entries: Entries, blocks: Sequence[Bytes], owner_of: Callable[[int], int]
-    ) -> None:
-        """Store blocks, move them to the lowest tier, and leave the upper ones as they were."""
-        rows, tries, keys = np.arange(len(entries)), 0, key_array(entries)
-        owners = np.array([*map(owner_of, entries["tenant"].tolist())], np.int64)
-        lengths, has_lower = entries["length"].astype(np.int64), self._lower is not None
-        while len(rows := rows[~self.is_readable(keys[rows])]) and tries < _ROOM_TRIES:
-            slots, statuses = reserve_for(
-                self.store, keys[rows], lengths[rows], owners[rows], evicts=not has_lower
-            )
-            got, slots, rows = (
-                rows[slots >= 0],
-                slots[slots >= 0],
-                rows[statuses == KeyStatus.NO_SPACE],
-            )
-            tries = 0 if len(got) else tries + 1
-            if len(got):
-                piece = self._pass(entries[got], slots, [blocks[row] for row in got])
-                self._passing.add(passing := asyncio.ensure_future(piece))
-                passing.add_done_callback(self._passing.discard)
-                await passing
-            elif self._passing and len(rows):  # another pack has the room
-                await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
-                tries = 0
-            elif has_lower and len(rows):
-                await self._ask_lower(Opcode.STORE, keys[rows[:1]], int(lengths[rows[0]]))
-
-    async def _pass(self, entries: Entries, slots: SlotArray, blocks: Sequence[Bytes]) -> None:
-        """Fill reserved slots, and move their blocks down."""
-        copies = map(self._slots.write, slots.tolist(), blocks)
-        is_copied = await asyncio.to_thread(np.fromiter, copies, np.bool_)
-        is_wanted = is_copied & ~self._newer.have_overtaken(entries)
-        self.store.abort(slots[~is_wanted])
-        entries = entries[is_wanted]
-        self.store.publish(slots[is_wanted], entries["checksum"], time.monotonic_ns())
-        await self.secure(entries)
-        if self.has_files:
+    async def move_on(rows: Positions) -> None:
+        await _secure(blocks, entries[rows])
+        if blocks.has_files:
             # A block without room goes too, because its demotion could evict a persistent one.
-            self.evict_from_upper_tiers(key_array(entries))
+            blocks.evict_from_upper_tiers(keys[rows])
         else:
-            self.demote(key_array(entries))
+            blocks.demote(keys[rows])
 
-    async def secure(self, entries: Entries) -> None:
-        """Copy present blocks to the lowest tier, as persistent ones if they were that."""
-        for first in range(0, len(entries) if self._lower else 0, _KEPT_AT_ONCE):
-            assert self._lower is not None
-            some = entries[first : first + _KEPT_AT_ONCE]
-            is_persistent = are_persistent(some) & self.has_files
-            if is_persistent.any():
-                await self.persist(key_array(some[is_persistent]))
-            if not is_persistent.all():
-                await asyncio.wrap_future(self._lower.keep(key_array(some[~is_persistent])))
+    owners = np.array([*map(parts.sources.owner_of_id, entries["tenant"].tolist())], np.int64)
+    await blocks.put(NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on))
+
+
+async def _secure(blocks: LocalBlocks, entries: Entries) -> None:
+    """Copy present blocks to the lowest tier, as persistent ones if they were that."""
+    for first in range(0, len(entries) if len(blocks.stores) > 1 else 0, _KEPT_AT_ONCE):
+        some = entries[first : first + _KEPT_AT_ONCE]
+        is_persistent = are_persistent(some) & blocks.has_files
+        if is_persistent.any():
+            await blocks.persist(key_array(some[is_persistent]))
+        if not is_persistent.all():
+            await blocks.try_to_keep(key_array(some[~is_persistent]))
 
 
 def restore(
-    parts: AgentParts, repository: Repository, asked: str, tenant: str, advance: Advance
+    parts: BackupParts, repository: Repository, asked: str, tenant: str, advance: Advance
 ) -> TaskOutcome:
     """Restore a backup, or one tenant of it. Before the first change, all that can is checked."""
     backup = repository.read(name := repository.chosen(asked))
@@ -144,7 +117,7 @@ def restore(
     chats = RestoredConversations(backup.contents, tenant, parts.keeper, destroyed_ids)
     held, entries = chats.blocks(only_held=True), backup.entries
     newer = NewerValues(parts, entries)
-    blocks = RestoredBlocks(parts.tiers.ports[0], parts.tiers.lower, newer)
+    blocks = parts.blocks
     entries = entries[~newer.supersede(entries)]
     is_listed = _are_among(entries, chats.blocks(only_held=False))
     if tenant:
@@ -159,8 +132,8 @@ def restore(
     policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
     is_present = blocks.is_readable(key_array(chosen))
     with _protected(parts, held), parts.files.sparing() if parts.files else nullcontext():
-        parts.on_loop(blocks.secure(chosen[is_present]))
-        copier = _Copier(parts, repository, blocks, lacking_ids)
+        parts.on_loop(_secure(blocks, chosen[is_present]))
+        copier = _Copier(parts, repository, newer, lacking_ids)
         copier.copy(backup, chosen[~is_present], advance)
     if parts.files is None:
         parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
@@ -216,7 +189,7 @@ def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
     return np.array([*map(tenant_id, names)], np.uint64)
 
 
-def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> set[bytes]:
+def _adopt_key_ids(parts: BackupParts, contents: BackupContents, tenant: str) -> set[bytes]:
     """Note the backup's data keys that are here or destroyed, and return the ids of the others.
 
     A backup lists every key that was ever used, so a lacking one may have no block. Raise
@@ -241,7 +214,7 @@ def _adopt_key_ids(parts: AgentParts, contents: BackupContents, tenant: str) -> 
 
 
 @contextmanager
-def _protected(parts: AgentParts, held: Sized) -> Iterator[None]:
+def _protected(parts: BackupParts, held: Sized) -> Iterator[None]:
     """Hold blocks before their conversations exist."""
 
     def change(sign: int) -> None:
@@ -260,12 +233,12 @@ class _Copier:
 
     def __init__(
         self,
-        parts: AgentParts,
+        parts: BackupParts,
         repository: Repository,
-        blocks: RestoredBlocks,
+        newer: NewerValues,
         lacking_ids: Container[bytes],
     ) -> None:
-        self._parts, self._repository, self._blocks = parts, repository, blocks
+        self._parts, self._repository, self._newer = parts, repository, newer
         self._lacking_ids = lacking_ids
         self.damaged: dict[str, int] = {}
         """The number of damaged blocks in each pack."""
@@ -294,14 +267,14 @@ class _Copier:
             key = sound["key"][row].tobytes()
             if block is None:
                 damaged += 1
-            elif data_key_id(key, block) in self._lacking_ids:
+            elif self._lacking_ids and data_key_id(key, block) in self._lacking_ids:
                 self.locked.add(key)
             else:
                 rows.append(row)
                 blocks.append(block)
         if damaged:
             self.damaged[name] = damaged
-        self._parts.on_loop(self._blocks.put(sound[rows], blocks, self._parts.sources.owner_of_id))
+        self._parts.on_loop(_put(self._parts, sound[rows], blocks, self._newer))
 
 
 def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
@@ -316,7 +289,7 @@ def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
 
 
 def _notes(
-    parts: AgentParts, contents: BackupContents, tenant: str, figures: dict[str, int]
+    parts: BackupParts, contents: BackupContents, tenant: str, figures: dict[str, int]
 ) -> Iterator[str]:
     if count := figures["present_conversations"]:
         yield f"{count} conversations exist and stay as they are; drop one to restore it."

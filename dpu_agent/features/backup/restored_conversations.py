@@ -8,7 +8,7 @@ from collections.abc import Collection, Container, Iterator
 import numpy as np
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.features.conversations.keeper import Keeper, now_ms
+from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
@@ -40,7 +40,10 @@ class RestoredConversations:
         found: dict[str, list[tuple[bytes, int]]] = {}
         seen: set[int] = set()
         for record in self.records:
-            if not only_held or max(record.facts.leases.values(), default=0) > now_ms():
+            if (
+                not only_held
+                or max(record.facts.leases.values(), default=0) > self._keeper.now_ms()
+            ):
                 for tip in record.tips:
                     nodes = list(self._upwards(tip, seen))
                     seen.update(node.id for node in nodes)
@@ -97,8 +100,10 @@ class RestoredConversations:
     def _add(self, saved: ConversationRecord) -> None:
         ledger, record = self._keeper.ledger, ConversationRecord()
         record.CopyFrom(saved)
-        record.is_restored, record.facts.used_ms = True, now_ms()
-        for name in [name for name, end in record.facts.leases.items() if end <= now_ms()]:
+        record.is_restored, record.facts.used_ms = True, self._keeper.now_ms()
+        for name in [
+            name for name, end in record.facts.leases.items() if end <= self._keeper.now_ms()
+        ]:
             del record.facts.leases[name]
         # A failed transaction and collection both give the numbers of nodes to others.
         placed = self._placed if self._collected == ledger.tree.collected else {}

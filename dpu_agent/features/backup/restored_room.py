@@ -7,9 +7,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.features.backup.checkpoint import AgentParts, TierReader
-from dpu_agent.features.backup.manifests import Entries, are_persistent, keys_in
+from dpu_agent.core.block_entries import Entries, are_persistent, keys_in
 from dpu_agent.features.backup.packs import rooms_of
+from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.conversations.ledger import Ledger
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.errors import CapacityError, ConfigError, StorageError
@@ -27,7 +27,7 @@ class _RoomLimit(NamedTuple):
     unit: str = "bytes"
 
 
-def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
+def fitting(parts: BackupParts, entries: Entries, is_needed: Mask, is_listed: Mask) -> Mask:
     """Choose all needed blocks, or raise. The room that is still free goes to the blocks of
     conversations, and then to the newest others."""
     lowest, files = parts.tiers.ports[0].stores[-1], parts.files
@@ -39,7 +39,7 @@ def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mas
             f"the backup has a block of {entries['length'][is_needed].max()} bytes, and the limit "
             f"is {lowest.block_bytes}; raise store.block_bytes"
         )
-    present = TierReader(parts).entries()
+    present = parts.blocks.reader().entries()
     own = _kept_entries(parts, present)
     is_chosen: Mask = np.isin(keys_in(entries), keys_in(own))
     order = np.lexsort((-np.arange(len(entries)), ~is_listed, ~is_needed))
@@ -67,7 +67,7 @@ def fitting(parts: AgentParts, entries: Entries, is_needed: Mask, is_listed: Mas
     return is_chosen
 
 
-def _limits(parts: AgentParts, entries: Entries) -> list[_RoomLimit]:
+def _limits(parts: BackupParts, entries: Entries) -> list[_RoomLimit]:
     shape, files = parts.tiers.ports[0].stores[-1].shape, parts.files
     limits = [
         _RoomLimit(shape.rooms_of(entries["length"]), shape.capacity_bytes),
@@ -79,7 +79,7 @@ def _limits(parts: AgentParts, entries: Entries) -> list[_RoomLimit]:
     return limits
 
 
-def _kept_entries(parts: AgentParts, entries: Entries) -> Entries:
+def _kept_entries(parts: BackupParts, entries: Entries) -> Entries:
     """Return the persistent and held ones of the agent's blocks."""
     held = parts.in_ledger(_held_keys, parts.keeper.ledger)
     keys = keys_in(entries)

@@ -6,28 +6,26 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 
 import grpc
 
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.features.backup.warden import Warden
-from dpu_agent.segments.state import FULL_DISK
+from dpu_agent.features.scrub.feature import TASKS as SCRUB_TASKS
+from dpu_agent.features.scrub.feature import Scrubbing
 from kvlane.control.v1 import durability_pb2 as messages
 from kvlane.control.v1 import durability_pb2_grpc
-from kvlane.control.v1.durability_pb2 import StorageDirectory
 
 _TELL_EVERY_S = 0.25
 _GO_ON_ALONE = ("rebuild", "restore")
-_STATES = {"is stale": "stale", "has failed": "failed", "is unreadable": "failed"}
 
 
 class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
     """durability.proto says what each method does."""
 
-    def __init__(self, warden: Warden) -> None:
-        self._warden = warden
+    def __init__(self, warden: Warden, scrubbing: Scrubbing) -> None:
+        self._warden, self._scrubbing = warden, scrubbing
 
     def add_to(self, server: grpc.aio.Server, _agent: AgentService) -> str:
         """Serve beside the agent's service, and return this one's name."""
@@ -38,29 +36,8 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
         self, request: messages.GetStorageRequest, context: Context
     ) -> messages.GetStorageResponse:
         """Describe the directories and the tasks."""
-        answer = await asyncio.to_thread(self._storage)
+        answer = await asyncio.to_thread(self._scrubbing.storage)
         answer.tasks.extend(task.progress for task in self._warden.tasks.running)
-        return answer
-
-    def _storage(self) -> messages.GetStorageResponse:
-        if (files := self._warden.parts.files) is None:
-            return messages.GetStorageResponse()
-        answer, states = messages.GetStorageResponse(), dict[str, tuple[str, str]]()
-        if files.log.stripes is None:
-            paths = list(files.directories)
-            for path, number in files.log.troubles().items():
-                states[path] = "full" if number in FULL_DISK else "failed", os.strerror(number)
-        else:
-            files.log.stripes.look()
-            paths = (stripes := files.log.stripes.directories).paths
-            answer.parity, answer.repaired_pages = stripes.parity, stripes.repaired_pages
-            for at, cause in (stripes.lost | stripes.gone).items():
-                state = _STATES.get(cause.partition(" (")[0], "missing")
-                states[str(paths[at])] = "rebuilding" if at in stripes.filling else state, cause
-        for each in map(str, paths):
-            state, cause = states.get(each, ("sound", ""))
-            answer.directories.append(StorageDirectory(path=each, state=state, cause=cause))
-        answer.takes_blocks = files.log.takes_appends()
         return answer
 
     async def ListBackups(
@@ -78,7 +55,10 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
     ) -> AsyncIterator[messages.RunTaskResponse]:
         """Begin a task, and tell its progress."""
         async with errors_as_status(context):
-            task = self._warden.start(request)
+            if request.task in SCRUB_TASKS:
+                task = self._scrubbing.start_task(request.task, request.bytes_per_s)
+            else:
+                task = self._warden.start(request)
             if task.name not in _GO_ON_ALONE:
                 context.add_done_callback(lambda _: task.stop())  # type: ignore[arg-type]
             while not task.ended.done():

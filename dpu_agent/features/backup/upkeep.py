@@ -9,13 +9,11 @@ from hashlib import sha256
 
 import numpy as np
 
+from dpu_agent.core.block_entries import ENTRY, Bytes, Entries, are_right
 from dpu_agent.features.backup.kept_tables import TABLES, verify_tables
-from dpu_agent.features.backup.manifests import ENTRY, Entries
 from dpu_agent.features.backup.packs import (
-    Bytes,
     Packer,
     PackWorkers,
-    are_right,
     by_pack,
     read_pack,
     rooms_of,

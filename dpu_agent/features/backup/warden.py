@@ -1,35 +1,28 @@
-"""The warden starts an agent's tasks, backs it up by schedule, and recovers it at its start."""
+"""The warden runs the tasks of backups, on request and by schedule, and recovers a new agent."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 import logging
-import secrets
-import socket
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
-from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.durable_files import sync_directory, write_durably
 from dpu_agent.config import AgentConfig, BackupConfig
-from dpu_agent.core.long_tasks import LongTask, LongTasks, StoppedTaskError, Work
+from dpu_agent.core.long_tasks import LongTask, StoppedTaskError
 from dpu_agent.features.backup import upkeep
-from dpu_agent.features.backup.checkpoint import AgentParts, create
+from dpu_agent.features.backup.checkpoint import create
 from dpu_agent.features.backup.own_backups import OwnBackups, is_due
+from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository
 from dpu_agent.features.backup.restore import restore
 from dpu_agent.features.backup.targets import ImpatientTarget, open_target
-from dpu_agent.features.conversations.keeper import now_ms
-from dpu_agent.features.scrub import file_tasks
-from dpu_agent.features.scrub.file_tasks import UNRESTORED
 from dpu_agent.segments.requests import Advance
-from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import MANIFEST_FILE
 from dpu_agent.tiers.nvme import readable_directories
 from kvlane.control.conversations import require_name
@@ -38,6 +31,8 @@ from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatE
 
 _LOOK_EVERY_S, _MOST_TOLD = 60, 8
 _LOG_ID_BYTES = 16
+UNRESTORED = "unrestored"
+"""This file marks new directories until a restore has ended, so that a kill makes it go on."""
 _log = logging.getLogger(__name__)
 
 
@@ -57,14 +52,17 @@ def mark_if_new(config: AgentConfig) -> None:
 class Warden:
     """All methods belong to the agent's loop, except ``figures``."""
 
-    def __init__(self, parts: AgentParts) -> None:
-        self.parts, self.tasks = parts, LongTasks()
+    def __init__(self, parts: BackupParts) -> None:
+        self.parts, self.tasks = parts, parts.tasks
+        environment = parts.environment
         self._failures: dict[str, str] = {}
         self._flaws: dict[str, str] = {}
-        """The conditions that the start, a scrub or a recovery has left, each with its cause."""
+        """The conditions that the start or a recovery has left, each with its cause."""
         # Without files, all data ends with the run.
-        log_id = parts.files.log_id if parts.files else secrets.token_bytes(_LOG_ID_BYTES)
-        self._own = OwnBackups(log_id, now_ms, lambda: time.monotonic_ns() // 1_000_000)
+        log_id = parts.files.log_id if parts.files else environment.random.randbytes(_LOG_ID_BYTES)
+        self._own = OwnBackups(
+            log_id, environment.wall_ms, lambda: environment.now_ns() // 1_000_000
+        )
         self._log_ids: dict[str, bytes] = {}
         """The log of each backup in the target, at the last look."""
         self._discarded = parts.files.discarded_blocks if parts.files else 0
@@ -73,32 +71,22 @@ class Warden:
                 f"{self._discarded} persistent or held blocks did not fit at the start"
             )
         self._looking = threading.Lock()
-        self._spared_losses = self._scrubbed_losses = 0
-        """All losses when a backup was last spared, and the log's at the last scrub."""
+        self._spared_losses = 0
+        """All losses when a backup was last spared."""
         config = parts.config()
-        own = f"{socket.gethostname()} {config.nvme.directories or config.control.listen}"
+        own = f"{environment.host_name()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
 
     def repository(self, url: str = "") -> Repository:
         """Open a target, by default that of the settings. This may block."""
         config = self.parts.config().backup
         target = open_target(url or config.target, config)
-        return Repository(ImpatientTarget(target, lambda: self.tasks.is_stopping), self._writer)
-
-    @property
-    def log(self) -> SegmentLog:
-        """The segment log; raises ``ConfigError`` without one."""
-        if self.parts.files is None:
-            raise ConfigError("this agent has no files; set nvme.directories")
-        return self.parts.files.log
+        impatient = ImpatientTarget(target, lambda: self.tasks.is_stopping)
+        return Repository(impatient, self._writer, self.parts.environment)
 
     def start(self, request: RunTaskRequest, url: str = "") -> LongTask:
         """Begin a task."""
         name, config = request.task, self.parts.config().backup
-        if name in ("scrub", "rebuild"):
-            mend = self._scrub if name == "scrub" else partial(file_tasks.rebuild, self.parts)
-            work: Work = partial(mend, self.log)
-            return self.tasks.start(name, name, work, request.bytes_per_s)
         if request.tenant:
             require_name(request.tenant, "the tenant")
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
@@ -194,8 +182,6 @@ class Warden:
         own = {name: cause for name, cause in self._flaws.copy().items() if cause}
         if self.parts.config().backup.target:
             own |= self._own.causes()
-        if self.parts.files and self.parts.files.log.losses > self._scrubbed_losses:
-            own["files_damaged"] = "blocks are lost to damage that no scrub has seen yet"
         return own | ({"backup_failed": causes[0]} if causes else {})
 
     def figures(self) -> dict[str, int]:
@@ -226,20 +212,15 @@ class Warden:
                 repository.target.put(SPARED, newest, b"")
             self._spared_losses = losses
 
-    def _scrub(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
-        outcome = file_tasks.scrub(self.parts, log, advance)
-        damage = outcome.figures["damaged_blocks"], outcome.figures["damaged_pages"]
-        cause = "{} blocks and {} other pages are beyond repair".format(*damage) * any(damage)
-        self._flaws["files_damaged"], self._scrubbed_losses = cause, log.losses
-        outcome.is_flawed |= bool(cause)
-        outcome.notes.extend([f"{cause}; {REMEDIES['files_damaged']}."] * bool(cause))
+    def name_spared(self) -> list[str]:
+        """Spare a backup after a loss, and tell of the spared ones. This may block."""
         with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
             self._spare_backup(repository := self.repository())
-            outcome.notes.extend(
+            return [
                 f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
                 for each in repository.spared()[-_MOST_TOLD:]
-            )
-        return outcome
+            ]
+        return []
 
     # By itself
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 
 from dpu_agent.core.load_meter import LoadMeter
+from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.known_members import KnownMembers
-from kvlane.cluster.node import Node
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.scaling import Advice, ScalingRule, counted_members
 from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse
@@ -22,13 +21,14 @@ class Advisor:
 
     def __init__(
         self,
-        node: Node,
+        edge: Edge,
         meter: LoadMeter,
         kept_bytes: Callable[[], Awaitable[int]],
         known: KnownMembers,
     ) -> None:
         """``kept_bytes()`` gives the bytes of the persistent and the held blocks."""
-        self._node, self._meter, self._kept_bytes = node, meter, kept_bytes
+        self._edge, self._node = edge, edge.node
+        self._meter, self._kept_bytes = meter, kept_bytes
         self._rule, self._kept = ScalingRule(), 0.0
         self._known = known
         self._advice = Advice(0, "")
@@ -64,7 +64,7 @@ class Advisor:
         known = node.membership.loads | {node.mail.boot: own}
         loads = [known[each.boot] for each in self._serving() if each.boot in known]
         serving, down = self._advised_for = self._count()
-        self._advice = self._rule.advise(serving, loads, node.settings, time.monotonic_ns(), down)
+        self._advice = self._rule.advise(serving, loads, node.settings, self._edge.now_ns(), down)
 
     @property
     def advice(self) -> Advice:

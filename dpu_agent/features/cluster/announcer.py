@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import numpy as np
 
+from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.features.cluster.block_changes import BlockChanges
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.own_blocks import OK, OwnBlocks
+from dpu_agent.tiers.access import OK
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import MS
 from kvlane.cluster.placement import fingerprints_of
@@ -24,10 +25,11 @@ _LONGEST_WAIT_NS = 200 * MS
 class BlockAnnouncer:
     """Announces nothing while the member withholds its blocks."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks) -> None:
+    def __init__(self, edge: Edge, own: LocalBlocks) -> None:
         self._edge, self._node, self._own = edge, edge.node, own
+        self.blocks = BlockChanges(own.stores, edge.random)
         self._turn = asyncio.Lock()
-        self._looked_at = time.monotonic_ns()
+        self._looked_at = self._edge.now_ns()
         self._vanished: KeyArray = np.zeros((0, KEY_BYTES), np.uint8)
         """Keys that the last look saw, and that were gone before their announcement."""
         self.is_withdrawn = False
@@ -35,32 +37,32 @@ class BlockAnnouncer:
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that some home lacks."""
-        is_behind = self._own.has_changed or self.is_withdrawn or self._turn.locked()
+        is_behind = self.blocks.has_changed or self.is_withdrawn or self._turn.locked()
         is_behind &= not self._node.roster.me.member.withholds
         return max(self._node.publisher.lag_ns(now), now - self._looked_at if is_behind else 0)
 
     async def keep_announcing(self) -> None:
         """Announce for ever."""
         while True:
-            begin_s = time.monotonic()
+            begin_s = self._edge.now_s()
             try:
                 await self.announce()
             except Exception:
                 self.is_withdrawn = True  # the changes of this look are lost, so all is told again
                 raise
-            rest_s = min(_REST_FACTOR * (time.monotonic() - begin_s), 1.0)
+            rest_s = min(_REST_FACTOR * (self._edge.now_s() - begin_s), 1.0)
             await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
 
     async def announce(self) -> None:
         """Look at the stores, and queue their changes."""
         async with self._turn:
-            self._looked_at = time.monotonic_ns()
+            self._looked_at = self._edge.now_ns()
             if self._node.roster.me.member.withholds:
                 return
-            changes, again = await self._own.changes(), self._vanished
+            changes, again = await self.blocks.changes(), self._vanished
             if self.is_withdrawn and not self._node.roster.me.member.withholds:
                 self.is_withdrawn = False
-                changes = [await self._own.everything()]
+                changes = [await self.blocks.everything()]
             self._vanished = none = again[:0]
             for each in changes:
                 stored, removed = each.stored.view(np.uint8), each.removed.view(np.uint8)
@@ -75,7 +77,7 @@ class BlockAnnouncer:
     def _publish(self, stored: KeyArray, removed: KeyArray) -> KeyArray:
         """Return the stored keys that are gone by now: a DELETE of them may be confirmed."""
         is_there = self._own.exist(stored) == OK
-        self._node.publish(stored[is_there], removed, time.monotonic_ns())
+        self._node.publish(stored[is_there], removed, self._edge.now_ns())
         self._edge.flush()
         gone: KeyArray = stored[~is_there]
         return gone
@@ -86,10 +88,10 @@ class BlockAnnouncer:
         if not publisher.may_be_listed(fingerprints).any():
             return
         await self.announce()
-        publisher.hurry(now := time.monotonic_ns())
+        publisher.hurry(now := self._edge.now_ns())
         self._edge.flush()
         until = now + min(self._node.answer_timeout_ns, _LONGEST_WAIT_NS)
-        while time.monotonic_ns() < until:
+        while self._edge.now_ns() < until:
             await asyncio.sleep(_LOOK_AGAIN_S)
             if not (publisher.may_be_listed(fingerprints) & (self._own.exist(keys) != OK)).any():
                 return

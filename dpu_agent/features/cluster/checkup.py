@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
-import time
 from collections.abc import Sequence
 from ipaddress import IPv6Address
 
@@ -85,11 +83,11 @@ class Checkup:
         """Run rounds for ever."""
         while True:
             await asyncio.sleep(_ROUND_S)
-            now_s, known = time.monotonic(), self._roster.by_boot
+            now_s, known = self._edge.now_s(), self._roster.by_boot
             tried = self._tried_at_s.items()
             self._tried_at_s = {boot: at_s for boot, at_s in tried if now_s - at_s < _AGAIN_S}
             if due := [boot for boot in known if boot not in self._tried_at_s]:
-                self._tried_at_s[boot := secrets.choice(due)] = now_s
+                self._tried_at_s[boot := self._edge.random.choice(due)] = now_s
                 self.doubt(known[boot].address)
             await asyncio.gather(*map(self._check, list(self._doubted)[:_AT_ONCE]))
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data._tier_kernels import PUT_OFF
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.holder import Holder
-from dpu_agent.features.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
+from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.search import Search
@@ -31,7 +31,7 @@ _AWAIT_WRITER_NS = 50 * MS
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: OwnBlocks, holder: Holder, copies: Copies) -> None:
+    def __init__(self, edge: Edge, own: LocalBlocks, holder: Holder, copies: Copies) -> None:
         self._edge, self._own, self._holder, self._copies = edge, own, holder, copies
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_bytes = 0
@@ -63,7 +63,7 @@ class Commands:
             with contextlib.suppress(WorkerDeadError):
                 execute(command, elsewhere, holders)
 
-        self._edge.node.search(way, command.keys[asked], command.owner, done, time.monotonic_ns())
+        self._edge.node.search(way, command.keys[asked], command.owner, done, self._edge.now_ns())
         self._edge.flush()
 
     async def _run(self, command: DeferredCommand, execute: Execute) -> None:
@@ -101,26 +101,26 @@ class Commands:
         room = max(room, store.usual_bytes) if store.evictable_blocks else room
         keys = piece = command.keys[: max(1, store.shape.capacity_bytes // room // 2)]
         statuses[len(piece) :] = PUT_OFF
-        while self._is_crowded(len(piece) * room) and time.monotonic_ns() < deadline:
+        while self._is_crowded(len(piece) * room) and self._edge.now_ns() < deadline:
             await asyncio.sleep(_LOOK_AGAIN_S)
         self._wanted_bytes += len(piece) * room
-        fetch_at, lacks_room = 0, time.monotonic_ns() >= deadline
+        fetch_at, lacks_room = 0, self._edge.now_ns() >= deadline
         try:
             while len(keys := pins.enter_context(self._own.kept(keys))):
                 has_some = lacks_room and (self._own.exist(piece) == OK).any()
-                if has_some or time.monotonic_ns() >= deadline:
+                if has_some or self._edge.now_ns() >= deadline:
                     if lacks_room:
                         is_left = np.isin(_names_of(piece), _names_of(keys))
                         statuses[: len(piece)][is_left] = PUT_OFF if has_some else _NO_SPACE
                     break
-                if time.monotonic_ns() < fetch_at:
+                if self._edge.now_ns() < fetch_at:
                     await asyncio.sleep(_LOOK_AGAIN_S)
                     continue
                 keys, search = await self._fetch(keys, command, deadline)
                 lacks_room = bool(search.without_room)
                 if search.unmoved or lacks_room:
-                    fetch_at = time.monotonic_ns() + _AWAIT_WRITER_NS
-            if not lacks_room and time.monotonic_ns() + MS >= deadline:  # timers may be early
+                    fetch_at = self._edge.now_ns() + _AWAIT_WRITER_NS
+            if not lacks_room and self._edge.now_ns() + MS >= deadline:  # timers may be early
                 statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
         finally:
             self._wanted_bytes -= len(piece) * room
@@ -155,7 +155,7 @@ class Commands:
                 del self._fetching[name]
             fetched.set_result(None)
         if earlier:
-            await asyncio.wait(earlier, timeout=(deadline - time.monotonic_ns()) / SECOND)
+            await asyncio.wait(earlier, timeout=(deadline - self._edge.now_ns()) / SECOND)
         return keys[came], search
 
 

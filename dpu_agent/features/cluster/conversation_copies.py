@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 
@@ -23,7 +21,7 @@ from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
-from dpu_agent.features.conversations.keeper import Keeper, keys_of, now_ms
+from dpu_agent.features.conversations.keeper import Keeper, keys_of
 from dpu_agent.features.conversations.ledger import is_cold, number_of, stamp_of
 from dpu_agent.tenants.sources import Sources
 from kvlane.capsule import KeyArray, KeyStatus
@@ -107,7 +105,7 @@ class ConversationCopies:
             await asyncio.gather(*map(offer, offers))
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
         if not copying.are_enough()[0]:
-            node.repairs.ask(time.monotonic_ns())
+            node.repairs.ask(self._edge.now_ns())
             return False
         if keepers != former:
             await keeper.run(self._note_keepers, conversation, keepers)
@@ -147,7 +145,7 @@ class ConversationCopies:
         if custodians < self._node.settings.copies:  # the note must outlast as many losses
             silent += self._node.roster.away() if deletion.away else []
         if silent:
-            self._node.repairs.ask(time.monotonic_ns())
+            self._node.repairs.ask(self._edge.now_ns())
             raise ConversationUnavailableError(
                 f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
                 f"forget it, and call again"
@@ -162,7 +160,7 @@ class ConversationCopies:
             return False
         if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
             if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
-                self._node.repairs.ask(time.monotonic_ns())
+                self._node.repairs.ask(self._edge.now_ns())
             return False
         keeper.is_used = True
         async with self.blocks_of(parcel, sender):
@@ -173,7 +171,13 @@ class ConversationCopies:
         """Fetch and keep a parcel's blocks, which nothing collects until the end."""
         keeper, facts, blocks = self._keeper, parcel.record.facts, parcels.blocks_in(parcel)
         names = parcels.copy_id(facts.id), facts.namespace
-        draft = Draft(NO_SESSION, secrets.randbits(63), *names, bool(facts.leases), is_cold(facts))
+        draft = Draft(
+            NO_SESSION,
+            self._edge.random.getrandbits(63),
+            *names,
+            bool(facts.leases),
+            is_cold(facts),
+        )
         try:
             await keeper.run(self._ledger.drafts.write, draft, 0, blocks)
             await self._fetch(keys_of(blocks), holder, draft)
@@ -219,7 +223,7 @@ class ConversationCopies:
             return len(old) == len(present)
 
         if not await self._keeper.run(remove):
-            self._node.repairs.ask(time.monotonic_ns())
+            self._node.repairs.ask(self._edge.now_ns())
 
     async def remove(self, conversations: bytes) -> None:
         """Remove conversations that were dropped elsewhere, and their copies."""
@@ -271,8 +275,10 @@ class ConversationCopies:
 
     async def promote(self, conversation: bytes, *, is_restored: bool) -> None:
         """Make the copy here the conversation."""
-        await self._keeper.run(parcels.promote, self._ledger, conversation, is_restored, now_ms())
-        self._node.repairs.ask(time.monotonic_ns())
+        await self._keeper.run(
+            parcels.promote, self._ledger, conversation, is_restored, self._keeper.now_ms()
+        )
+        self._node.repairs.ask(self._edge.now_ns())
 
     async def repair(self) -> int:
         """Let copies take over, and make the missing ones; count the conversations left short."""
@@ -347,7 +353,7 @@ class ConversationCopies:
             members = others(self._edge)
             await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
             self.uncompared.update(member.address for member in members)
-        self._node.repairs.ask(time.monotonic_ns())
+        self._node.repairs.ask(self._edge.now_ns())
         return wins
 
     async def _check_own(self, records: Sequence[ConversationRecord]) -> int:

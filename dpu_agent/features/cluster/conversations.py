@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
@@ -138,7 +137,7 @@ class ConversationMembers(Members):
         until_s = loop.time() + _SEEKING_S
         while loop.time() < until_s:
             yield
-            await asyncio.sleep(pause_s * secrets.randbelow(1000) / 1000)
+            await asyncio.sleep(pause_s * self._edge.random.randrange(1000) / 1000)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
         raise ConversationUnavailableError(
             "a member that may have the conversation is busy with it, or does not answer; see "
@@ -341,7 +340,7 @@ class ConversationMembers(Members):
         heirs = [
             each for each in heirs if each.member.files_id or not self._keeper.blocks.has_files
         ]
-        for heir in secrets.SystemRandom().sample(heirs, min(len(heirs), _HEIRS_TRIED)):
+        for heir in self._edge.random.sample(heirs, min(len(heirs), _HEIRS_TRIED)):
             try:
                 await ask(
                     self._edge, heir, ConversationCall(id=conversation, adopt=True), LONG_CALL_S

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import numpy as np
 
 from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
-from dpu_agent.features.cluster.own_blocks import OK, OwnBlocks
+from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.copies import Copying, keeps_copies
@@ -34,7 +34,7 @@ class Copies:
     """A batch is placed by its first key, so that a chain stays together."""
 
     def __init__(
-        self, edge: Edge, own: OwnBlocks, offers: Offers, announcer: BlockAnnouncer
+        self, edge: Edge, own: LocalBlocks, offers: Offers, announcer: BlockAnnouncer
     ) -> None:
         self._edge, self._own, self._offers, self._announcer = edge, own, offers, announcer
         self._node, self._me = edge.node, edge.node.mail.boot
@@ -56,7 +56,7 @@ class Copies:
                 await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
             done.append(copying.are_enough())
         if not (enough := np.concatenate(done)).all():
-            self._node.repairs.ask(time.monotonic_ns())
+            self._node.repairs.ask(self._edge.now_ns())
         return enough
 
     def _takers(self, keys: KeyArray, *, with_failed: bool) -> list[int]:
@@ -109,7 +109,7 @@ class Copies:
     @property
     def is_repairing(self) -> bool:
         """True while a repair runs, or is about to."""
-        is_due = self._node.repairs.due_at < time.monotonic_ns() + _SOON_NS
+        is_due = self._node.repairs.due_at < self._edge.now_ns() + _SOON_NS
         return self._is_running or (is_due and self._node.settings.copies > 1)
 
     def causes(self) -> dict[str, str]:
@@ -129,7 +129,7 @@ class Copies:
         schedule = self._node.repairs
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
-            if (now := time.monotonic_ns()) < schedule.due_at or not is_ready():
+            if (now := self._edge.now_ns()) < schedule.due_at or not is_ready():
                 continue
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1
@@ -140,14 +140,16 @@ class Copies:
                 _log.warning("a repair has failed, and is tried again: %s", error)
             finally:
                 self._is_running = False
-                schedule.end(lacking, time.monotonic_ns())
+                schedule.end(lacking, self._edge.now_ns())
 
     async def _repair_blocks(self) -> int:
         if self._node.settings.copies == 1 or not keeps_copies(self._node.roster.me):
             return 0
         await self._announcer.announce()
         lacking = 0
-        for source, listed in by_source(await self._own.everything(), MAX_KEYS_PER_CAPSULE):
+        for source, listed in by_source(
+            await self._announcer.blocks.everything(), MAX_KEYS_PER_CAPSULE
+        ):
             if len(keys := listed[self._own.keeps(listed)]):
                 found, plan = (
                     await self.restore(source, keys, _FOR_A_REPAIR),

@@ -6,8 +6,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
-import time
 from collections.abc import Awaitable, Callable
 
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
@@ -36,7 +34,7 @@ class Deletions:
         self._edge, self._node, self._journal, self._file = edge, edge.node, edge.node.journal, file
         self._apply, self._drop_all = apply, drop_all
         self._saving, self._learning = asyncio.Lock(), asyncio.Lock()
-        self._began_s, self._asking = time.monotonic(), 0
+        self._began_s, self._asking = self._edge.now_s(), 0
         self.changed, self.serves = asyncio.Event(), asyncio.Event()
         if not self._node.roster.me.member.withholds:
             self.serves.set()
@@ -49,7 +47,7 @@ class Deletions:
 
     def serves_soon(self) -> bool:
         """Return whether the member serves, or is only starting and worth waiting for."""
-        is_early = time.monotonic() <= self._began_s + _GRACE_S
+        is_early = self._edge.now_s() <= self._began_s + _GRACE_S
         may_serve = is_early and self._journal.standing is not Standing.OUTDATED
         return may_serve or self._journal.is_current
 
@@ -74,7 +72,7 @@ class Deletions:
 
     async def note(self, deletion: Deletion) -> bool:
         """Note a deletion; return whether the members that miss it will ask for it here."""
-        self._node.follow_journal(time.monotonic_ns())
+        self._node.follow_journal(self._edge.now_ns())
         has_custody = self._journal.note(deletion)
         return await self.save() and has_custody
 
@@ -82,7 +80,7 @@ class Deletions:
         if (asker := await self._edge.meet(packet)) is None:
             channel.close()
             return
-        self._node.follow_journal(time.monotonic_ns())
+        self._node.follow_journal(self._edge.now_ns())
         answer = self._journal.answer(asker, packet.journal)
         if not await self.save():
             answer.is_current = False
@@ -99,7 +97,7 @@ class Deletions:
                         await self._apply(deletion)
                     self._journal.merge(peer, answer)
                 if self._journal.standing is Standing.OUTDATED:
-                    self._node.follow_journal(time.monotonic_ns())
+                    self._node.follow_journal(self._edge.now_ns())
                     self._edge.flush()
                 if not answer.has_more:
                     return
@@ -115,29 +113,27 @@ class Deletions:
         node, called_at_s = self._node, 0.0
         while True:
             self.changed.clear()
-            for peer in node.inquiries.take(time.monotonic_ns()):
+            for peer in node.inquiries.take(self._edge.now_ns()):
                 self._asking += 1
                 self._edge.spawn(self._ask(peer))
-            node.follow_journal(time.monotonic_ns())
+            node.follow_journal(self._edge.now_ns())
             if self._journal.standing is Standing.LEFT:
                 with contextlib.suppress(KvlaneError):  # the conditions tell of the disk
                     await self.admit(drops=True)
             await self.save()
             if self._journal.is_current and not self.serves.is_set():
                 await before_serving()
-                node.serve(time.monotonic_ns())
+                node.serve(self._edge.now_ns())
                 await self._edge.tell_peers()  # or they give it no copies, while hosts use it
                 if not node.roster.me.member.withholds:
                     self.serves.set()
             elif (
                 self._journal.standing is Standing.WAITING
-                and time.monotonic() > called_at_s + _ADMISSION_S
+                and self._edge.now_s() > called_at_s + _ADMISSION_S
             ):
-                called_at_s = time.monotonic()  # the members that it awaits may be no seeds
+                called_at_s = self._edge.now_s()  # the members that it awaits may be no seeds
                 away = [address for address in node.roster.away() if "/" not in address]
-                node.mail.exchanges += secrets.SystemRandom().sample(
-                    away, min(len(away), _MOST_CALLED)
-                )
+                node.mail.exchanges += self._edge.random.sample(away, min(len(away), _MOST_CALLED))
                 self._edge.flush()
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self.changed.wait(), _LOOK_EVERY_S)

@@ -7,10 +7,10 @@ import contextlib
 import functools
 import logging
 import ssl
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, cast
 
+from dpu_agent.base.environment import Environment
 from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets, reason_of
 from dpu_agent.features.cluster.troubles import ADDRESS_SHARED, REFUSED, Troubles
@@ -48,9 +48,12 @@ class Edge:
         node: Node,
         sockets: Sockets,
         transfer: Callable[[MemberRequest], Awaitable[Packet]],
-        secure: Secure | None = None,
+        secure: Secure | None,
+        environment: Environment,
     ) -> None:
         self._secure = secure
+        self.now_ns, self.now_s = environment.now_ns, environment.now_s
+        self.random = environment.random
         self.node = node
         self._sockets, self._transfer = sockets, transfer
         self._loop = asyncio.get_running_loop()
@@ -65,7 +68,7 @@ class Edge:
         self._pings: dict[int, asyncio.Event] = {}
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
         self.before_flush: Callable[[], None] = lambda: None
-        self.troubles = Troubles()
+        self.troubles = Troubles(self.now_s)
         self._limiter = RateLimiter(self._loop.time())
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
         """Is told the answer of each exchange, and None for a failed exchange or transfer."""
@@ -83,7 +86,7 @@ class Edge:
 
     async def stop(self) -> None:
         """Leave the cluster, and end all tasks."""
-        self.node.membership.leave(time.monotonic_ns(), for_good=self.node.journal.has_left)
+        self.node.membership.leave(self.now_ns(), for_good=self.node.journal.has_left)
         self.flush()
         for address, channels in list(self._idle.items()):
             for channel in list(channels):
@@ -125,7 +128,7 @@ class Edge:
 
     def flush(self) -> None:
         """Send what the node has queued, and set its timer."""
-        node, now = self.node, time.monotonic_ns()
+        node, now = self.node, self.now_ns()
         if self._server is None:
             return
         self.before_flush()
@@ -151,9 +154,7 @@ class Edge:
     ) -> Search:
         """Ask other members about keys, for ``call_timeout_ms`` at most."""
         ended: asyncio.Queue[Search] = asyncio.Queue()
-        self.node.search(
-            way, keys, owner, ended.put_nowait, time.monotonic_ns(), deadline, block_bytes
-        )
+        self.node.search(way, keys, owner, ended.put_nowait, self.now_ns(), deadline, block_bytes)
         self.flush()
         return await ended.get()
 
@@ -214,7 +215,7 @@ class Edge:
         except PEER_ERRORS as error:
             self.on_contact(address, None)
             if isinstance(error, ConnectionRefusedError):
-                self.node.note_refusal(address, time.monotonic_ns())
+                self.node.note_refusal(address, self.now_ns())
                 self.flush()
             if not self.node.roster.peers:
                 self.warn(
@@ -227,7 +228,7 @@ class Edge:
         self.on_contact(address, answer)
         if self.is_twin(answer):
             return False
-        self.node.merge(answer, time.monotonic_ns())
+        self.node.merge(answer, self.now_ns())
         self.flush()
         return True
 
@@ -267,7 +268,7 @@ class Edge:
         self._timer_at = NEVER
         if self._server is not None:
             try:
-                self.node.tick(time.monotonic_ns())
+                self.node.tick(self.now_ns())
             finally:
                 self.flush()
 
@@ -278,7 +279,7 @@ class Edge:
             except OSError:
                 break
             try:
-                packet = self.node.receive(datagram, time.monotonic_ns())
+                packet = self.node.receive(datagram, self.now_ns())
             except ProtocolError as error:
                 self._refuse(sender, error)
             else:
@@ -307,7 +308,7 @@ class Edge:
                 "%s has failed a transfer (%r), which costs hits", request.peer.address, error
             )
         self._transfers.pop(request.packet.number, None)
-        self.node.requests.settle(request.packet.number, answer, time.monotonic_ns())
+        self.node.requests.settle(request.packet.number, answer, self.now_ns())
         self.flush()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -349,6 +350,6 @@ class Edge:
 
     async def _on_push_pull(self, packet: Packet, channel: Channel) -> None:
         if not self.is_twin(packet):
-            self.node.merge(packet, time.monotonic_ns())
+            self.node.merge(packet, self.now_ns())
         channel.send(self.node.all_members())
         self.flush()

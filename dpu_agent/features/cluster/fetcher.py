@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from functools import partial
-from time import monotonic_ns
 
 from dpu_agent.control.requests import regions_from_messages
 from dpu_agent.core.lane import Lane
@@ -59,7 +58,7 @@ class Fetcher:
         while (session := self._session_for(holder, owner)) is None:
             await asyncio.sleep(_LOOK_FOR_ROOM_S)
         if keys:
-            session.fetched_at = monotonic_ns()
+            session.fetched_at = self._edge.now_ns()
         answer: asyncio.Future[Packet] = loop.create_future()
         session.requests[request.number] = request, answer
         if session.channel is not None:
@@ -80,7 +79,10 @@ class Fetcher:
     def _end_idle(self, session: _FetchSession, holder: Rumor) -> None:
         """Close a session, or keep it open at both ends if wants have used it."""
         used_at = self._routes.board.last_want_at(*session.key)
-        if self._sessions.get(session.key) is session and monotonic_ns() - used_at < IDLE_S * 1e9:
+        if (
+            self._sessions.get(session.key) is session
+            and self._edge.now_ns() - used_at < IDLE_S * 1e9
+        ):
             self._edge.spawn(self._keep_open(session, holder))
         else:
             self._close(session, "it was idle")

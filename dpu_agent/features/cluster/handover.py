@@ -13,11 +13,12 @@ import numpy as np
 
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._presence_kernels import Changes
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
-from dpu_agent.features.cluster.own_blocks import OK, OwnBlocks
+from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of
@@ -61,7 +62,12 @@ class Handover:
     """Gives blocks to other members."""
 
     def __init__(
-        self, edge: Edge, own: OwnBlocks, offers: Offers, copies: Copies, announcer: BlockAnnouncer
+        self,
+        edge: Edge,
+        own: LocalBlocks,
+        offers: Offers,
+        copies: Copies,
+        announcer: BlockAnnouncer,
     ) -> None:
         self._edge, self._own, self._offers, self._copies = edge, own, offers, copies
         self._announcer = announcer
@@ -100,7 +106,7 @@ class Handover:
 
     async def _listed(self) -> Changes:
         await self._announcer.announce()
-        return await self._own.everything()
+        return await self._announcer.blocks.everything()
 
     async def _secure(self, source: int, keys: KeyArray, terms: OfferTerms) -> KeyArray:
         """Give persistent blocks their copies; return those that no other member keeps."""
@@ -127,7 +133,7 @@ class Handover:
         async with self._turn:
             newcomers, self._newcomers = self._newcomers, set()
             placement = KeyPlacement(self._edge.node.around().placement.members, 1)
-            for source, listed in self._batches(await self._own.everything()):
+            for source, listed in self._batches(await self._announcer.blocks.everything()):
                 if not newcomers or self._edge.node.roster.me.member.draining:
                     return
                 (taker,) = _takers(placement, listed)

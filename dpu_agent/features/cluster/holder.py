@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -11,13 +10,14 @@ import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.fetcher import IDLE_S
-from dpu_agent.features.cluster.own_blocks import NOT_FOUND, OK, OwnBlocks
 from dpu_agent.features.cluster.sender import MOST_SESSIONS, Sender
 from dpu_agent.features.cluster.sockets import Channel
+from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of
@@ -34,7 +34,7 @@ class Holder:
     def __init__(
         self,
         edge: Edge,
-        own: OwnBlocks,
+        own: LocalBlocks,
         sender: Sender,
         worker: DataWorker,
         announcer: BlockAnnouncer,
@@ -76,7 +76,7 @@ class Holder:
         The wait ends within a call's time, after which overdue sends are broken off.
         """
         statuses = await self._own.delete(keys)
-        is_sending = partial(self._sender.has_wants_before, time.monotonic_ns())
+        is_sending = partial(self._sender.has_wants_before, self._edge.now_ns())
         if self._answers:
             await asyncio.wait(self._answers)
         while self._channels:

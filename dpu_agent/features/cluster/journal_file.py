@@ -30,11 +30,10 @@ _log = logging.getLogger(__name__)
 class JournalFile:
     """One thread uses it at a time."""
 
-    def __init__(self, directories: Sequence[Path], files_id: int) -> None:
-        self._paths, self._head = (
-            [each / NAME for each in directories],
-            (_MAGIC, _VERSION, files_id),
-        )
+    def __init__(self, directories: Sequence[Path], files_id: int | None) -> None:
+        """Without a ``files_id``, the journal of any files is read, and none is written."""
+        self._paths = [each / NAME for each in directories]
+        self._head = _MAGIC, _VERSION, files_id
         self._nbytes = -1
         """The length of every sound copy."""
 
@@ -53,8 +52,11 @@ class JournalFile:
         records, at = list[Journal](), _HEAD.size
         try:
             raw = path.read_bytes()
-            if (head := _HEAD.unpack_from(raw)) != self._head:
-                return [] if head[:2] == self._head[:2] else None  # of files that were wiped
+            head = _HEAD.unpack_from(raw)
+            if head[:2] != self._head[:2]:
+                return None
+            if self._head[2] not in (head[2], None):
+                return []  # of files that were wiped
             while at + _RECORD.size < len(raw):
                 length, checksum = _RECORD.unpack_from(raw, at)
                 at += _RECORD.size + length

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import time
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -64,10 +63,13 @@ class LiveSettings:
         if saved.revision:
             self._take(saved.revision, saved.document)
 
-    def reconfigure(self, config: ClusterConfig, tenants: Tenants) -> None:
-        """Take a reloaded file. Settings from etcd stay in force."""
+    def check(self, config: ClusterConfig, tenants: Tenants) -> None:
+        """Raise ``ConfigError`` if a reloaded file's shares do not fit the shared settings."""
         settings = replace(config.shared, **self._named)
         tenants.set_shares({name: quota.share for name, quota in settings.quotas.items()}, ())
+
+    def reconfigure(self, config: ClusterConfig, tenants: Tenants) -> None:
+        """Take a checked file. Settings from etcd stay in force."""
         self._config, self._tenants = config, tenants
         self._apply(self._named)
 
@@ -133,7 +135,7 @@ class LiveSettings:
         self._tenants.set_shares(shares, self._stores)
         self._named = named
         self._etcd_copies = named.get("copies", self._etcd_copies)
-        node, now = self._edge.node, time.monotonic_ns()
+        node, now = self._edge.node, self._edge.now_ns()
         node.configure(settings, now)
         told = node.roster.me.member
         sums = settings.sums()

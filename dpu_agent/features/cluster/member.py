@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import secrets
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from random import Random, SystemRandom
+from random import Random
 
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig, SessionsConfig
-from dpu_agent.core.agent import Agent
+from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.data.deferred import DeferredCommand, Execute
@@ -26,6 +24,7 @@ from dpu_agent.features.cluster.checkup import Checkup
 from dpu_agent.features.cluster.commands import Commands
 from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.fetcher import DEPTH, Fetcher
@@ -36,7 +35,6 @@ from dpu_agent.features.cluster.known_members import KnownMembers
 from dpu_agent.features.cluster.live_settings import LiveSettings
 from dpu_agent.features.cluster.offers import Offers, OfferTerms
 from dpu_agent.features.cluster.opening import Resources, fetched_into
-from dpu_agent.features.cluster.own_blocks import OwnBlocks
 from dpu_agent.features.cluster.path_check import PathCheck
 from dpu_agent.features.cluster.purges import Purges
 from dpu_agent.features.cluster.routes import Routes
@@ -45,8 +43,6 @@ from dpu_agent.features.cluster.sockets import Secure, endpoint_text
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_rejections
-from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES
-from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.nvme import readable_directories
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.key_ring import KeyRing
@@ -78,27 +74,24 @@ def _secure_of(guard: Guard) -> Secure | None:
 class ClusterMember:
     """Lives on the agent's loop; the methods for other threads say so."""
 
-    def __init__(
-        self,
-        config: AgentConfig,
-        resources: Resources,
-        tiers: OpenedTiers,
-        sources: Sources,
-        agent: Agent,
-        keeper: Keeper,
-    ) -> None:
+    def __init__(self, parts: AgentParts, resources: Resources, keeper: Keeper) -> None:
+        config, agent, tiers, sources = parts.config(), parts.agent, parts.tiers, parts.sources
+        self._environment = parts.environment
         self._config, self._agent, self._host = config, agent, resources.sockets.host
         self._loop, self._keeper = asyncio.get_running_loop(), keeper
-        cluster, files = config.cluster, tiers.lower and tiers.lower.nvme
-        self.own = own = OwnBlocks(tiers.ports[0], tiers.lower)
-        file = JournalFile(files.directories, own.files_id) if files else None
+        cluster, files = config.cluster, tiers.files
+        self.own = own = parts.blocks
+        self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
+        file = JournalFile(files.directories, self._files_id) if files else None
         saved = file.read(readable_directories(config.nvme).split(":")) if file else []
         self.node = node = self._new_node(resources, saved)
-        node.on_change, node.may_return, node.keeps = self._note_member, own.may_return, own.keeps
+        node.on_change, node.keeps = self._note_member, own.keeps
+        node.may_return = files.may_return if files else None
         self._known = KnownMembers(config)
         agent.mirrored.each.append(self._known.file)
-        node.roster.hear(self._known.rumors, time.monotonic_ns())
-        self.edge = edge = Edge(node, resources.sockets, self._transfer, _secure_of(agent.guard))
+        node.roster.hear(self._known.rumors, self._environment.now_ns())
+        secure = _secure_of(agent.guard)
+        self.edge = edge = Edge(node, resources.sockets, self._transfer, secure, parts.environment)
         self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
         self._announcer = announcer = BlockAnnouncer(edge, own)
         self._open_data_path(resources, tiers)
@@ -115,13 +108,9 @@ class ClusterMember:
         self._commands = Commands(edge, own, self._holder, self._copies)
         path = PathCheck(self._lane, protects=config.security.requires_psp())
         self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
-        self.advisor = Advisor(node, agent.load, self._kept_bytes, self._known)
+        self.advisor = Advisor(edge, agent.load, self._kept_bytes, self._known)
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
-        agent.conditions.sources += self._away, self._checkup.causes
-        agent.conditions.sources += self.deletions.causes, self._copies.causes
-        agent.conditions.sources.append(self._conversations.causes)
-        agent.count_members = self._count_members
         agent.await_admission = self.deletions.await_admission
 
     def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
@@ -143,7 +132,7 @@ class ClusterMember:
         self._holder = Holder(self.edge, self.own, sender, self._sending, self._announcer)
         self._sending.start()
         self._routes = Routes(self.node, WantBoard(most), blocks.store.shape.capacity_bytes)
-        self.edge.before_flush = lambda: self._routes.follow(time.monotonic_ns())
+        self.edge.before_flush = lambda: self._routes.follow(self._environment.now_ns())
         self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
 
     def _new_node(self, resources: Resources, saved: Sequence[Journal]) -> Node:
@@ -157,16 +146,17 @@ class ClusterMember:
             zone=cluster.zone,
             events=self._reachable(events.endpoint),
             events_replay=self._reachable(events.replay_endpoint),
-            started_ms=resources.started_ms,
-            files_id=self.own.files_id,
+            started_ms=self._environment.wall_ms(),
+            files_id=self._files_id,
             keeps_conversations=True,
             learns_deletions=True,
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
-        ring, timing = KeyRing(resources.secrets, SystemRandom()), TIMINGS[cluster.network]
-        parts = ring, timing, cluster.seeds, self.own.exist, Random(secrets.randbits(128))
-        return Node(me, *parts, time.monotonic_ns(), cluster=cluster.name, saved=saved)
+        random = self._environment.random
+        ring, timing = KeyRing(resources.secrets, random), TIMINGS[cluster.network]
+        parts = ring, timing, cluster.seeds, self.own.exist, Random(random.getrandbits(128))
+        return Node(me, *parts, self._environment.now_ns(), cluster=cluster.name, saved=saved)
 
     def _reachable(self, endpoint: str) -> str:
         """An endpoint with the advertised host in the place of a wildcard."""
@@ -175,7 +165,7 @@ class ClusterMember:
     async def start(self, control: str) -> None:
         """Join the cluster. Seeds that do not answer within a second are tried again later."""
         edge = self.edge
-        self.node.roster.announce(time.monotonic_ns(), control=self._reachable(control))
+        self.node.roster.announce(self._environment.now_ns(), control=self._reachable(control))
         await edge.start()
         lane, board = self._lane, self._routes.board
         lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
@@ -211,11 +201,10 @@ class ClusterMember:
     async def stop(self) -> None:
         """Leave the cluster; the agent's tiers must still be open."""
         await self.edge.stop()
-        self.node.follow_journal(time.monotonic_ns())
+        self.node.follow_journal(self._environment.now_ns())
         await self.save_members()
         await asyncio.to_thread(self._sending.stop)
         await asyncio.to_thread(self._lane.stop)
-        self.own.close()
 
     async def hand_over(self, *, may_evict: bool = True, leaves: bool = False) -> HandedOver:
         """Give directory entries, conversations and blocks to others.
@@ -223,8 +212,8 @@ class ClusterMember:
         A member that ``leaves`` first lets its hosts move. If nothing that must be kept is left, it
         is not awaited after its stop, and drops its blocks at its next start.
         """
-        self.node.drain(time.monotonic_ns(), leaves=leaves)
-        self.node.follow_journal(time.monotonic_ns())
+        self.node.drain(self._environment.now_ns(), leaves=leaves)
+        self.node.follow_journal(self._environment.now_ns())
         await self.deletions.save()
         await self.edge.tell_peers()  # an heir awaits this member until it knows of the drain
         until_s = self._loop.time() + _HOSTS_MOVE_S * leaves
@@ -264,20 +253,31 @@ class ClusterMember:
         self.node.journal.has_left = False
         self.deletions.changed.set()
         if self.node.roster.me.member.draining:
-            self.node.drain(time.monotonic_ns(), draining=False)
+            self.node.drain(self._environment.now_ns(), draining=False)
             self.edge.flush()
 
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        causes = self._away()
+        for part in self._checkup, self.deletions, self._copies, self._conversations:
+            causes |= part.causes()
+        return causes
+
+    def check_reload(self, config: AgentConfig) -> None:
+        """Raise ``ConfigError`` if the reloaded shares do not fit the shared settings."""
+        self._settings.check(config.cluster, config.tenant_table())
+
     def reconfigure(self, config: AgentConfig) -> None:
-        """Apply reloaded shares and shared settings; after ``ConfigError`` nothing has changed."""
+        """Apply reloaded shares and shared settings."""
         self._settings.reconfigure(config.cluster, config.tenant_table())
 
     async def figures(self) -> dict[str, float]:
-        """Counters and gauges, by the names in ``cluster_catalogue``."""
-        node, now = self.node, time.monotonic_ns()
+        """Counters and gauges, by the names in ``counters.py``."""
+        node, now = self.node, self._environment.now_ns()
         return {
-            **dict.fromkeys(FIGURES, 0),
+            **COUNTERS.zeros(),
             **(node.mail.counts + self._want_counts()),
-            **{f"{name}_members": count for name, count in self._count_members().items()},
+            **{f"{name}_members": count for name, count in self.count_members().items()},
             "awareness": node.roster.awareness,
             "held_blocks": len(node.publisher.held),
             "directory_entries": len(node.directory.table),
@@ -295,7 +295,8 @@ class ClusterMember:
             "etcd_up": int(self._settings.has_etcd),
         }
 
-    def _count_members(self) -> dict[str, int]:
+    def count_members(self) -> dict[str, int]:
+        """Count the members by state."""
         states = Counter(member.state for member in self.node.roster.members.values())
         return {name: states[state] for state, name in STATE_NAMES.items()}
 
@@ -308,10 +309,6 @@ class ClusterMember:
             misses_total=int(board["misses"]),
             sent_blocks_total=self._sender.wanted_blocks,
         )
-
-    def figures_from_thread(self) -> dict[str, float]:
-        """The same for a scrape's thread."""
-        return asyncio.run_coroutine_threadsafe(self.figures(), self._loop).result()
 
     async def _packet_counters(self) -> Counter[str]:
         """The counters of the member's port and of its two NICs."""

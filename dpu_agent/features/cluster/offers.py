@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
@@ -12,12 +11,13 @@ import numpy as np
 from dpu_agent.cache._presence_kernels import Changes
 from dpu_agent.cache._source_kernels import owner_number
 from dpu_agent.cache.policy.base import ANYBODY
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.fetcher import Fetcher
-from dpu_agent.features.cluster.own_blocks import OK, OwnBlocks
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import FETCH_BYTES
@@ -55,7 +55,7 @@ class Offers:
     def __init__(
         self,
         edge: Edge,
-        own: OwnBlocks,
+        own: LocalBlocks,
         fetcher: Fetcher,
         sources: Sources,
         purge: Callable[[KeyArray], Awaitable[bool]] | None = None,
@@ -77,7 +77,7 @@ class Offers:
 
     def has_failed(self, boot: int) -> bool:
         """Return whether a member has lately left an offer unanswered."""
-        return time.monotonic() - self._failed_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
+        return self._edge.now_s() - self._failed_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
 
     async def make(
         self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
@@ -112,7 +112,7 @@ class Offers:
             answer = await while_alive(edge, taker.boot, asyncio.ensure_future(asked), limit_s)
         except PEER_ERRORS as error:
             edge.warn("%s takes no blocks (%r); see its log", taker.address, error)
-            self._failed_at_s[taker.boot] = time.monotonic()
+            self._failed_at_s[taker.boot] = self._edge.now_s()
             return None
         self._failed_at_s.pop(taker.boot, None)
         taken: Mask = np.frombuffer(answer.found, np.uint8) == OK

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
@@ -29,7 +28,6 @@ class Resources:
     secrets: Mapping[int, bytes]
     fetching: Device
     sending: Device
-    started_ms: int
 
 
 def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
@@ -55,7 +53,7 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
         )
     for device in devices:
         prepare_protection(device, config.security)
-    return Resources(sockets, secrets, devices[0], devices[1], time.time_ns() // 1_000_000)
+    return Resources(sockets, secrets, devices[0], devices[1])
 
 
 def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:

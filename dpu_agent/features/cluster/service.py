@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from collections.abc import Awaitable, Callable
 
 import grpc
@@ -16,7 +15,7 @@ import yaml
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.features.cluster.handover import HandedOver
 from dpu_agent.features.cluster.member import ClusterMember
-from dpu_agent.features.cluster.own_blocks import OK
+from dpu_agent.tiers.access import OK
 from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
@@ -121,7 +120,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> messages.ForgetResponse:
         """Write a member off."""
         async with errors_as_status(context):
-            self._node.write_off(request.address, time.monotonic_ns())
+            self._node.write_off(request.address, self._member.edge.now_ns())
         self._member.edge.flush()
         await asyncio.shield(self._member.edge.spawn(self._member.save_members()))
         return messages.ForgetResponse()

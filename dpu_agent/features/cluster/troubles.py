@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -37,7 +36,7 @@ class _Failure:
 class Troubles:
     """The failures that have not ended, under the names of their conditions."""
 
-    def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock_s: Callable[[], float]) -> None:
         self._clock_s = clock_s
         self._failures: dict[str, dict[str, _Failure]] = {name: {} for name in GRACE_S}
 

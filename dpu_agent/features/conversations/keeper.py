@@ -6,8 +6,6 @@ It runs on the agent's loop. The ledger has a thread of its own, because it wait
 from __future__ import annotations
 
 import asyncio
-import secrets
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,15 +14,17 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from dpu_agent.base.environment import Environment
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
-from dpu_agent.core.open_tiers import OpenedTiers
-from dpu_agent.features.conversations.blocks import ConversationBlocks
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.collection import Collected, Collection
+from dpu_agent.features.conversations.counters import COUNTERS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
+from dpu_agent.features.conversations.joining import join_blocks
 from dpu_agent.features.conversations.ledger import (
     Ledger,
     is_cold,
@@ -37,7 +37,6 @@ from dpu_agent.features.conversations.ledger import (
 from dpu_agent.features.conversations.members import Members, out_of_reach
 from dpu_agent.features.conversations.opening import open_catalogue
 from dpu_agent.features.conversations.tree import StoredBlock
-from dpu_agent.telemetry.metrics.conversation_catalogue import FIGURES
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.control.conversations import blocks_message, blocks_of, conversation_id, version_made_by
@@ -67,11 +66,6 @@ _COUNTED = {
 }
 
 
-def now_ms() -> int:
-    """Return the time since 1970, which lasts over restarts."""
-    return time.time_ns() // 1_000_000
-
-
 def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
     """Return the stored keys of the blocks that have bytes."""
     return key_rows([block.stored_key for block in blocks if block.length])
@@ -80,13 +74,14 @@ def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
 class Keeper:
     """Serves the conversations that are here, and brings others here for their writers."""
 
-    def __init__(self, config: AgentConfig, tiers: OpenedTiers) -> None:
+    def __init__(self, config: AgentConfig, blocks: LocalBlocks, environment: Environment) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
-        self.blocks, self.members = ConversationBlocks(tiers.ports[0], tiers.lower), Members()
-        files, lowest = tiers.lower.nvme if tiers.lower else None, self.blocks.stores[-1]
+        self.blocks, self.members = blocks, Members()
+        self.now_ms, self._random = environment.wall_ms, environment.random
+        files, lowest = blocks.files, blocks.stores[-1]
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
-        catalogue = open_catalogue(files.log if files else None)
+        catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._thread = ThreadPoolExecutor(1, "kvlane-conversations")
@@ -99,7 +94,6 @@ class Keeper:
     def close(self) -> None:
         """Wait for the ledger, and close it. The tiers must still be open."""
         self._thread.shutdown(cancel_futures=True)
-        self.blocks.close()
         self.ledger.catalogue.close()
 
     async def run(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -150,8 +144,8 @@ class Keeper:
         return await self.run(listed)
 
     def _use(self, record: ConversationRecord) -> None:
-        if abs(now_ms() - record.facts.used_ms) >= _USE_GRAIN_MS:
-            self.ledger.use(record, now_ms())
+        if abs(self.now_ms() - record.facts.used_ms) >= _USE_GRAIN_MS:
+            self.ledger.use(record, self.now_ms())
 
     async def find(self, request: messages.FindConversationsRequest) -> list[Conversation]:
         """Return one page of the conversations here. With a name, it counts their blocks."""
@@ -238,7 +232,7 @@ class Keeper:
     ) -> None:
         sources = key_rows(names := caller.stored_keys(join.sources))
         await self.members.fetch(sources, caller.namespace)
-        await self.blocks.join(block, sources, caller.pipeline, caller.owner)
+        await join_blocks(self.blocks, block, sources, caller.pipeline, caller.owner)
         if join.deletes_last:
             await self.run(self.collection.free, names[-1:])
 
@@ -264,7 +258,7 @@ class Keeper:
                 "conversation, and append again"
             )
         async with self.members.alone_with(draft.conversation, takes=True) as found:
-            stamp = secrets.token_bytes(_STAMP_BYTES)
+            stamp = self._random.randbytes(_STAMP_BYTES)
             if found.unheard and request.base:
                 raise out_of_reach(request.conversation.name, found.unheard)
             if request.HasField("repeated_tokens") and (
@@ -275,7 +269,7 @@ class Keeper:
             def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
                 record = self._base(draft, request)
                 record.heads[:] = heads
-                self.ledger.commit(record, draft, request, stamp, now_ms())
+                self.ledger.commit(record, draft, request, stamp, self.now_ms())
                 return record
 
             if not self.members.address:
@@ -314,7 +308,7 @@ class Keeper:
                 f"conversation {named.name!r} has blocks of another layout; drop it, or take "
                 f"another name"
             )
-        return record or new_record(draft.namespace, named.scope, named.name, now_ms())
+        return record or new_record(draft.namespace, named.scope, named.name, self.now_ms())
 
     # Other changes
 
@@ -345,7 +339,7 @@ class Keeper:
     async def hold(self, record: ConversationRecord, asked: messages.ConversationHold) -> None:
         """Change a lease of a locked conversation, which may be new."""
         self.is_used = True
-        keys = await self.run(self.ledger.hold, record, asked, now_ms())
+        keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         await self.secure(key_rows(keys), record.facts.namespace, is_held=True)
         await self.members.copy(record)
 
@@ -353,7 +347,7 @@ class Keeper:
         self, source: ConversationRecord, asked: messages.ConversationFork
     ) -> ConversationRecord:
         tip, facts = tip_of(source, asked.version), source.facts
-        fork = new_record(facts.namespace, source.scope, asked.name, now_ms())
+        fork = new_record(facts.namespace, source.scope, asked.name, self.now_ms())
         fork.facts.row_bytes = facts.row_bytes
         fork.facts.terms.CopyFrom(facts.terms)
 
@@ -373,10 +367,10 @@ class Keeper:
 
     async def _branch(self, record: ConversationRecord, tip: int) -> None:
         async with self.members.committing(
-            record, stamp := secrets.token_bytes(_STAMP_BYTES)
+            record, stamp := self._random.randbytes(_STAMP_BYTES)
         ) as heads:
             record.heads[:] = heads
-            await self.run(self.ledger.branch, record, tip, stamp, now_ms())
+            await self.run(self.ledger.branch, record, tip, stamp, self.now_ms())
 
     async def drop(self, record: ConversationRecord) -> None:
         """Remove a locked conversation, and wait until its blocks are free. A record with only an
@@ -401,7 +395,7 @@ class Keeper:
         def collect() -> Collected:
             self.ledger.catalogue.follow_directories()
             self.ledger.drafts.end_orphans(is_open)
-            return self.collection.step(self.members.turns, now_ms())
+            return self.collection.step(self.members.turns, self.now_ms())
 
         while True:
             began_s, rest_s = loop.time(), _LOOK_EVERY_S
@@ -429,18 +423,19 @@ class Keeper:
         return causes
 
     async def figures(self) -> dict[str, int]:
-        """Return the figures of ``conversation_catalogue``."""
-        return (await self.run(self._figures))[0]
+        """Return the figures of ``counters.py``, without those by tenant."""
+        return await self.run(self._figures)
 
     def figures_from_thread(self) -> tuple[dict[str, int], Counter[str]]:
         """Return the same, and the held bytes by tenant, to a scrape's thread."""
-        return self._thread.submit(self._figures).result()
+        both = self._thread.submit(lambda: (self._figures(), self.ledger.holds.by_tenant()))
+        return both.result()
 
-    def _figures(self) -> tuple[dict[str, int], Counter[str]]:
-        ledger, held = self.ledger, self.ledger.holds.by_tenant()
-        gauges = {"drafts": len(ledger.drafts), "held_bytes": held.total()}
+    def _figures(self) -> dict[str, int]:
+        ledger = self.ledger
+        gauges = {"drafts": len(ledger.drafts), "held_bytes": ledger.holds.by_tenant().total()}
         with suppress(StorageError), ledger.catalogue.explained():  # a condition tells of it
             gauges["catalogue_bytes"] = ledger.catalogue.nbytes
             for name, rows in _COUNTED.items():
                 gauges[name] = ledger.catalogue.number(f"SELECT count(*) FROM {rows}")
-        return dict.fromkeys(FIGURES, 0) | dict(ledger.counts) | gauges, held
+        return COUNTERS.zeros() | dict(ledger.counts) | gauges

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import marshal
 import sqlite3
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -17,6 +16,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.features.conversations.catalogue import (
     DRAFT,
     FILE,
@@ -37,9 +37,12 @@ _log = logging.getLogger(__name__)
 class MirroredCatalogue(Catalogue):
     """Reads go to the first copy."""
 
-    def __init__(self, sound: Callable[[], list[Path]], parity: int) -> None:
+    def __init__(
+        self, sound: Callable[[], list[Path]], parity: int, environment: Environment = THIS_MACHINE
+    ) -> None:
         """``sound()`` returns the directories that are not lost."""
         super().__init__(())
+        self._now_s = environment.now_s
         self._sound, self._wanted = sound, parity + 1
         self._copies: dict[Path, sqlite3.Connection] = {}
         self._changes: list[tuple[str, Sequence[Sequence[object]]]] | None = None
@@ -80,7 +83,7 @@ class MirroredCatalogue(Catalogue):
         """Replace the copies that lay in lost directories, or have failed."""
         if self._is_suspect:
             self.scrub()
-        is_due = bool(self._lack) and time.monotonic() >= self._retry_at_s
+        is_due = bool(self._lack) and self._now_s() >= self._retry_at_s
         if self._copies and (is_due or self._directories != self._sound()):
             self._place()
 
@@ -102,7 +105,7 @@ class MirroredCatalogue(Catalogue):
                 with suppress(OSError):
                     remove_copy(path)  # the draft takes room
         self._lack = failures[0] if failures and len(kept) < self._wanted else ""
-        self._retry_at_s = time.monotonic() + _RETRY_S
+        self._retry_at_s = self._now_s() + _RETRY_S
         if not kept:
             raise OSError("no directory takes a copy")
         for db in {self._db, *self._copies.values()} - {*kept.values()}:

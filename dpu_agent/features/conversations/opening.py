@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.mirrors import MirroredCatalogue
 from dpu_agent.features.conversations.tree import Tree
 from dpu_agent.segments.segment_log import SegmentLog
 
 
-def open_catalogue(log: SegmentLog | None) -> Catalogue:
+def open_catalogue(log: SegmentLog | None, environment: Environment = THIS_MACHINE) -> Catalogue:
     """Return the catalogue, which is in memory without a log, or raise ``StorageError``."""
     if log is None:
         return Catalogue(())
     if (stripes := log.stripes) is None:
         return Catalogue(log.config.directories)
-    return MirroredCatalogue(stripes.sound_paths, stripes.directories.parity)
+    return MirroredCatalogue(stripes.sound_paths, stripes.directories.parity, environment)
 
 
 def held_keys_of(log: SegmentLog) -> set[bytes]:

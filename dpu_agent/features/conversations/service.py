@@ -18,7 +18,7 @@ from dpu_agent.core.agent import Agent
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.lane_terms import isolation_of
 from dpu_agent.features.conversations.caller import SessionCaller
-from dpu_agent.features.conversations.keeper import Keeper, now_ms
+from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import new_record
 from dpu_agent.features.conversations.members import out_of_reach
 from dpu_agent.security.policy import DELETE, READ, WRITE
@@ -267,7 +267,9 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
                 async with keeper.members.alone_with(conversation, takes=False) as found:
                     if not (found.is_elsewhere or await keeper.load(conversation)):
                         await keeper.run(keeper.ledger.require_room)
-                        record = new_record(caller.namespace, named.scope, named.name, now_ms())
+                        record = new_record(
+                            caller.namespace, named.scope, named.name, self._keeper.now_ms()
+                        )
                         await keeper.hold(record, request.hold)
                         return keeper.shown(record)
         return changed

@@ -17,7 +17,6 @@ from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
 from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError, Status
 from kvlane.errors import KvlaneError
 
-COUNTERS = ("nvmeof_refused_hosts", "nvmeof_failed_connections", "nvmeof_failed_commands")
 _CONTROLLER_IDS = range(1, 0xFFF0)
 _log = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ class Subsystem:
         self.ports: list[PortAddress] = []
         self.controllers: dict[int, Controller] = {}
         self.tasks, self.buffers = Tasks(), Buffers()
-        self.counts = Counter(dict.fromkeys(COUNTERS, 0))
+        self.counts = Counter[str]()
         self.now = 0
         """The time in nanoseconds, which the edge sets before each input."""
         self._ids = itertools.cycle(_CONTROLLER_IDS)

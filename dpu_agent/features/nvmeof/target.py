@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -12,10 +11,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dpu_agent.base.interface import Applicant, OpenedSession
-from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import CMX, NvmeofConfig
-from dpu_agent.core.agent import Agent
-from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
 from dpu_agent.features.nvmeof.bridge import ALL_BUFFERS, BridgeSession, NvmeBridge
@@ -24,7 +21,6 @@ from dpu_agent.features.nvmeof.ports import Ports
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
-from dpu_agent.offload.opening import Offload
 from dpu_agent.security.guard import is_loopback
 from dpu_agent.tiers.lower_tiers import published_keys
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
@@ -51,15 +47,15 @@ def read_chap_keys(config: NvmeofConfig) -> dict[str, ChapKey]:
 class NvmeTarget:
     """Create, start and close it on the agent's loop. As an ``AgentSide`` the lane calls it."""
 
-    def __init__(
-        self, config: AgentConfig, agent: Agent, tiers: OpenedTiers, offload: Offload
-    ) -> None:
+    def __init__(self, parts: AgentParts) -> None:
         """Listen, and give the agent a lane; or raise ``ConfigError``."""
-        settings, top = config.nvmeof, tiers.ports[0]
+        config, agent = parts.config(), parts.agent
+        settings, top = config.nvmeof, parts.tiers.ports[0]
+        self._random = parts.environment.random
         self._agent, self._stores, self._loop = agent, top.stores, asyncio.get_running_loop()
         self._listing = asyncio.Lock()
         for name in settings.served():
-            pipeline = offload.pipeline_for(Namespace(name=name), "", agent.max_block_bytes)
+            pipeline = parts.offload.pipeline_for(Namespace(name=name), "", agent.max_block_bytes)
             if QUANTISE in parse_pipeline(pipeline.text):
                 raise ConfigError(
                     f"the NVMe namespace {name} has the lossy pipeline {pipeline.text}, and its "
@@ -77,7 +73,6 @@ class NvmeTarget:
         self._is_started = False
         self._bridge = NvmeBridge(top.pool.arena, self._step, self._sleep)
         self._lane = agent.add_lane(self._bridge, top)
-        agent.count_nvmeof = self.figures
         agent.nic_ports.add(self._ports.device)
         if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
             _log.warning("NVMe hosts need not prove their names; set nvmeof.keys_file")
@@ -112,7 +107,7 @@ class NvmeTarget:
 
     def random_bytes(self, count: int) -> bytes:
         """Return bytes that no host can foresee."""
-        return secrets.token_bytes(count)
+        return self._random.randbytes(count)
 
     async def open_session(
         self, host: str, namespace: str, on_end: Callable[[], None]

@@ -8,20 +8,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.features.backup.checkpoint import AgentParts, TierReader, key_array
-from dpu_agent.features.backup.manifests import Entries
-from dpu_agent.features.recoding.rewriting import RewrittenBlocks
+from dpu_agent.core.block_entries import Entries, TierReader, key_array
+from dpu_agent.core.feature import AgentParts
 from dpu_agent.offload.frames import Bytes
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import padded
@@ -40,11 +37,11 @@ _log = logging.getLogger(__name__)
 class Recoder:
     """Serves one entry of ``tenants``. Lives on the agent's loop."""
 
-    def __init__(self, parts: AgentParts, name: str, is_draining: Callable[[], bool]) -> None:
+    def __init__(self, parts: AgentParts, name: str) -> None:
         tenants = parts.config().tenants
         self._parts, self._name, self._terms = parts, name, tenants[name]
-        self._is_draining, self._ids = is_draining, _ids_under(name, tenants)
-        self._blocks = RewrittenBlocks(parts.tiers.ports[0], parts.tiers.lower)
+        self._is_draining, self._ids = parts.agent.is_draining, _ids_under(name, tenants)
+        self._blocks, self._environment = parts.blocks, parts.environment
         self._idle_since_s: dict[bytes, float] = {}
         """The tenant's blocks at the last look. A restart counts as a use."""
         self._used_s: dict[bytes, float] = {}
@@ -53,7 +50,7 @@ class Recoder:
 
     def note_use(self, key: bytes) -> None:
         """Note that a host has stored or read a block; any thread may call."""
-        self._used_s[key] = time.monotonic()
+        self._used_s[key] = self._environment.now_s()
 
     def note_outside(self, keys: KeyArray) -> None:
         """Note that blocks lie outside a conversation's window."""
@@ -68,7 +65,7 @@ class Recoder:
         while True:
             self._woken.clear()
             outside, self._outside = self._outside, set()
-            reader, pause_s = TierReader(self._parts), rest_s
+            reader, pause_s = self._blocks.reader(), rest_s
             due = await self._within_budget(partial(self._due, reader, outside))
             for at in range(len(due)):
                 if await self._recode(reader, due[at : at + 1].copy()):
@@ -76,16 +73,12 @@ class Recoder:
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._woken.wait(), pause_s)
 
-    def close(self) -> None:
-        """Release the tiers."""
-        self._blocks.close()
-
     async def _within_budget(self, work: Callable[[], T]) -> T:
         """Do work in a thread, and rest for as long as its processor time demands."""
 
         def timed() -> tuple[T, float]:
-            began_s = time.thread_time()
-            return work(), time.thread_time() - began_s
+            began_s = self._environment.thread_s()
+            return work(), self._environment.thread_s() - began_s
 
         result, spent_s = await asyncio.to_thread(timed)
         self._parts.offload.counts["recoding_us"] += int(spent_s * 1e6)
@@ -94,7 +87,7 @@ class Recoder:
 
     def _due(self, reader: TierReader, outside: set[bytes]) -> Entries:
         """Return the entries of the blocks that are cold, and may have a weaker step."""
-        entries, now_s = reader.entries(), time.monotonic()
+        entries, now_s = reader.entries(), self._environment.now_s()
         entries = entries[np.isin(entries["tenant"], self._ids)]
         used_s, self._used_s, since_s = self._used_s, {}, {}
         for name in key_names(key_array(entries)):
@@ -114,8 +107,8 @@ class Recoder:
             return False  # a write would fail, or evict others
         frame, is_settled = await self._within_budget(lambda: self._stronger(reader, entry))
         if frame is not None:
-            async with self._parts.rewriting:
-                is_settled = await self._blocks.rewrite(keys, int(entry["checksum"][0]), frame)
+            async with self._blocks.replacing:
+                is_settled = await self._blocks.replace(keys, int(entry["checksum"][0]), frame)
             counts["recoded_blocks"] += is_settled
             counts["recoded_saved_bytes"] += is_settled * (int(entry["length"][0]) - len(frame))
         if is_settled:
@@ -144,15 +137,3 @@ def _ids_under(name: str, tenants: Mapping[str, TenantConfig]) -> NDArray[np.uin
         return next((e for e in names_of(tenant) if e in tenants and tenants[e].cold_step), "")
 
     return np.array([tenant_id(each) for each in tenants if deciding(each) == name], np.uint64)
-
-
-def start_recoders(
-    parts: AgentParts, supervisor: Supervisor, is_draining: Callable[[], bool], undo: AsyncExitStack
-) -> None:
-    """Start a recoder for each tenant with a ``cold_step``."""
-    for name in parts.offload.cold_steps:
-        recoder = Recoder(parts, name, is_draining)
-        undo.callback(recoder.close)
-        parts.offload.on_use[name] = recoder.note_use
-        parts.keeper.on_outside[name] = recoder.note_outside
-        supervisor.start(f"recoding of {name}", recoder.keep_recoding)

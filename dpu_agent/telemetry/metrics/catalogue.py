@@ -1,41 +1,13 @@
-"""Every metric of the agent: name, kind, labels and meaning; see docs/reference/metrics.md."""
+"""The metrics of commands and tiers, which have labels, and the catalogue of all metrics."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from dpu_agent.telemetry.metrics import conversation_catalogue as conversations
-from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES, PREFIX
-
-SECURITY_FIGURES = {
-    "security_calls": "control calls that were served, if TLS or the audit log is on",
-    "security_refused_calls": "control calls that were denied, invalid or incomplete",
-    "security_refused_commands": "commands that were refused, or named unregistered memory",
-    "security_sampled_commands": "successful commands that went to the audit log",
-    "security_refused_packets": "packets that a NIC or the cluster's port has rejected",
-    "security_refused_members": "failed TLS handshakes between members",
-    "security_ended_sessions": "sessions that have ended, for any reason",
-    "security_reloads": "changed policies and certificates that came into force",
-    "security_refused_reloads": "changed policies and certificates that were unusable",
-    "quota_waited": "commands that started late because of a quota",
-    "quota_refused": "commands that a quota has refused",
-    "audit_records": "records written to the audit log",
-    "audit_lost_records": "records that the audit log had to drop",
-    "audit_write_errors": "failed writes of the audit log",
-}
-OFFLOAD_FIGURES = {
-    "buffers": "buffers of jobs that succeeded",
-    "failed_buffers": "buffers of jobs that failed or were refused",
-    "bad_tags": "buffers of jobs whose tag did not match",
-    "encoded_blocks": "blocks that a pipeline encoded",
-    "plain_bytes": "bytes of those blocks before the pipeline",
-    "encoded_bytes": "bytes of those blocks after the pipeline",
-    "decoded_blocks": "blocks that were decoded for a RETRIEVE",
-    "recoded_blocks": "cold blocks that have changed to a stronger step",
-    "recoded_saved_bytes": "bytes that this has saved",
-    "unreadable_blocks": "blocks that were deleted because of damage, or after keys destroy",
-}
+from dpu_agent.base.counters import FigureGroup
+from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 
 
 class MetricKind(Enum):
@@ -85,12 +57,7 @@ _MEANINGS = {
         "kvlane_commands_unread": "received commands that wait for an earlier response's delivery",
         "kvlane_lane_busy_seconds_total lane": "time in which a lane has worked, without polling",
     },
-    "Offload": {
-        **{f"kvlane_offload_{name}_total": text for name, text in OFFLOAD_FIGURES.items()},
-        "kvlane_offload_recoding_seconds_total": "processor time that recoding has taken",
-    },
     "Security and fairness": {
-        **{f"kvlane_{name}_total": text for name, text in SECURITY_FIGURES.items()},
         "kvlane_certificate_expiry_timestamp_seconds": (
             "the earliest end of the TLS certificate in use and its issuers, as Unix time"
         ),
@@ -138,9 +105,6 @@ _MEANINGS = {
             "`space`, early so that nvme does not fill up"
         ),
         "kvlane_evicted_block_age_seconds tier": "time from storing to eviction, in sampled slots",
-        "kvlane_evicted_persistent_blocks_total": (
-            "blocks evicted from nvme that were stored as persistent"
-        ),
         "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
         "kvlane_dropped_blocks_total tier": (
             "blocks evicted from above without a copy in this tier: this tier was full or "
@@ -181,30 +145,9 @@ _MEANINGS = {
         "kvlane_segment_log_errors_total kind": "device errors: `checksum` or `io`",
         "kvlane_segment_log_failed_directories": "directories that are not written to any more",
     },
-    "NVMe over Fabrics": {
-        "kvlane_nvmeof_controllers": "controllers of NVMe hosts; absent without the target",
-        "kvlane_nvmeof_connections": "open connections, one for each queue",
-        "kvlane_nvmeof_refused_hosts_total": "hosts that were unknown, had a wrong key or found no "
-        "free controller",
-        "kvlane_nvmeof_failed_connections_total": "connections that were refused, or ended by bad "
-        "input, a stall or a missed keep-alive",
-        "kvlane_nvmeof_failed_commands_total": "commands that ended with a status that may pass",
-    },
-    "Parity and backups": {
-        "kvlane_parity_directories": "the setting `nvme.parity`; absent without parity",
-        "kvlane_parity_lost_directories": "directories that wait for a rebuild",
-        "kvlane_parity_repaired_pages_total": "pages of 4 KiB that were written again from parity",
-        "kvlane_backup_age_seconds": "age of the newest backup in `backup.target`; +Inf for none",
-        "kvlane_backup_verified_age_seconds": "age of the newest verified backup; +Inf for none",
-    },
     "NIC": {
         "kvlane_nic_events_total counter": "the NIC's counters, summed over its ports",
     },
-    "Conversations": {
-        **{conversations.PREFIX + name: meaning for name, meaning in conversations.FIGURES.items()},
-        "kvlane_tenant_held_bytes tenant": "held room by the tenants that the settings name",
-    },
-    "Cluster": {PREFIX + name: meaning for name, meaning in FIGURES.items()},
     "Agent": {
         "kvlane_build_info version boot_id device": "always 1; `boot_id` is new at every start",
         "kvlane_uptime_seconds": "time since the agent was started",
@@ -231,5 +174,16 @@ def _metric(name_and_labels: str, meaning: str) -> Metric:
     return Metric(name, _DISTRIBUTIONS.get(name, kind), tuple(labels), meaning)
 
 
-SECTIONS = {head: tuple(map(_metric, rows, rows.values())) for head, rows in _MEANINGS.items()}
-CATALOGUE = tuple(metric for section in SECTIONS.values() for metric in section)
+def sections_with(features: Iterable[FigureGroup]) -> dict[str, list[Metric]]:
+    """Return the metrics of the core and of these features, by heading."""
+    sections = {
+        heading: [*map(_metric, rows, rows.values())] for heading, rows in _MEANINGS.items()
+    }
+    for group in (*CORE_COUNTERS, *features):
+        for figure in group.figures:
+            kind = MetricKind.COUNTER if figure.only_rises else MetricKind.GAUGE
+            labels = (figure.label,) if figure.label else ()
+            metric = Metric(group.metric_of(figure), kind, labels, figure.meaning)
+            sections.setdefault(group.heading, []).append(metric)
+    sections["Former names"] = sections.pop("Former names")
+    return sections

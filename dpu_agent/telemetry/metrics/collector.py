@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
@@ -13,9 +12,7 @@ from prometheus_client.registry import Collector
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.data import counting
 from dpu_agent.data.counting import Depth, TenantWord, latency_row
-from dpu_agent.telemetry.metrics import conversation_catalogue
-from dpu_agent.telemetry.metrics.catalogue import OFFLOAD_FIGURES, SECURITY_FIGURES
-from dpu_agent.telemetry.metrics.cluster_catalogue import PREFIX
+from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import (
     AgentFigures,
     DataFigures,
@@ -122,16 +119,17 @@ class AgentCollector(Collector):
         self._gate = threading.Lock()
 
     def describe(self) -> Iterable[Metric]:
-        """All metrics, without values."""
+        """The metrics of the core, without values."""
         return Page().metrics()
 
     def collect(self) -> Iterable[Metric]:
         """All metrics that have values now; none once this is closed."""
         with self._gate:
             figures = self._figures() if self._figures is not None else None
-        page = Page()
-        if figures is not None:
-            self._fill(page, figures)
+        if figures is None:
+            return []
+        page = Page(figures.features)
+        self._fill(page, figures)
         return page.filled()
 
     def close(self) -> None:
@@ -153,19 +151,10 @@ class AgentCollector(Collector):
             page.add_summary("kvlane_evicted_block_age_seconds", *ages, tier)
         for name, value in figures.data.nic_counters.items():
             page.add("kvlane_nic_events_total", value, name)
-        for name, figure in (figures.cluster or {}).items():
-            page.add(PREFIX + name, figure)
-        for name, count in (figures.conversations or {}).items():
-            page.add(conversation_catalogue.PREFIX + name, count)
-        for tenant, nbytes in (figures.held_bytes or {}).items():
-            page.add("kvlane_tenant_held_bytes", nbytes, tenant)
-        _add_durability(page, figures)
-        offload = figures.offload or {}
-        for name in OFFLOAD_FIGURES:
-            page.add(f"kvlane_offload_{name}_total", offload.get(name, 0))
-        page.add("kvlane_offload_recoding_seconds_total", offload.get("recoding_us", 0) / 1e6)
-        for name in SECURITY_FIGURES:
-            page.add(f"kvlane_{name}_total", (figures.security or {}).get(name, 0))
+        for group in CORE_COUNTERS:
+            page.add_group(group, figures.counters)
+        for group, values in figures.features.items():
+            page.add_group(group, values)
         if ends := figures.certificate_expires:
             page.add("kvlane_certificate_expiry_timestamp_seconds", ends.timestamp())
         page.add("kvlane_build_info", 1, self._version, figures.boot_id.hex(), figures.device)
@@ -174,19 +163,6 @@ class AgentCollector(Collector):
         page.add("kvlane_draining", int(figures.draining))
         for name in REMEDIES:
             page.add("kvlane_condition", int(name in figures.conditions), name)
-
-
-def _add_durability(page: Page, figures: AgentFigures) -> None:
-    if parity := figures.nvme and figures.nvme.parity:
-        page.add("kvlane_parity_directories", parity["parity"])
-        page.add("kvlane_parity_lost_directories", parity["lost_directories"])
-        page.add("kvlane_parity_repaired_pages_total", parity["repaired_pages"])
-    for name, count in (figures.nvmeof or {}).items():
-        if name != "nvmeof_authenticates":
-            page.add(f"kvlane_{name}{'_total' * ('refused' in name or 'failed' in name)}", count)
-    if ages := figures.backups:
-        for name in ("backup_age_s", "backup_verified_age_s"):
-            page.add(f"kvlane_{name.removesuffix('_s')}_seconds", ages.get(name, math.inf))
 
 
 def names_of(figures: AgentFigures) -> dict[Depth, str]:
@@ -226,7 +202,7 @@ def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) 
         row = figures.data.tenants[number].tolist()
         for operation, first in _LOOKUPS.items():
             found = row[first : first + counting.FOUND_WORDS]
-            if figures.cluster is not None and first in counting.ELSEWHERE:
+            if figures.is_member and first in counting.ELSEWHERE:
                 elsewhere, labels = row[counting.ELSEWHERE[first]], (namespace, operation, REMOTE)
                 page.add("kvlane_lookup_hits_total", elsewhere, *labels)
                 page.add("kvlane_lookup_misses_total", found[counting.NOWHERE], *labels)
@@ -288,7 +264,6 @@ def _add_nvme(page: Page, nvme: NvmeFigures) -> None:
     _add_moves(page, nvme.below, NVME)
     _add_fields(page, COMPRESSION_FIGURES, nvme.compression)
     _add_fields(page, LOG_FIGURES, nvme.log)
-    page.add("kvlane_evicted_persistent_blocks_total", nvme.evicted_persistent)
     page.add("kvlane_segment_log_failed_directories", len(nvme.log.failed_directories))
     page.add("kvlane_tier_capacity_bytes", nvme.log.capacity_bytes, NVME)
     page.add("kvlane_tier_fragmentation_ratio", nvme.log.fragmentation, NVME)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
+from dpu_agent.base.counters import FigureGroup, Values
 from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
 from dpu_agent.data.counting import Words
@@ -65,8 +66,6 @@ class NvmeFigures:
     below: TierBelowFigures
     compression: CompressionFigures
     log: Usage
-    evicted_persistent: int
-    parity: Mapping[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +85,11 @@ class AgentFigures:
     memory: TierBelowFigures | None
     """Memory below hbm."""
     nvme: NvmeFigures | None
-    cluster: Mapping[str, float] | None = None
-    offload: Mapping[str, int] | None = None
-    security: Mapping[str, int] | None = None
-    """The counters of the guard, the audit log and fairness."""
+    counters: Mapping[str, int] = field(default_factory=dict)
+    """The values of ``CORE_COUNTERS``."""
+    features: Mapping[FigureGroup, Values] = field(default_factory=dict)
+    is_member: bool = False
     conditions: tuple[str, ...] = ()
     certificate_expires: datetime | None = None
-    conversations: Mapping[str, int] | None = None
-    held_bytes: Mapping[str, int] | None = None
-    """The held bytes of each tenant that the settings name, and of all others."""
-    backups: Mapping[str, int] | None = None
-    nvmeof: Mapping[str, int] | None = None
     evicted_ages: Sequence[tuple[int, float]] = ()
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""

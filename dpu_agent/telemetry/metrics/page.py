@@ -13,7 +13,8 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
-from dpu_agent.telemetry.metrics.catalogue import CATALOGUE, FORMER_NAMES, MetricKind
+from dpu_agent.base.counters import FigureGroup, Values
+from dpu_agent.telemetry.metrics.catalogue import FORMER_NAMES, MetricKind, sections_with
 
 _FAMILIES = {
     MetricKind.COUNTER: CounterMetricFamily,
@@ -26,11 +27,12 @@ _FAMILIES = {
 class Page:
     """Collects values by metric name, with labels in the catalogue's order."""
 
-    def __init__(self) -> None:
-        self._labels = {metric.name: metric.labels for metric in CATALOGUE}
+    def __init__(self, features: Iterable[FigureGroup] = ()) -> None:
+        catalogue = [metric for section in sections_with(features).values() for metric in section]
+        self._labels = {metric.name: metric.labels for metric in catalogue}
         self._families: Mapping[str, Any] = {
             metric.name: _FAMILIES[metric.kind](metric.name, metric.meaning, labels=metric.labels)
-            for metric in CATALOGUE
+            for metric in catalogue
         }
 
     def add(self, name: str, value: float, *labels: str) -> None:
@@ -39,6 +41,17 @@ class Page:
         if name in FORMER_NAMES:
             former, *extra = FORMER_NAMES[name]
             self.add(former, value, *labels, *extra)
+
+    def add_group(self, group: FigureGroup, values: Values) -> None:
+        """Add the declared ones of a source's values."""
+        for figure in group.figures:
+            name = group.metric_of(figure)
+            value = values.get(figure.name, {} if figure.label else figure.default)
+            if isinstance(value, Mapping):
+                for label, each in value.items():
+                    self.add(name, each / figure.per_unit, label)
+            elif value is not None:
+                self.add(name, value / figure.per_unit)
 
     def add_histogram(
         self, name: str, buckets: Sequence[tuple[str, int]], total: float, *labels: str

@@ -84,9 +84,10 @@ def test_a_reload_that_lacks_memory_is_refused_and_the_next_one_works(lack: Exce
     new = load_text(AgentConfig, "data: {spin_us: 7}", "file")
     reloader = Reloader(AgentConfig(), Mock(side_effect=[lack, new]))
     signals, agent = Mock(), Mock(conditions=Conditions(), reconfigure=AsyncMock())
+    parts = Mock(agent=agent, features=[], blocks=Mock(stores=[]))
 
     async def reload_twice() -> None:
-        following = asyncio.create_task(reloader.follow(signals, agent, Mock(), Mock()))
+        following = asyncio.create_task(reloader.follow(signals, parts))
         await asyncio.sleep(0)
         for is_refused in True, False:
             signals.reload_with.call_args.args[0]()

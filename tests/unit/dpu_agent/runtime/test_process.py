@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from dpu_agent.config import AgentConfig, ControlConfig, MetricsConfig, StoreConfig
+from dpu_agent.control.server import ControlServer
 from dpu_agent.runtime import process
 from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
 from kvlane.errors import ConfigError
@@ -97,7 +98,7 @@ def test_a_stop_asks_for_its_time_before_anything_else(
     async def drain(_: object) -> None:
         order.append("drain")
 
-    monkeypatch.setattr(process.ControlServer, "drain", drain)
+    monkeypatch.setattr(ControlServer, "drain", drain)
     monkeypatch.setattr(process.ServiceManager, "tell_stopping", lambda *_: order.append("ask"))
     run_agent(CONFIG, announce=lambda _: os.kill(os.getpid(), signal.SIGTERM))
     assert order == ["ask", "drain"]

@@ -6,6 +6,7 @@ import re
 from dataclasses import fields, replace
 from datetime import datetime, timezone
 from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -22,11 +23,9 @@ from dpu_agent.data.counting import (
     TenantWord,
     latency_row,
 )
-from dpu_agent.features.nvmeof.subsystem import COUNTERS
+from dpu_agent.runtime.features import CATALOGUE, FEATURES
 from dpu_agent.segments.requests import Usage
-from dpu_agent.telemetry.metrics import conversation_catalogue
-from dpu_agent.telemetry.metrics.catalogue import CATALOGUE, MetricKind
-from dpu_agent.telemetry.metrics.cluster_catalogue import FIGURES
+from dpu_agent.telemetry.metrics.catalogue import MetricKind
 from dpu_agent.telemetry.metrics.collector import (
     COMPRESSION_FIGURES,
     GUESS_FIGURES,
@@ -35,6 +34,7 @@ from dpu_agent.telemetry.metrics.collector import (
     TIER_FIGURES,
     AgentCollector,
 )
+from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures, TierBelowFigures
 from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
@@ -74,14 +74,11 @@ def test_every_metric_is_there_and_nothing_else() -> None:
     page = page_for(
         replace(
             BUSY,
-            cluster=dict.fromkeys(FIGURES, 1),
-            conversations=dict.fromkeys(conversation_catalogue.FIGURES, 1),
-            held_bytes={"a": 1},
-            nvme=replace(
-                BUSY.nvme, parity={"parity": 2, "lost_directories": 1, "repaired_pages": 3}
-            ),
-            backups={"backups": 0},
-            nvmeof=dict.fromkeys((*COUNTERS, "nvmeof_controllers", "nvmeof_connections"), 1),
+            counters={name: 1 for group in CORE_COUNTERS for name in group.zeros()},
+            features={
+                feature.COUNTERS: {**feature.COUNTERS.zeros(), "tenant_held_bytes": {"a": 1}}
+                for feature in FEATURES
+            },
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
             certificate_expires=datetime.fromtimestamp(9, timezone.utc),
@@ -92,6 +89,12 @@ def test_every_metric_is_there_and_nothing_else() -> None:
     assert {family(re.sub(r"_(bucket|sum|count)$", "", name)) for name, _ in page.samples} == {
         family(re.sub(r"_(bucket|sum|count)$", "", metric.name)) for metric in CATALOGUE
     }
+
+
+def test_released_metrics_keep_their_names_kinds_and_labels() -> None:
+    released = Path(__file__).with_name("released_metrics.txt").read_text().splitlines()
+    present = {" ".join([each.name, each.kind.value, *each.labels]) for each in CATALOGUE}
+    assert set(released) <= present
 
 
 def test_labels_are_those_of_the_catalogue() -> None:

@@ -5,7 +5,8 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
-from dpu_agent.features.backup.manifests import ENTRY, Backup
+from dpu_agent.core.block_entries import ENTRY
+from dpu_agent.features.backup.manifests import Backup
 from dpu_agent.features.backup.repository import BACKUPS, PACKS, SUCCEEDED, Repository
 from dpu_agent.features.backup.targets import FolderTarget
 from dpu_agent.features.backup.upkeep import prune

@@ -37,7 +37,7 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
         searches.append(SimpleNamespace(statuses=statuses, unmoved=unmoved, without_room=()))
         return searches[-1]
 
-    edge, store = Mock(search=search), empty_store()
+    edge, store = Mock(search=search, now_ns=time.monotonic_ns), empty_store()
     edge.node.settings.call_timeout_ms = 100_000
     keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
     command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), False)

@@ -1,4 +1,4 @@
-"""A checkpoint reads the tiers of an agent that goes on working."""
+"""The reader reads the tiers of an agent that goes on working."""
 
 from types import SimpleNamespace
 from zlib import crc32
@@ -8,8 +8,8 @@ import pytest
 
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.core import block_entries
 from dpu_agent.data.arena import plain_arena
-from dpu_agent.features.backup import checkpoint
 from dpu_agent.offload.slots import SlotBytes
 
 BLOCK_BYTES, BLOCKS = 4096, 4
@@ -26,16 +26,19 @@ def test_a_block_that_leaves_memory_before_its_pin_is_left_out(gone, monkeypatch
         SlotBytes(store, arena).write(slot, block)
     store.publish(slots, np.array([*map(crc32, blocks)], np.uint32), 0)
     top = SimpleNamespace(store=store, pool=SimpleNamespace(arena=arena))
-    tiers, sources = SimpleNamespace(ports=[top], lower=None), SimpleNamespace(id_of=lambda _: 0)
-    reader = checkpoint.TierReader(SimpleNamespace(files=None, sources=sources, tiers=tiers))
-    entries, pin = reader.entries(), checkpoint.hold
+    tiers, sources = (
+        SimpleNamespace(ports=[top], lower=None, files=None),
+        SimpleNamespace(id_of=lambda _: 0),
+    )
+    reader = block_entries.TierReader(tiers, sources)
+    entries, pin = reader.entries(), block_entries.hold
     entries["offset"] = np.arange(BLOCKS) * BLOCK_BYTES
 
     def delete_and_pin(*arguments):
-        store.delete(checkpoint.key_array(entries[gone : gone + 1]))
+        store.delete(block_entries.key_array(entries[gone : gone + 1]))
         return pin(*arguments)
 
-    monkeypatch.setattr(checkpoint, "hold", delete_and_pin)
+    monkeypatch.setattr(block_entries, "hold", delete_and_pin)
     is_read = reader.fill(entries, np.zeros(blocks.size, np.uint8))
     assert is_read.tolist() == [number != gone for number in range(BLOCKS)]
     assert store.evictable_blocks == BLOCKS - 1

@@ -1,0 +1,36 @@
+"""The clocks, the randomness and the host name that features get from outside."""
+
+from __future__ import annotations
+
+import socket
+import time
+from random import Random, SystemRandom
+
+
+class Environment:
+    """Those of this machine. A simulation gives a subclass, and a loop in virtual time."""
+
+    random: Random = SystemRandom()
+
+    def now_ns(self) -> int:
+        """Return the monotonic time, on which the data path's deadlines lie too."""
+        return time.monotonic_ns()
+
+    def now_s(self) -> float:
+        """Return the same in seconds."""
+        return self.now_ns() / 1e9
+
+    def wall_ms(self) -> int:
+        """Return the time since 1970, which lasts over restarts, and may jump."""
+        return time.time_ns() // 1_000_000
+
+    def thread_s(self) -> float:
+        """Return the processor time of the calling thread."""
+        return time.thread_time()
+
+    def host_name(self) -> str:
+        """Return the machine's name."""
+        return socket.gethostname()
+
+
+THIS_MACHINE = Environment()

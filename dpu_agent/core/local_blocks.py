@@ -1,0 +1,260 @@
+"""The one way in which features reach the agent's own blocks, beside the data path."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent import futures
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
+from dpu_agent.cache.index import key_words
+from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.core.block_entries import Bytes, TierReader
+from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.offload.slots import SlotBytes
+from dpu_agent.offload.summing import crc32_of
+from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.access import OK, Positions, TierAccess
+from dpu_agent.tiers.eviction import reserve_blocks, rooms_in
+from dpu_agent.tiers.lower_tier import Mask, fitting_count, key_rows, reserve_for
+from dpu_agent.tiers.lower_tiers import published_keys
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.errors import StorageError
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.seams import Clock
+
+ON_THE_LOOP_BYTES = 1 << 20
+"""A longer copy runs in a thread."""
+_KEPT_AT_ONCE = 256
+_ROOM_TRIES = 4
+_TIERS_ANSWER_S = 30.0
+_MOST_PERSISTENT = 0.9
+_REPLACE_PAUSES_S = 0, 0.001, 0.005, 0.025
+"""Other pins must end first, such as that of the promotion."""
+
+
+class NewBlocks(NamedTuple):
+    """Blocks to store, as the tiers are to have them. The callbacks take positions in ``keys``."""
+
+    keys: KeyArray
+    contents: Sequence[Bytes]
+    checksums: NDArray[np.uint32]
+    owners: NDArray[np.int64]
+    are_wanted: Callable[[Positions], Mask] | None = None
+    """Is asked just before blocks become visible."""
+    move_on: Callable[[Positions], Awaitable[None]] | None = None
+    """Takes published blocks out of the top tier, so that the next ones find room."""
+
+
+class LocalBlocks(TierAccess):
+    """Lists, reads, stores, moves and deletes blocks. Runs on the loop, with named exceptions."""
+
+    def __init__(self, tiers: OpenedTiers, sources: Sources, clock: Clock) -> None:
+        super().__init__(top := tiers.ports[0], tiers.lower)
+        self._tiers, self._sources, self._clock = tiers, sources, clock
+        self._slots = SlotBytes(top.store, top.pool.arena)
+        self.files = tiers.files
+        self.has_files = self.files is not None
+        self.replacing = asyncio.Lock()
+        """Is held while a block's bytes change, and by a backup while none may."""
+        self._passing: set[asyncio.Future[None]] = set()
+        """The pieces of all ``put`` calls that take room in the top tier."""
+
+    # Reading
+
+    def reader(self) -> TierReader:
+        """Return a reader of all tiers, for any one thread."""
+        return TierReader(self._tiers, self._sources)
+
+    def pinned_bytes(self, slot: int) -> Bytes:
+        """Return a pinned block, which is valid until it is unpinned."""
+        return self._slots.read(slot)
+
+    @property
+    def spare_blocks(self) -> int:
+        """The number of copies that fit without an eviction. Files evict before they are full."""
+        lowest = self.stores[-1]
+        held_back = lowest.shape.capacity_bytes // 2 if self.files else 0
+        return min(max(0, lowest.free_bytes - held_back) // self.usual_bytes, lowest.free_slots)
+
+    async def persistent_bytes(self) -> int:
+        """The bytes of the persistent blocks."""
+        return await asyncio.to_thread(self.files.persistent_bytes) if self.files else 0
+
+    async def spare_persistent_blocks(self) -> int:
+        """The number of further persistent blocks that displace none of the present ones."""
+        room = int(_MOST_PERSISTENT * self.files.usable_bytes()) if self.files else 0
+        return max(0, room - await self.persistent_bytes()) // self.usual_bytes
+
+    def keeps(self, keys: KeyArray) -> Mask:
+        """True for each block that the files have as persistent, and can read."""
+        return self.may_be_persistent(keys) & self.is_in_files(keys)
+
+    @property
+    def usual_bytes(self) -> int:
+        """The mean room of a block in the tier that has the most."""
+        return max(self.stores, key=lambda store: store.evictable_blocks).usual_bytes
+
+    def lengths(self, keys: KeyArray) -> NDArray[np.int64]:
+        """The bytes of each block, or 0 if it has gone. This counts no use."""
+        words = key_words(keys)
+        by_tier = [peek(store.arrays, words)[:, 1] for store in self.stores]
+        lengths: NDArray[np.int64] = np.max(by_tier, axis=0, initial=0)
+        return lengths
+
+    def may_be_persistent(self, keys: KeyArray) -> Mask:
+        """True for each block that was stored as persistent, or stems from files of version 1."""
+        return self.files.may_be_persistent(keys) if self.files else np.zeros(len(keys), np.bool_)
+
+    # Writing
+
+    async def put(self, new: NewBlocks) -> None:
+        """Store the blocks that no tier has, as far as they find room."""
+        keys, has_lower = new.keys, self._lower is not None
+        lengths = np.array([*map(len, new.contents)], np.int64)
+        rows, tries = np.arange(len(keys)), 0
+        while len(rows := rows[~self.is_readable(keys[rows])]) and tries < _ROOM_TRIES:
+            slots, statuses = reserve_for(
+                self.store, keys[rows], lengths[rows], new.owners[rows], evicts=not has_lower
+            )
+            reserved = rows[slots >= 0]
+            rows = rows[statuses == KeyStatus.NO_SPACE]
+            tries = 0 if len(reserved) else tries + 1
+            if len(reserved):
+                passing = asyncio.ensure_future(self._fill(new, reserved, slots[slots >= 0]))
+                self._passing.add(passing)
+                passing.add_done_callback(self._passing.discard)
+                await passing
+            elif self._passing and len(rows):  # another call has the room
+                await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
+                tries = 0
+            elif has_lower and len(rows):
+                await self._ask_lower(Opcode.STORE, keys[rows[:1]], int(lengths[rows[0]]))
+
+    async def _fill(self, new: NewBlocks, rows: Positions, slots: SlotArray) -> None:
+        contents = [new.contents[row] for row in rows]
+        copies = map(self._slots.write, slots.tolist(), contents)
+        if sum(map(len, contents)) > ON_THE_LOOP_BYTES:
+            is_wanted = await asyncio.to_thread(np.fromiter, copies, np.bool_)
+        else:
+            is_wanted = np.fromiter(copies, np.bool_)
+        if new.are_wanted is not None:
+            is_wanted &= new.are_wanted(rows)
+        self.store.abort(slots[~is_wanted])
+        self.store.publish(slots[is_wanted], new.checksums[rows[is_wanted]], self._clock())
+        if new.move_on is not None:
+            await new.move_on(rows[is_wanted])
+
+    async def replace(self, keys: KeyArray, former_checksum: int, block: Bytes) -> bool:
+        """Replace one block, unless it is in use, has gone, or has another checksum by now.
+
+        It changes in the top tier, and stays pinned there until the lower ones have the new bytes.
+        """
+        was_below = self.store.exist(keys)[0] != OK
+        if was_below and self._lower is not None:
+            await self._ask_lower(Opcode.RETRIEVE, keys)
+        slots = hold(self.store.arrays, key_words(keys))
+        try:
+            for pause_s in _REPLACE_PAUSES_S if slots[0] >= 0 else ():
+                await asyncio.sleep(pause_s)
+                if self._slots.rewrite(int(slots[0]), former_checksum, block, crc32_of(block.data)):
+                    if self._lower is not None:
+                        await asyncio.wrap_future(self._lower.renew(keys))
+                    return True
+            return False
+        finally:
+            self.unpin(slots)
+            if was_below and self._lower is not None:
+                self.demote(keys)
+
+    async def renew(self, keys: KeyArray) -> None:
+        """Write blocks to the lower tiers again. Those that cannot be promoted are dropped."""
+        assert self._lower is not None
+        async for rows, slots in self.pinned_pieces(keys):
+            try:
+                await asyncio.wrap_future(self._lower.renew(keys[rows]))
+            finally:
+                self.unpin(slots)
+
+    def discard(self, names: Sequence[bytes]) -> int:
+        """Delete the blocks that are not persistent, and count them. This blocks its thread."""
+        keys = key_rows(names)
+        if (lower := self._lower) is None:
+            return int(np.count_nonzero(self.store.delete(keys) == OK))
+        try:
+            return lower.discard(keys).result(_TIERS_ANSWER_S)
+        except futures.TimeoutError:
+            raise StorageError("the tiers do not answer; see the agent's log") from None
+
+    async def delete_all(self) -> int:
+        """Delete and count all blocks, or raise ``StorageError``."""
+        count = 0
+        for store in self.stores:
+            keys = published_keys(store)
+            for first in range(0, len(keys), MAX_KEYS_PER_CAPSULE):
+                statuses = await self.delete(keys[first : first + MAX_KEYS_PER_CAPSULE])
+                if (statuses == KeyStatus.ABORTED).any():
+                    raise StorageError("the files take no deletion; see the conditions")
+                count += int(np.count_nonzero(statuses == OK))
+        return count
+
+    # Moving
+
+    async def try_to_keep(self, keys: KeyArray) -> Mask:
+        """Copy blocks to the lowest tier, and return which have found room there."""
+        assert self._lower is not None
+        return await asyncio.wrap_future(self._lower.keep(keys))
+
+    @property
+    def piece_blocks(self) -> int:
+        """The number of blocks that can come into the top tier together without evicting others."""
+        return max(1, reserve_blocks(self.store.usual_blocks) // 2)
+
+    async def keep(self, keys: KeyArray) -> None:
+        """Copy the present blocks to the lowest tier, or raise ``StorageError``."""
+        for first in range(0, len(keys) if self._lower else 0, _KEPT_AT_ONCE):
+            piece = keys[first : first + _KEPT_AT_ONCE]
+            for _ in range(2):  # a tier with a few large blocks may have no room at once
+                piece = piece[~await self.try_to_keep(piece)]
+                if not len(piece := piece[self.is_readable(piece)]):
+                    break
+            else:
+                raise StorageError(
+                    f"{len(piece)} blocks have not reached the lowest tier, which is full or has "
+                    f"failed; see the conditions in `kvlane status`, and call again"
+                )
+
+    async def prefetch(self, keys: KeyArray) -> None:
+        """Promote blocks, or renew them in the top tier, as far as they fill half of it."""
+        rooms = np.max([rooms_in(self.store, store, keys) for store in self.stores], axis=0)
+        keys = keys[: fitting_count(rooms, self.store.shape.capacity_bytes // 2)]
+        keys = keys[self.exist(keys) == OK]
+        for first in range(0, len(keys), _KEPT_AT_ONCE):
+            async for _, slots in self.pinned_pieces(keys[first : first + _KEPT_AT_ONCE]):
+                self.unpin(slots)
+
+    def demote(self, keys: KeyArray) -> None:
+        """Evict from the upper tiers the blocks that the lowest has."""
+        if self.has_files:
+            keys = keys[self.is_in_files(keys)]
+        self.evict_from_upper_tiers(keys[self.stores[-1].exist(keys) == OK])
+
+    def evict_from_upper_tiers(self, keys: KeyArray) -> None:
+        """Evict the unpinned blocks from all tiers but the lowest."""
+        for store in self.stores[:-1]:
+            slots = hold(store.arrays, key_words(keys))
+            leaving = describe(store.arrays, slots[slots >= 0])
+            unpin_held(store.arrays, leaving.slots, leaving.generations, True)
+
+    def count_by_tier(self, keys: KeyArray) -> list[int]:
+        """Count the blocks by the highest tier that has them."""
+        counts = []
+        for store in self.stores:
+            is_here = store.exist(keys) == OK
+            counts.append(int(is_here.sum()))
+            keys = keys[~is_here]
+        return counts

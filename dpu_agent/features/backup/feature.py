@@ -1,0 +1,64 @@
+"""Backups as a feature of the agent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+
+from dpu_agent.base.counters import Values
+from dpu_agent.base.supervisor import Loop
+from dpu_agent.config import AgentConfig
+from dpu_agent.control.server import AddService
+from dpu_agent.core.feature import AgentParts, Check, Feature
+from dpu_agent.features.backup.counters import COUNTERS
+from dpu_agent.features.backup.parts import BackupParts
+from dpu_agent.features.backup.service import DurabilityService
+from dpu_agent.features.backup.targets import open_target
+from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
+from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.features.scrub.feature import Scrubbing
+from kvlane.control.v1.durability_pb2 import TaskOutcome
+
+
+class Backups(Feature):
+    """Is always on, because a reload may name a target."""
+
+    COUNTERS = COUNTERS
+    RELOADABLE = ("backup.*",)
+    prepare = staticmethod(mark_if_new)
+
+    @staticmethod
+    def checks(config: AgentConfig) -> Iterator[Check]:
+        def list_backups(url: str) -> None:
+            open_target(url, config.backup).list("backups")
+
+        for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
+            yield "backup", partial(list_backups, url)
+
+    def __init__(self, parts: AgentParts) -> None:
+        super().__init__(parts)
+        self._warden = Warden(
+            BackupParts(**vars(parts), keeper=parts.feature(Conversations).keeper)
+        )
+
+    async def open(self) -> None:
+        await self._warden.recover()
+
+    def services(self) -> Iterable[AddService]:
+        return [DurabilityService(self._warden, self.parts.feature(Scrubbing)).add_to]
+
+    def loops(self) -> Mapping[str, Loop]:
+        return {"backups": self._warden.follow_schedule}
+
+    def causes(self) -> Mapping[str, str]:
+        return self._warden.causes()
+
+    def counters(self) -> Values:
+        return self._warden.figures()
+
+    def scrub(self, outcome: TaskOutcome) -> None:
+        outcome.notes.extend(self._warden.name_spared())
+
+    def add_folder(self, folder: Path) -> None:
+        (folder / UNRESTORED).unlink(missing_ok=True)

@@ -1,0 +1,25 @@
+"""The parts of an agent that the thread of a backup or a restore uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.conversations.keeper import Keeper
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class BackupParts(AgentParts):
+    """The shared parts, and the conversations."""
+
+    keeper: Keeper
+    once_persistent: set[bytes] = field(default_factory=set)
+    """The persistent blocks that a restore has brought to an agent without files."""
+
+    def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function in the ledger's thread, and wait for it."""
+        return self.on_loop(self.keeper.run(function, *arguments))

@@ -1,0 +1,127 @@
+"""The cluster as a feature of the agent. An agent that works alone imports no other module."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dpu_agent.base.counters import Values
+from dpu_agent.base.interface import AgentStats
+from dpu_agent.config import AgentConfig
+from dpu_agent.control.server import AddService
+from dpu_agent.core.feature import AgentParts, Check, Feature
+from dpu_agent.features.cluster.counters import COUNTERS
+from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.tiers.nvme import readable_directories
+from kvlane.settings.key_file import read_keys
+from kvlane.warm_ups import CLUSTER, device_sets
+
+if TYPE_CHECKING:
+    from dpu_agent.features.cluster.member import ClusterMember
+
+_log = logging.getLogger(__name__)
+
+
+class Cluster(Feature):
+    """Makes the agent a member, once a restore at the start has ended."""
+
+    COUNTERS = COUNTERS
+    RELOADABLE = ("cluster.handover_ms", "cluster.shared.*")
+    _member: ClusterMember
+
+    @staticmethod
+    def is_on(config: AgentConfig) -> bool:
+        return bool(config.cluster.listen)
+
+    @staticmethod
+    def checks(config: AgentConfig) -> Iterator[Check]:
+        from dpu_agent.features.cluster import sockets
+        from dpu_agent.features.cluster.etcd import require_etcd_client
+        from dpu_agent.features.cluster.journal_file import JournalFile
+        from dpu_agent.features.cluster.known_members import KnownMembers
+
+        cluster = config.cluster
+        shares = {name: quota.share for name, quota in cluster.shared.quotas.items()}
+        folders = [each for each in readable_directories(config.nvme).split(":") if each]
+        yield "cluster keys", partial(read_keys, Path(cluster.key_file))
+        yield "members", partial(KnownMembers, config)
+        yield "deletions", partial(JournalFile([*map(Path, folders)], None).read, folders)
+        yield "etcd", partial(require_etcd_client, cluster)
+        yield "quotas", partial(config.tenant_table().set_shares, shares, ())
+        yield "address", lambda: sockets.bind(cluster).close()
+
+    @staticmethod
+    def addresses(config: AgentConfig) -> Mapping[str, str]:
+        return {"cluster.listen": config.cluster.listen}
+
+    @staticmethod
+    def kernel_sets(config: AgentConfig) -> Iterable[str]:
+        return [CLUSTER, *device_sets(config.device.verbs, config.cluster.device_options)]
+
+    @staticmethod
+    def drain_ms(config: AgentConfig) -> int:
+        # A member with files writes its memory there, and serves it again after its restart.
+        return 0 if config.nvme.directories else config.cluster.handover_ms
+
+    def __init__(self, parts: AgentParts) -> None:
+        from dpu_agent.features.cluster.opening import open_resources
+
+        super().__init__(parts)
+        self._resources = open_resources(parts.config(), parts.after_stop)
+        self._is_open = False
+
+    async def open(self) -> None:
+        from dpu_agent.features.cluster.member import ClusterMember
+
+        keeper = self.parts.feature(Conversations).keeper
+        self._member = ClusterMember(self.parts, self._resources, keeper)
+        self._is_open = True
+        self.parts.offload.on_unreadable = self._member.purge_elsewhere
+
+    def services(self) -> Iterable[AddService]:
+        from dpu_agent.features.cluster.service import add_service
+
+        return [partial(add_service, self._member)]
+
+    async def start(self, control: str) -> Mapping[str, Any]:
+        await self._member.start(control)
+        return {"cluster": self._member.node.mail.address}
+
+    def check_reload(self, config: AgentConfig) -> None:
+        self._member.check_reload(config)
+
+    async def reconfigure(self, config: AgentConfig) -> None:
+        self._member.reconfigure(config)
+
+    def causes(self) -> Mapping[str, str]:
+        return self._member.causes()
+
+    def counters(self) -> Values:
+        return self.parts.on_loop(self._member.figures())
+
+    async def add_to_status(self, stats: AgentStats) -> None:
+        stats.members.update(self._member.count_members())
+
+    async def drain(self) -> None:
+        limit_ms = self.drain_ms(self.parts.config())
+        if not limit_ms or self._member.node.journal.has_left:
+            return
+        try:
+            # Copies that evicted would cost the other members their persistent blocks.
+            counts = await asyncio.wait_for(
+                self._member.hand_over(may_evict=False), limit_ms / 1000
+            )
+        except asyncio.TimeoutError:
+            _log.warning("the handover has not ended in time; raise cluster.handover_ms")
+        else:
+            _log.info(
+                "other members have taken %d blocks, and %d are lost", counts.taken, counts.left
+            )
+
+    async def stop(self) -> None:
+        if self._is_open:
+            await self._member.stop()

@@ -1,0 +1,75 @@
+"""Conversations as a feature of the agent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+
+from dpu_agent.base.counters import Values
+from dpu_agent.base.interface import AgentStats
+from dpu_agent.base.supervisor import Loop
+from dpu_agent.config import AgentConfig
+from dpu_agent.control.server import AddService
+from dpu_agent.core.feature import AgentParts, Check, Feature
+from dpu_agent.features.conversations.catalogue import catalogue_path, remove_copy
+from dpu_agent.features.conversations.counters import COUNTERS
+from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.opening import held_keys_of
+from dpu_agent.features.conversations.service import ConversationService
+from dpu_agent.tiers.nvme import readable_directories
+from kvlane.control.v1.durability_pb2 import TaskOutcome
+
+
+class Conversations(Feature):
+    """Keeps named lists of blocks. Other features reach them through ``keeper``."""
+
+    COUNTERS = COUNTERS
+    RELOADABLE = ("conversations.*", "tenants.*.held_bytes")
+    held_keys = staticmethod(held_keys_of)
+
+    @staticmethod
+    def checks(config: AgentConfig) -> Iterator[Check]:
+        folders = [Path(each) for each in readable_directories(config.nvme).split(":") if each]
+        if folders and not config.nvme.parity and all(map(Path.is_dir, folders)):
+            yield "conversations", partial(catalogue_path, folders)
+
+    def __init__(self, parts: AgentParts) -> None:
+        super().__init__(parts)
+        self.keeper = Keeper(parts.config(), parts.blocks, parts.environment)
+        if parts.offload.key_directory is not None:
+            self.keeper.ledger.destroyed_ids = parts.offload.key_directory.destroyed_ids
+        self._service = ConversationService(parts.agent, self.keeper, parts.fairness)
+
+    def services(self) -> Iterable[AddService]:
+        return [self._service.add_to]
+
+    def loops(self) -> Mapping[str, Loop]:
+        return {"collection": partial(self.keeper.keep_collecting, self.parts.agent.has_session)}
+
+    async def reconfigure(self, config: AgentConfig) -> None:
+        await self.keeper.reconfigure(config)
+
+    def causes(self) -> Mapping[str, str]:
+        return self.keeper.causes()
+
+    def counters(self) -> Values:
+        figures, held_bytes = self.keeper.figures_from_thread()
+        return {**figures, "tenant_held_bytes": held_bytes}
+
+    async def add_to_status(self, stats: AgentStats) -> None:
+        stats.conversations.update(await self.keeper.figures())
+
+    def scrub(self, outcome: TaskOutcome) -> None:
+        repair = self.keeper.run(self.keeper.ledger.catalogue.scrub)
+        outcome.figures["repaired_catalogues"] = self.parts.on_loop(repair)
+
+    def add_folder(self, folder: Path) -> None:
+        remove_copy(folder)
+
+    async def stop(self) -> None:
+        await self._service.stop()
+
+    async def close(self) -> None:
+        await asyncio.to_thread(self.keeper.close)

@@ -1,0 +1,24 @@
+"""Recoding as a feature of the agent."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dpu_agent.base.supervisor import Loop
+from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.features.recoding.recoder import Recoder
+
+
+class Recoding(Feature):
+    """Runs a recoder for each tenant with a ``cold_step``."""
+
+    def __init__(self, parts: AgentParts) -> None:
+        super().__init__(parts)
+        self._recoders = {name: Recoder(parts, name) for name in parts.offload.cold_steps}
+        for name, recoder in self._recoders.items():
+            parts.offload.on_use[name] = recoder.note_use
+            parts.feature(Conversations).keeper.on_outside[name] = recoder.note_outside
+
+    def loops(self) -> Mapping[str, Loop]:
+        return {f"recoding of {name}": each.keep_recoding for name, each in self._recoders.items()}
