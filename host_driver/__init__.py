@@ -21,6 +21,8 @@ A connection belongs to its process: one that is forked or spawned off it connec
 Conversations: ``dpu.conversation(name)`` keeps tokens and their rows under a name, with versions,
 forks and holds. ``ConversationClient`` reaches them by name alone.
 
+Storage: ``AdminClient`` makes, checks and restores backups, and scrubs and rebuilds files.
+
 Results: ``print`` says in words how each key ended; ``ok`` of a result is True for keys that ended
 well. Errors are in ``host_driver.errors``, all of them a ``KvlaneError``; the text says what to do.
 """
@@ -29,6 +31,7 @@ from host_driver import namesakes  # noqa: F401 - first: from here on all others
 from kvlane import former_names  # noqa: F401 - before the modules that it completes
 
 # isort: split
+from host_driver.admin import AdminClient
 from host_driver.client import Dpu
 from host_driver.config import DriverConfig
 from host_driver.connecting import connect, connect_sync
@@ -52,6 +55,7 @@ from kvlane.keys import adopted_key, block_chain, block_key
 from kvlane.namespace import Namespace
 
 __all__ = [
+    "AdminClient",
     "CacheLayout",
     "Conversation",
     "ConversationClient",

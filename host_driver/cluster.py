@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import grpc
-
-from host_driver.connection.control_pause import calling
-from host_driver.control import DEFAULT_TIMEOUT_MS
+from host_driver.control import DEFAULT_TIMEOUT_MS, ControlClient
 from kvlane.cluster.v1 import cluster_pb2 as messages
-from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
-from kvlane.control.channel import open_channel
-from kvlane.control.status import error_of
-from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint
 
 _JOIN_TIMEOUT_MS = 15_000
@@ -66,15 +60,5 @@ class ClusterClient:
         return answer.handed_blocks, answer.left_blocks
 
     def _call(self, method: str, request: object, least_ms: int = 0) -> Any:
-        timeout_ms = max(self._timeout_ms, least_ms)
-        try:
-            with calling(), open_channel(self.target, self._tls_directory) as channel:
-                stub = ClusterServiceStub(channel)  # type: ignore[no-untyped-call]
-                return getattr(stub, method)(request, timeout=timeout_ms / 1000)
-        except grpc.RpcError as error:
-            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                old = ", or upgrade it" * (method == "Admit")
-                raise ConfigError(
-                    f"the agent at {self.target} is in no cluster; set its cluster.listen{old}"
-                ) from None
-            raise error_of(error, self.target, timeout_ms) from None
+        with closing(ControlClient(self.target, self._timeout_ms, self._tls_directory)) as control:
+            return control.cluster(method, request, least_ms)

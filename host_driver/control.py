@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,7 +21,9 @@ from kvlane.control.channel import open_channel
 from kvlane.control.status import error_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
-from kvlane.errors import KvlaneError, SessionError, VersionMismatchError
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse
+from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
+from kvlane.errors import ConfigError, KvlaneError, SessionError, VersionMismatchError
 from kvlane.namespace import Namespace
 from kvlane.verbs.protocols import MemoryRegion, QpEndpoint
 
@@ -28,6 +31,7 @@ _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
 DEFAULT_TIMEOUT_MS = 5_000
+_TOO_OLD = "is too old; upgrade it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +71,8 @@ class ControlSession:
 class ControlClient:
     """One gRPC channel to one agent.
 
-    Every call but ``watch`` ends within ``timeout_ms``. A failed call raises the agent's
-    ``KvlaneError``, ``AgentUnreachableError`` if no agent listens, or ``DeadlineError``.
+    Every call but ``watch`` and ``run_task`` ends within ``timeout_ms``. A failed call raises the
+    agent's ``KvlaneError``, ``AgentUnreachableError`` if no agent listens, or ``DeadlineError``.
     """
 
     def __init__(
@@ -82,6 +86,7 @@ class ControlClient:
         self._stub = control_pb2_grpc.AgentServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._conversations = ConversationServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._cluster = ClusterServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._durability = DurabilityServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._watches: list[SessionWatch] = []
         self._closed = False
 
@@ -192,12 +197,33 @@ class ControlClient:
 
     def conversations(self, method: str, request: object, least_ms: int = 0) -> Any:
         """Call a method of ``ConversationService``, which may take ``least_ms`` or the timeout."""
-        try:
+        with self._if_unknown(VersionMismatchError, "keeps no conversations; upgrade it"):
             return self._call(getattr(self._conversations, method), request, least_ms)
-        except VersionMismatchError:
-            raise VersionMismatchError(
-                f"the agent at {self.target} keeps no conversations; upgrade it"
-            ) from None
+
+    def cluster(self, method: str, request: object, least_ms: int = 0) -> Any:
+        """Call a method of ``ClusterService``, which may take ``least_ms`` or the timeout."""
+        lack = "is in no cluster; set its cluster.listen"
+        if method == "Admit":  # the first members lack it too
+            lack += ", or upgrade it"
+        with self._if_unknown(ConfigError, lack):
+            return self._call(getattr(self._cluster, method), request, least_ms)
+
+    def durability(self, method: str, request: object) -> Any:
+        """Call a method of ``DurabilityService`` that has one response."""
+        with self._if_unknown(VersionMismatchError, _TOO_OLD):
+            return self._call(getattr(self._durability, method), request)
+
+    def run_task(self, request: RunTaskRequest) -> Iterator[RunTaskResponse]:
+        """Begin a task, and yield its progress and then its outcome; ``close`` leaves the task."""
+        self._require_open()
+        with calling():
+            waits_inside(self, has_nic=False)
+            call = self._durability.RunTask(request)
+        with self._if_unknown(VersionMismatchError, _TOO_OLD):
+            try:
+                yield from call
+            except grpc.RpcError as failure:
+                raise self._error_of(failure) from failure
 
     def watch(self, name: str, on_news: OnNews) -> SessionWatch:
         """Hold a session open from a new thread; ending the watch ends the session.
@@ -256,6 +282,14 @@ class ControlClient:
             return call.result()
         except grpc.RpcError as failure:
             raise self._error_of(failure) from failure
+
+    @contextmanager
+    def _if_unknown(self, error: type[KvlaneError], lack: str) -> Iterator[None]:
+        """Raise ``error`` with the agent's ``lack`` if the agent does not know a method."""
+        try:
+            yield
+        except VersionMismatchError:
+            raise error(f"the agent at {self.target} {lack}") from None
 
     def _error_of(self, failure: grpc.RpcError) -> KvlaneError:
         return error_of(failure, self.target, self.timeout_ms)

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -21,9 +21,7 @@ import host_driver
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.erasure import StripeCode, isal
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane.control.channel import open_channel
-from kvlane.control.v1.durability_pb2 import RunTaskRequest
-from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
+from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane_tools.bench.nvme import LogTurns
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, rate_gbps
@@ -104,7 +102,7 @@ class _BackedUpAgent:
         agent = undo.enter_context(closing(EmulatedAgent(target)))
         config, self._pid = driver_config(PCIE, 32), agent.pid
         self._dpu = undo.enter_context(host_driver.connect_sync(agent.control, config=config))
-        self._stub = DurabilityServiceStub(undo.enter_context(open_channel(agent.control)))  # type: ignore[no-untyped-call]
+        self._admin = host_driver.AdminClient(agent.control)
         self._keys = bench_keys(1, blocks)
         rows = self._dpu.alloc(_AT_ONCE * block_bytes).reshape(_AT_ONCE, -1)
         rows[:] = random_bytes(rows.size).reshape(rows.shape)
@@ -114,10 +112,10 @@ class _BackedUpAgent:
         self._hot = bench_keys(0, 1), self._dpu.alloc(64 << 10).reshape(1, -1)
         require_moved(self._dpu.store(*self._hot).statuses)
 
-    def _task_gbps(self, name: str, bytes_per_s: int = 0) -> float:
+    def _task_gbps(self, task: Callable[..., TaskOutcome], bytes_per_s: int = 0) -> float:
         def run() -> int:
-            *_, last = self._stub.RunTask(RunTaskRequest(task=name, bytes_per_s=bytes_per_s))
-            assert last.outcome.figures["blocks"] >= len(self._keys)
+            outcome = task(bytes_per_s=bytes_per_s)
+            assert outcome.figures["blocks"] >= len(self._keys)
             return self.nbytes
 
         return rate_gbps(run)
@@ -132,13 +130,13 @@ class _BackedUpAgent:
 
     def backup_gbps(self) -> float:
         self._empty_target()
-        return self._task_gbps("create")
+        return self._task_gbps(self._admin.create_backup)
 
     def restore_gbps(self) -> float:
         self._dpu.delete(self._keys)
         while self._dpu.stats().device_counters["nvme_dead_bytes"] > self.nbytes // 2 + 8 * MIB:
             time.sleep(0.05)
-        return self._task_gbps("restore")
+        return self._task_gbps(self._admin.restore_backup)
 
     def cp_gbps(self) -> float:
         """Copy the packs, which are as little in the page cache as the log's files."""
@@ -159,7 +157,7 @@ class _BackedUpAgent:
         spent = []
         self._empty_target()
         with ThreadPoolExecutor(1) as thread:
-            backup = partial(self._task_gbps, "create", bytes_per_s or 0)
+            backup = partial(self._task_gbps, self._admin.create_backup, bytes_per_s or 0)
             beside = thread.submit(self._rest if bytes_per_s is None else backup)
             while not beside.done():
                 began = time.perf_counter()

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvlane.control.v1.durability_pb2 import ListBackupsRequest, ListedBackup
+from host_driver.admin import AdminClient
+from kvlane.control.v1.durability_pb2 import ListedBackup
 from kvlane.limits import MAX_BACKUPS
 from kvlane_tools.command_line import options, tasks
+from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
 
 if TYPE_CHECKING:
     from dpu_agent.features.backup.repository import Repository
@@ -19,14 +21,16 @@ _COLUMNS = ("id", "host", "blocks", "conversations", "bytes", "sent_bytes")
 _SUMMARY = (*_COLUMNS[1:], "persistent_blocks", "unreadable_blocks")
 _rate = tasks.rate_option("0", "Bytes in a second; 0 takes backup.bytes_per_s.")
 _which = click.argument("backup", metavar="[ID]", default="")
-_without_agent = click.option(
-    "--config", "path", type=options.FILE, help="Read the target of this file, without an agent."
-)
 
 
 @click.group()
 def backup() -> None:
     """Make, check and restore backups. The agent's backup.target says where they lie."""
+
+
+def _client_of(agent: NamedAgent) -> AdminClient:
+    target, tls_directory = agent.access()
+    return AdminClient(target, tls_directory=tls_directory)
 
 
 def _repository(path: Path) -> Repository:
@@ -41,22 +45,26 @@ def _repository(path: Path) -> Repository:
 
 @backup.command()
 @_rate
-@tasks.agent_options
-def create(**arguments: Any) -> None:
+@reaches_agent
+@options.as_json
+def create(target: str, tls_directory: str, **arguments: Any) -> None:
     """Send a checkpoint of the running agent; exit 1 if some blocks were unreadable."""
-    tasks.run_task(task="create", **arguments)
+    client = AdminClient(target, tls_directory=tls_directory)
+    tasks.run_task("create", client.create_backup, **arguments)
 
 
 @backup.command("list")
-@_without_agent
-@tasks.agent_options
-def list_all(target: str, tls_directory: str, as_json: bool, path: Path | None) -> None:
-    """List the backups, oldest first. An ID is the time of the checkpoint in UTC."""
-    if path is None:
-        with tasks.service(target, tls_directory) as stub:
-            found = stub.ListBackups(ListBackupsRequest(), timeout=tasks.TIMEOUT_S).backups
+@names_agent
+@options.as_json
+def list_all(agent: NamedAgent, as_json: bool) -> None:
+    """List the backups, oldest first. An ID is the time of the checkpoint in UTC.
+
+    With --config it reads the file's backup.target itself, so the agent need not run.
+    """
+    if agent.path is None:
+        found = _client_of(agent).list_backups()
     else:
-        found = _repository(path).listed()
+        found = _repository(agent.path).listed()
     facts = list(map(_facts_of, found))
     if as_json:
         click.echo(json.dumps({"backups": facts}, indent=2))
@@ -78,13 +86,16 @@ def _facts_of(each: ListedBackup) -> dict[str, Any]:
 @backup.command()
 @_which
 @click.option("--quick", "is_quick", is_flag=True, help="Check only the manifest and the sizes.")
-@_without_agent
 @_rate
-@tasks.agent_options
-def verify(path: Path | None, **arguments: Any) -> None:
-    """Read and check every byte of a backup, by default of the newest."""
-    if path is None:
-        tasks.run_task(task="verify", **arguments)
+@names_agent
+@options.as_json
+def verify(agent: NamedAgent, **arguments: Any) -> None:
+    """Read and check every byte of a backup, by default of the newest.
+
+    With --config it reads the file's backup.target itself, so the agent need not run.
+    """
+    if agent.path is None:
+        tasks.run_task("verify", _client_of(agent).verify_backup, **arguments)
         return
     from dpu_agent.features.backup import upkeep
 
@@ -92,7 +103,7 @@ def verify(path: Path | None, **arguments: Any) -> None:
         raise click.UsageError("--rate needs an agent; leave out --config")
     with tasks.progress_of("verify") as advance:
         asked = arguments["backup"], arguments["is_quick"]
-        outcome = upkeep.verify(_repository(path), *asked, advance)
+        outcome = upkeep.verify(_repository(agent.path), *asked, advance)
     tasks.show_outcome(outcome, arguments["as_json"])
 
 
@@ -102,22 +113,25 @@ def verify(path: Path | None, **arguments: Any) -> None:
     type=click.IntRange(1, MAX_BACKUPS),
     help="Remove all but so many of the newest.  [default: backup.keep]",
 )
-@click.option("--remove", "backup", metavar="ID", help="Remove this backup instead.")
+@click.option("--remove", metavar="ID", help="Remove this backup instead.")
 @_rate
-@tasks.agent_options
-def prune(**arguments: Any) -> None:
+@reaches_agent
+@options.as_json
+def prune(target: str, tls_directory: str, **arguments: Any) -> None:
     """Remove old backups, and the bytes that no other one needs."""
-    if arguments["backup"] == "":
+    if arguments["remove"] == "":
         raise click.UsageError("--remove has no ID; see `kvlane backup list`")
-    tasks.run_task(task="prune", **arguments)
+    client = AdminClient(target, tls_directory=tls_directory)
+    tasks.run_task("prune", client.prune_backups, **arguments)
 
 
 @backup.command()
 @_which
 @click.option("--tenant", help="Restore only this tenant.")
 @tasks.rate_option("0", "Bytes in a second; 0 means no limit.")
-@tasks.agent_options
-def restore(**arguments: Any) -> None:
+@reaches_agent
+@options.as_json
+def restore(target: str, tls_directory: str, **arguments: Any) -> None:
     """Add a backup, by default the newest, to the running agent. This undoes later deletions.
 
     Blocks and conversations that the agent has stay as they are. It goes on if this command is
@@ -125,4 +139,5 @@ def restore(**arguments: Any) -> None:
     """
     if arguments["tenant"] == "":
         raise click.UsageError("--tenant is empty; name a tenant")
-    tasks.run_task(task="restore", **arguments)
+    client = AdminClient(target, tls_directory=tls_directory)
+    tasks.run_task("restore", client.restore_backup, **arguments)

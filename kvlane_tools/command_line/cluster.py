@@ -23,7 +23,7 @@ from kvlane.report.terminal import cell, terminal_text
 from kvlane.settings.config import parse_endpoint
 from kvlane.settings.key_file import add_key
 from kvlane_tools.command_line import options
-from kvlane_tools.command_line.status import DEFAULT_TARGET
+from kvlane_tools.command_line.access import reaches_agent
 
 _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "
@@ -56,10 +56,10 @@ def cluster() -> None:
 
 
 def _command(function: Callable[..., None]) -> click.Command:
-    """Register a subcommand with TARGET, --target, --tls-directory and --json."""
+    """Register a subcommand that reaches an agent, and takes --json."""
     # Every argument of join is a seed, and a seed looks like a target.
-    target = options.target(DEFAULT_TARGET, has_argument=function.__name__ != "join")
-    return cluster.command()(target(options.tls_directory(options.as_json(function))))
+    has_argument = function.__name__ != "join"
+    return cluster.command()(reaches_agent(options.as_json(function), has_argument=has_argument))
 
 
 def _show(facts: Mapping[str, Any], as_json: bool, rows: Iterable[Iterable[object]] = ()) -> None:

@@ -16,7 +16,7 @@ from kvlane.errors import ConversationNotFoundError
 from kvlane.limits import MAX_HOLD_S
 from kvlane.report.units import bytes_text
 from kvlane_tools.command_line import options
-from kvlane_tools.command_line.status import DEFAULT_TARGET
+from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.tasks import grid
 
 _COLUMNS = ("name", "namespace", "version", "tokens", "used", "held until")
@@ -50,10 +50,7 @@ def _command(name: str) -> Callable[[Callable[..., FoundConversations]], click.C
         tenant = click.option(
             "--tenant", default="", show_default=False, help="A tenant or a namespace."
         )
-        shared = options.target(DEFAULT_TARGET)(
-            options.tls_directory(options.as_json(tenant(command)))
-        )
-        return conversations.command(name)(shared)
+        return conversations.command(name)(reaches_agent(options.as_json(tenant(command))))
 
     return register
 

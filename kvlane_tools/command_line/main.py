@@ -18,31 +18,44 @@ EXIT_ERROR = 2
 EXIT_INTERRUPTED = 130
 """Exit code after Ctrl-C: 128 + SIGINT, as in shells."""
 
-SUBCOMMANDS = {
-    "replay": "Replay a trace or synthetic chat, and verify every byte.",
-    "plan": "Simulate a trace's hit rates by policy and capacity.",
-    "size": "Compute a model's blocks, and the settings that fit them.",
-    "agent": "Run the agent, the daemon on the DPU.",
-    "status": "Show an agent's state, hit rate and errors.",
-    "top": "Watch an agent's rates live.",
-    "doctor": "Check this machine, and say how to mend it.",
-    "support-bundle": "Collect the facts for a bug report.",
-    "conversations": "List, hold, prefetch, fork and drop conversations.",
-    "storage": "See, scrub and rebuild an agent's files.",
-    "backup": "Make, verify and restore backups.",
-    "cluster": "See and change a cluster of agents.",
-    "keys": "Manage the keys that encrypt stored blocks.",
-    "codec": "Fit a model's tables, and compare the lossy steps.",
-    "certs": "Make certificates for agents and hosts.",
-    "audit": "Make the key of an audit log, and check a log.",
-    "config": "Show the agent's settings with their documentation.",
-    "emulate": "Run an agent on an emulated SmartNIC.",
-    "run": "Run an RDMA program on emulated devices.",
-    "fabric": "Emulate switches with PFC and ECN, simulated or live.",
-    "compile": "Compile all kernels now, for an image or CI.",
-    "bench": "Measure this machine's data path.",
+GROUPS = {
+    "Try and plan": {
+        "replay": "Replay a trace or synthetic chat, and verify every byte.",
+        "plan": "Simulate a trace's hit rates by policy and capacity.",
+        "size": "Compute a model's blocks, and the settings that fit them.",
+        "codec": "Fit a model's tables, and compare the lossy steps.",
+        "bench": "Measure this machine's data path.",
+    },
+    "Run an agent": {
+        "agent": "Run the agent, the daemon on the DPU.",
+        "config": "Show the agent's settings with their documentation.",
+        "doctor": "Check this machine, and say how to mend it.",
+        "compile": "Compile all kernels now, for an image or CI.",
+    },
+    "Watch an agent": {
+        "status": "Show an agent's state, hit rate and errors.",
+        "top": "Watch an agent's rates live.",
+        "support-bundle": "Collect the facts for a bug report.",
+    },
+    "Manage stored data": {
+        "conversations": "List, hold, prefetch, fork and drop conversations.",
+        "storage": "See, scrub and rebuild an agent's files.",
+        "backup": "Make, verify and restore backups.",
+        "cluster": "See and change a cluster of agents.",
+    },
+    "Secure": {
+        "keys": "Manage the keys that encrypt stored blocks.",
+        "certs": "Make certificates for agents and hosts.",
+        "audit": "Make the key of an audit log, and check a log.",
+    },
+    "Emulate hardware": {
+        "emulate": "Run an agent on an emulated SmartNIC.",
+        "run": "Run an RDMA program on emulated devices.",
+        "fabric": "Emulate switches with PFC and ECN, simulated or live.",
+    },
 }
-"""Summaries for ``kvlane --help``, which stays quick by importing no subcommand."""
+"""Summaries by use for ``kvlane --help``, which stays quick by importing no subcommand."""
+SUBCOMMANDS = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 _CONTEXT = {"help_option_names": ["-h", "--help"], "show_default": True}
 
 
@@ -114,9 +127,11 @@ class KvlaneGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """List the subcommands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl(list(SUBCOMMANDS.items()))
+        """List the subcommands by use, without importing them."""
+        width = max(map(len, SUBCOMMANDS))
+        for title, group in GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, text in group.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run; a ``KvlaneError`` becomes one line and exit code 2, Ctrl-C exit code 130."""

@@ -34,6 +34,7 @@ from kvlane.settings.tier_sizes import DRAM, parse_policies, parse_tiers
 from kvlane.text.byte_sizes import parse_bytes
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import NamedAgent, config_option
 from kvlane_tools.command_line.replay_tiers import check_has_tiers, lacking_room, tiered_target
 from kvlane_tools.command_line.virtual_run import virtual_replay
 from kvlane_tools.planning.profile import default_model
@@ -240,6 +241,7 @@ class ReplayCommand(RunCommand):
     help="Start an agent even if the tiers seem too large for this machine, instead of simulating.",
 )
 @click.option("--target", default=SCHEME, help="Agent's host:port, or emulated: for a private one.")
+@config_option
 @options.requests
 @click.option(
     "--block-bytes",
@@ -302,6 +304,7 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     trace: Path | None,
     is_real: bool,
     target: str,
+    path: Path | None,
     limit: int | None,
     block_bytes: int,
     block_tokens: int | None,
@@ -327,6 +330,10 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     """
     if report is not None:
         check_can_write(report, trace)
+    if path is not None:
+        is_named = ctx.get_parameter_source("target") is not ParameterSource.DEFAULT
+        agent = NamedAgent(target if is_named else None, path, nic["tls_directory"])
+        target, nic["tls_directory"] = agent.access()
     settings = ReplayOptions(block_bytes, concurrency, speed)
     secured: dict[str, Any] = {name: nic.pop(name) or "" for name in ("tls_directory", "data_path")}
     driver = replace(driver_config(**nic), **secured)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import click
@@ -14,57 +13,16 @@ from rich.text import Text
 
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
-from kvlane.errors import ConfigError
-from kvlane.limits import DEFAULT_CONTROL_PORT
 from kvlane.report.terminal import cell, terminal_lines, terminal_text
 from kvlane.report.units import bytes_text
-from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
 
-DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
-
-_OWN_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-"""The loopback address for each wildcard address."""
 _LINES_BESIDE_NAMESPACES = 16
 _MOST_TENANTS = 8
 _LINES_OF_A_NAMESPACE = 2
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
-
-
-def target_of(path: Path) -> str:
-    """Return the local address of the agent that runs with this configuration file."""
-    return _access_of(path)[0]
-
-
-def _access_of(path: Path) -> tuple[str, str]:
-    """Return that address, and the agent's TLS directory."""
-    from dpu_agent.config import AgentConfig  # slow to import, and only --config needs it
-
-    config = load_file(AgentConfig, path)
-    if parse_endpoint(config.control.listen)[1] == 0:
-        raise ConfigError(f"{path}: control.listen takes any free port; name the TARGET instead")
-    return local_address(config.control.listen), config.security.tls_directory
-
-
-def local_address(listen: str) -> str:
-    """Return the address at which this machine reaches a listener of its own."""
-    host, port = parse_endpoint(listen)
-    host = _OWN_ADDRESS.get(host, host)
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def access_to(target: str | None, path: Path | None, tls_directory: str) -> tuple[str, str]:
-    """Return the address and the TLS directory that a command's options name."""
-    if target is not None and path is not None:
-        raise click.UsageError("TARGET and --config both name an agent; give one of them")
-    if path is not None:
-        target, agents_own = _access_of(path)
-        tls_directory = tls_directory or agents_own
-    elif target is None:
-        target = DEFAULT_TARGET
-    parse_endpoint(target)
-    return target, tls_directory
 
 
 def fetch_report(target: str, tls_directory: str) -> AgentReport:
@@ -74,20 +32,16 @@ def fetch_report(target: str, tls_directory: str) -> AgentReport:
 
 
 @click.command()
-@options.target()
-@options.config
+@reaches_agent
 @click.option("--all", "everything", is_flag=True, help="Print every figure and namespace.")
-@options.tls_directory
 @options.as_json
-def status(
-    target: str | None, path: Path | None, everything: bool, tls_directory: str, as_json: bool
-) -> None:
+def status(target: str, everything: bool, tls_directory: str, as_json: bool) -> None:
     """Show state, hit rate, room and trouble of the agent at TARGET.
 
     TARGET is the host:port of its control plane, 127.0.0.1:50057 by default. --config reads it from
     the agent's file instead. The exit code is 0 when the agent answers.
     """
-    report = fetch_report(*access_to(target, path, tls_directory))
+    report = fetch_report(target, tls_directory)
     if as_json:
         click.echo(report.to_json())
         return

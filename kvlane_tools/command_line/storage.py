@@ -7,9 +7,12 @@ from typing import Any
 
 import click
 
-from kvlane.control.v1.durability_pb2 import GetStorageRequest, GetStorageResponse
+from host_driver.admin import SCRUB_BYTES_PER_S, AdminClient
+from kvlane.control.v1.durability_pb2 import GetStorageResponse
 from kvlane.report.units import bytes_text
-from kvlane_tools.command_line import tasks
+from kvlane.text.byte_sizes import format_bytes
+from kvlane_tools.command_line import options, tasks
+from kvlane_tools.command_line.access import reaches_agent
 
 
 @click.group()
@@ -18,11 +21,11 @@ def storage() -> None:
 
 
 @storage.command()
-@tasks.agent_options
+@reaches_agent
+@options.as_json
 def status(target: str, tls_directory: str, as_json: bool) -> None:
     """Show the parity, each directory's state and the running tasks; exit 1 if one is not sound."""
-    with tasks.service(target, tls_directory) as stub:
-        found = stub.GetStorage(GetStorageRequest(), timeout=tasks.TIMEOUT_S)
+    found = AdminClient(target, tls_directory=tls_directory).storage()
     lost = sum(each.state != "sound" for each in found.directories)
     if as_json:
         facts = {
@@ -57,19 +60,25 @@ def _rows(found: GetStorageResponse, lost: int) -> list[tuple[str, str]]:
 
 
 @storage.command()
-@tasks.rate_option("256MiB", "Data to check in a second; 0 means no limit.")
-@tasks.agent_options
-def scrub(**arguments: Any) -> None:
+@tasks.rate_option(
+    str(format_bytes(SCRUB_BYTES_PER_S)), "Data to check in a second; 0 means no limit."
+)
+@reaches_agent
+@options.as_json
+def scrub(target: str, tls_directory: str, **arguments: Any) -> None:
     """Check all data and parity, and repair them; exit 1 if damage stays."""
-    tasks.run_task(task="scrub", **arguments)
+    client = AdminClient(target, tls_directory=tls_directory)
+    tasks.run_task("scrub", client.scrub, **arguments)
 
 
 @storage.command()
 @tasks.rate_option("0", "Bytes of each directory to fill in a second; 0 means no limit.")
-@tasks.agent_options
-def rebuild(**arguments: Any) -> None:
+@reaches_agent
+@options.as_json
+def rebuild(target: str, tls_directory: str, **arguments: Any) -> None:
     """Fill the lost directories from the others; mount the new devices first.
 
     It overwrites the segments in them, and goes on if this command is interrupted.
     """
-    tasks.run_task(task="rebuild", **arguments)
+    client = AdminClient(target, tls_directory=tls_directory)
+    tasks.run_task("rebuild", client.rebuild, **arguments)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from http.client import HTTPException
 from pathlib import Path
@@ -15,8 +16,9 @@ from kvlane.errors import ConfigError
 from kvlane.report.plain_text import plain_text
 from kvlane.settings.config import load_file, render
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
 from kvlane_tools.command_line.doctor import findings_json
-from kvlane_tools.command_line.status import access_to, fetch_report, local_address
+from kvlane_tools.command_line.status import fetch_report
 from kvlane_tools.diagnosis.bundle import end_of_log, versions, write_bundle
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import ExaminedMachine, tool_output
@@ -26,23 +28,19 @@ _SCRAPE_TIMEOUT_S = 10
 
 
 @click.command("support-bundle")
-@options.target()
-@options.config
-@options.tls_directory
+@names_agent
 @click.option("--log", type=options.FILE, help="The agent's log, instead of systemd's journal.")
 @click.option("--output", type=options.FILE, default="kvlane-support.zip", help="The new archive.")
-def support_bundle(
-    target: str | None, path: Path | None, tls_directory: str, log: Path | None, output: Path
-) -> None:
+def support_bundle(agent: NamedAgent, log: Path | None, output: Path) -> None:
     """Collect versions, settings, status, metrics, findings and the log, without secrets.
 
     TARGET is as for `kvlane status`. A part that cannot be read is named, and left out.
     """
+    path = agent.path
     config = cache(lambda: load_file(AgentConfig, path) if path else AgentConfig())
-    access = partial(access_to, target, None if target else path, tls_directory)
     sources: dict[str, Callable[[], str]] = {
         "versions.json": versions,
-        "status.json": lambda: fetch_report(*access()).to_json(),
+        "status.json": partial(_status, agent),
         "doctor.json": lambda: findings_json(examine(ExaminedMachine(config()))),
         "agent.log": partial(end_of_log, log) if log else _journal,
     }
@@ -52,6 +50,16 @@ def support_bundle(
     for name, reason in write_bundle(output, sources).items():
         click.echo(plain_text(f"left out {name}: {reason}"), err=True)
     click.echo(plain_text(f"wrote {output}; it names addresses, paths and namespaces"))
+
+
+def _status(agent: NamedAgent) -> str:
+    try:
+        access = agent.access()
+    except ConfigError:
+        if agent.target is None:
+            raise
+        access = replace(agent, path=None).access()  # the file may be the trouble to report
+    return fetch_report(*access).to_json()
 
 
 def _journal() -> str:

@@ -1,4 +1,4 @@
-"""The calls, progress and output that ``kvlane storage`` and ``kvlane backup`` share."""
+"""The progress and output that ``kvlane storage`` and ``kvlane backup`` share."""
 
 from __future__ import annotations
 
@@ -9,33 +9,19 @@ from contextlib import contextmanager
 from typing import Any
 
 import click
-import grpc
 from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TransferSpeedColumn
 from rich.table import Table
 
-from kvlane.control.channel import open_channel
-from kvlane.control.status import error_of
-from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
-from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
-from kvlane.errors import AgentUnreachableError, ConfigError, VersionMismatchError
+from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.errors import ConfigError
 from kvlane.report.plain_text import plain_text
 from kvlane.report.terminal import cell, terminal_text
 from kvlane.report.units import bytes_text
-from kvlane.settings.config import parse_bytes, parse_endpoint
-from kvlane_tools.command_line import options
-from kvlane_tools.command_line.status import DEFAULT_TARGET
+from kvlane.settings.config import parse_bytes
+from kvlane_tools.command_line.access import Command
 
-TIMEOUT_S = 300
 _LINE_EVERY_S = 5
-Command = Callable[..., None]
-
-
-def agent_options(command: Command) -> Command:
-    """Add ``--target``, ``--tls-directory`` and ``--json``."""
-    return options.target(DEFAULT_TARGET, has_argument=False)(
-        options.tls_directory(options.as_json(command))
-    )
 
 
 def rate_option(default: str, help_text: str) -> Callable[[Command], Command]:
@@ -50,21 +36,6 @@ def rate_option(default: str, help_text: str) -> Callable[[Command], Command]:
     return click.option(
         "--rate", "bytes_per_s", default=default, metavar="BYTES", callback=parse, help=help_text
     )
-
-
-@contextmanager
-def service(target: str, tls_directory: str) -> Iterator[DurabilityServiceStub]:
-    """Give the agent's service, and turn gRPC's errors into kvlane's."""
-    parse_endpoint(target)
-    with open_channel(target, tls_directory) as channel:
-        try:
-            yield DurabilityServiceStub(channel)  # type: ignore[no-untyped-call]
-        except grpc.RpcError as failure:
-            if isinstance(
-                error := error_of(failure, target, 1000 * TIMEOUT_S), VersionMismatchError
-            ):
-                error = VersionMismatchError(f"the agent at {target} is too old; upgrade it")
-            raise error from failure
 
 
 @contextmanager
@@ -87,18 +58,10 @@ def progress_of(name: str) -> Iterator[Callable[[int, int], None]]:
         yield advance
 
 
-def run_task(target: str, tls_directory: str, as_json: bool, **fields: Any) -> None:
-    """Run a task in the agent, and print its outcome."""
-    try:
-        request, outcome = RunTaskRequest(**fields), None
-    except ValueError:
-        raise ConfigError("an argument is no valid text or is out of range; check it") from None
-    with service(target, tls_directory) as stub, progress_of(request.task) as advance:
-        for told in stub.RunTask(request):
-            advance(told.progress.done_bytes, told.progress.total_bytes)
-            outcome = told.outcome if told.HasField("outcome") else None
-    if outcome is None:
-        raise AgentUnreachableError("the agent has stopped during the task; run it again")
+def run_task(name: str, task: Callable[..., TaskOutcome], as_json: bool, **arguments: Any) -> None:
+    """Call a task of ``AdminClient``, and show its progress and its outcome."""
+    with progress_of(name) as advance:
+        outcome = task(on_progress=advance, **arguments)
     show_outcome(outcome, as_json)
 
 

@@ -12,7 +12,6 @@ import tty
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 import click
@@ -26,8 +25,9 @@ from kvlane.errors import KvlaneError
 from kvlane.report.terminal import cell, figures_table, terminal_text
 from kvlane.report.units import bytes_text
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
-from kvlane_tools.command_line.status import access_to, fetch_report, overview
+from kvlane_tools.command_line.status import fetch_report, overview
 
 _STDIN = 0
 _BYTES = ("stored_bytes", "retrieved_bytes")
@@ -36,9 +36,7 @@ _SINCE_START = ("hit rate", "moved", "agent")
 
 
 @click.command()
-@options.target()
-@options.config
-@options.tls_directory
+@reaches_agent
 @click.option(
     "--interval",
     "interval_s",
@@ -47,13 +45,11 @@ _SINCE_START = ("hit rate", "moved", "agent")
     help="Seconds between views.",
 )
 @click.option("--count", type=options.COUNT, help="Print this many views, and exit.")
-def top(
-    target: str | None, path: Path | None, tls_directory: str, interval_s: float, count: int | None
-) -> None:
+def top(target: str, tls_directory: str, interval_s: float, count: int | None) -> None:
     """Watch the agent at TARGET until q or Ctrl-C. TARGET is as for `kvlane status`."""
     if math.isnan(interval_s):  # it passes every range
         raise click.BadParameter("write a number of seconds", param_hint="--interval")
-    access = access_to(target, path, tls_directory)
+    access = target, tls_directory
     first = fetch_report(*access)
     if count or not sys.stdout.isatty():
         for each in islice(views(access, first, interval_s), count):

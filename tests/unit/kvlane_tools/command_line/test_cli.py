@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvlane.errors import ConfigError, TransferError
-from kvlane_tools.command_line.main import SUBCOMMANDS, main
+from kvlane_tools.command_line.access import NamedAgent
+from kvlane_tools.command_line.main import GROUPS, SUBCOMMANDS, main
 from kvlane_tools.command_line.replay import driver_config, full_target
-from kvlane_tools.command_line.status import target_of
 from kvlane_tools.replay.workload import Workload, available_memory_bytes, capacity_bytes
 from tests.support.repository import ROOT, run_python
 
@@ -48,8 +48,9 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_help_says_what_there_is() -> None:
     result = kvlane("--help")
     assert result.exit_code == 0
-    for name, summary in SUBCOMMANDS.items():
-        assert f"\n  {name:14}  {summary}" in result.stdout
+    for title, group in GROUPS.items():
+        lines = "".join(f"  {name:14}  {summary}\n" for name, summary in group.items())
+        assert f"\n{title}:\n{lines}" in result.stdout
     assert "kvlane replay --requests 200" in result.stdout
 
 
@@ -201,7 +202,7 @@ def test_status_asks_where_the_agents_configuration_says(
 ) -> None:
     path = tmp_path / "agent.yaml"
     path.write_text(f"control:\n  listen: {listen}\n")
-    assert target_of(path) == target
+    assert NamedAgent(None, path, "").access() == (target, "")
 
 
 def test_status_cannot_ask_at_a_port_that_is_not_written(tmp_path: Path) -> None:
@@ -220,7 +221,7 @@ def test_status_takes_a_target_or_a_configuration(tmp_path: Path) -> None:
     assert "127.0.0.1:1" in asked.stderr
     both = kvlane("status", "127.0.0.1:1", "--config", str(path))
     assert both.exit_code == 2
-    assert "give one of them" in both.stderr
+    assert "no kvlane agent answers at 127.0.0.1:1 " in both.stderr
 
 
 @pytest.mark.parametrize(

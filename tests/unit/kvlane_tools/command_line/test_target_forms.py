@@ -46,12 +46,6 @@ def test_both_forms_name_the_agent(
     assert "left out status.json" not in output
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_two_agents_are_refused(command: str, target: str) -> None:
-    done = CliRunner().invoke(main, [*command.split(), target, "--target=127.0.0.1:1"])
-    assert (done.exit_code, "name two agents" in done.output) == (2, True)
-
-
 def test_q_ends_top_and_leaves_the_terminal_as_it_was(target: str) -> None:
     ours, theirs = pty.openpty()
     modes = termios.tcgetattr(theirs)

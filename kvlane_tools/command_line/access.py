@@ -1,0 +1,116 @@
+"""The options by which every command names its agent: TARGET, --config and --tls-directory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvlane.errors import ConfigError
+from kvlane.limits import DEFAULT_CONTROL_PORT
+from kvlane.settings.config import load_file, parse_endpoint
+from kvlane_tools.command_line import options
+
+DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
+Command = Callable[..., None]
+
+_OWN_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+"""The loopback address for each wildcard address."""
+
+config_option = click.option(
+    "--config",
+    "path",
+    type=options.FILE,
+    help="The agent's YAML file, which gives the defaults of TARGET and --tls-directory.",
+)
+_target_option = click.option(
+    "--target",
+    "option",
+    metavar="TARGET",
+    help=f"An agent's control plane.  [default: {DEFAULT_TARGET}]",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NamedAgent:
+    """An agent as the user has named it."""
+
+    target: str | None
+    path: Path | None
+    tls_directory: str
+
+    def access(self) -> tuple[str, str]:
+        """Return the address and the TLS directory; the file gives those that no option does."""
+        target, tls_directory = self.target, self.tls_directory
+        if self.path is not None:
+            from dpu_agent.config import AgentConfig  # slow to import, and only --config needs it
+
+            config = load_file(AgentConfig, self.path)
+            tls_directory = tls_directory or config.security.tls_directory
+            if target is None:
+                target = _address_in(self.path, config.control.listen)
+        if target is None:
+            target = DEFAULT_TARGET
+        parse_endpoint(target)
+        return target, tls_directory
+
+
+def _address_in(path: Path, listen: str) -> str:
+    if parse_endpoint(listen)[1] == 0:
+        raise ConfigError(f"{path}: control.listen takes any free port; name the TARGET too")
+    return local_address(listen)
+
+
+def local_address(listen: str) -> str:
+    """Return the address at which this machine reaches a listener of its own."""
+    host, port = parse_endpoint(listen)
+    host = _OWN_ADDRESS.get(host, host)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def names_agent(function: Command, *, has_argument: bool = True) -> Command:
+    """Add the options, and pass them unchecked as ``agent``, a ``NamedAgent``."""
+
+    @wraps(function)
+    def command(option: str | None, path: Path | None, tls_directory: str, **others: Any) -> None:
+        target = others.pop("target", None)
+        if target is None:
+            target = _take_misplaced_target(others)
+        if None not in (option, target) and option != target:
+            raise click.UsageError("TARGET and --target name two agents; give one of them")
+        agent = NamedAgent(option if target is None else target, path, tls_directory)
+        function(agent=agent, **others)
+
+    if has_argument:  # click lists parameters in the opposite order
+        last = click.Argument(["target"], required=False)
+        vars(command).setdefault("__click_params__", []).insert(0, last)
+    return _target_option(config_option(options.tls_directory(command)))
+
+
+def _take_misplaced_target(arguments: dict[str, Any]) -> str | None:
+    """Take back an address that click has given to an optional argument before TARGET.
+
+    Such an argument, as the ID of a backup, must never contain a colon.
+    """
+    for each in click.get_current_context().command.params:
+        is_optional = isinstance(each, click.Argument) and not each.required
+        if is_optional and ":" in arguments.get(each.name or "", ""):
+            target: str = arguments[str(each.name)]
+            arguments[str(each.name)] = each.default
+            return target
+    return None
+
+
+def reaches_agent(function: Command, *, has_argument: bool = True) -> Command:
+    """Add the options, and pass the ``target`` and the ``tls_directory`` that they stand for."""
+
+    @wraps(function)
+    def command(agent: NamedAgent, **others: Any) -> None:
+        target, tls_directory = agent.access()
+        function(target=target, tls_directory=tls_directory, **others)
+
+    return names_agent(command, has_argument=has_argument)
