@@ -41,6 +41,8 @@ class IsolationRecord:
             former = []
         self._changed = sorted({name for each in former for name in each ^ settings})
         self.file.write({"settings": sorted(settings)})
+        for name, cause in self.causes().items():  # the conditions are first looked at later
+            _log.warning("%s: %s", name, cause)
 
     def causes(self) -> dict[str, str]:
         """Return the condition, which lasts for this run."""

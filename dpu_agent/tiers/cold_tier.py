@@ -114,11 +114,16 @@ class ColdTier(LowerTier):
         """The ``RecentMoves`` turn of each pending write, by ticket."""
 
     def load(
-        self, kept: Iterable[Kept], now: int, held_keys: Callable[[], Container[bytes]] = set
+        self,
+        kept: Iterable[Kept],
+        now: int,
+        held_keys: Callable[[], Container[bytes]] = set,
+        record_loss: Callable[[int], None] = lambda _blocks: None,
     ) -> int:
         """Index the medium's existing blocks in batches; delete and count any that do not fit.
 
         ``held_keys()`` gives the keys of held blocks. It is asked only if some block must go.
+        ``record_loss(blocks)`` counts the persistent and held ones before any block is deleted.
         """
         blocks, shape = list(kept), self.store.shape
         lengths = [each.length for each in blocks]
@@ -134,18 +139,20 @@ class ColdTier(LowerTier):
                 return _Worth.HELD
             return _Worth.PERSISTENT if each.flags & _PERSISTENT else _Worth.CACHE
 
-        blocks.sort(key=worth_of)
-        useless = 0
+        unfit: list[Kept] = []
         waiting = iter(blocks if all_fit else self._by_claim(blocks, worth_of))
         while some := list(islice(waiting, _LOADED_AT_ONCE)):
-            unfit = self._load_some(some, now)
-            self._forget([each.location for each in unfit])
-            useless += len(unfit)
-            self.discarded_promised += sum(worth_of(each) is not _Worth.CACHE for each in unfit)
-        return useless
+            unfit += self._load_some(some, now)
+        self.discarded_promised = sum(worth_of(each) is not _Worth.CACHE for each in unfit)
+        if self.discarded_promised:
+            record_loss(self.discarded_promised)
+        for first in range(0, len(unfit), _LOADED_AT_ONCE):
+            self._forget([each.location for each in unfit[first : first + _LOADED_AT_ONCE]])
+        return len(unfit)
 
     def _by_claim(self, blocks: list[Kept], worth_of: Callable[[Kept], _Worth]) -> list[Kept]:
-        """Within each worth, order the blocks so that each share gets room in proportion."""
+        """Order blocks by worth, and within each so that the shares get room in proportion."""
+        blocks = sorted(blocks, key=worth_of)
         entitled = [max(1, each.entitled) for each in self.store.owner_figures()]
         taken, shape = [0] * len(entitled), self.store.shape
 

@@ -35,6 +35,7 @@ from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
+from dpu_agent.tiers.discard_record import DiscardRecord
 from dpu_agent.tiers.encoded_block import RAW, as_blocks
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import Mask, present
@@ -211,7 +212,8 @@ class NvmeTier:
                 promised,
             )
             self._tier.tenants = tenants or TenantIds()
-            lost = self._tier.load(kept, clock(), partial(held_keys, log))
+            self.discards = DiscardRecord(readable_directories(config).split(":"))
+            lost = self._tier.load(kept, clock(), partial(held_keys, log), self.discards.add)
             undo.pop_all()
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
@@ -219,6 +221,8 @@ class NvmeTier:
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
         self.discarded_blocks = self._tier.discarded_promised
         """The persistent and held blocks that did not fit at the start."""
+        self.discarded_ever = self.discards.count
+        """The same of all starts. A crash may count a block twice."""
         self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
         self.log, self.directories, self.compresses = log, log_config.directories, compresses
         self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)
