@@ -66,7 +66,8 @@ REMEDIES = {
     "--auto-compaction-retention=10m",
     "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
     "backup_age_unknown": "check the clock, and run `kvlane backup create`",
-    "restore_incomplete": "restore an older backup too, or accept the loss and restart the agent",
+    "restore_incomplete": "`kvlane backup restore` gives the remedy; or accept the loss and "
+    "restart the agent",
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",
     "conversations_lost": "restore the backup that `kvlane backup list` marks as spared, or "
     "accept the loss and restart the agent after its next commit",

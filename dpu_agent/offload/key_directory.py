@@ -53,6 +53,7 @@ class KeyDirectory:
     """Creates, reads, rotates and destroys data keys."""
 
     def __init__(self, config: OffloadConfig) -> None:
+        self.config = config
         self.path = Path(config.key_directory).absolute()
         self._service = open_key_service(config)
         self._master_file = self._service if isinstance(self._service, MasterKeyFile) else None
@@ -149,6 +150,27 @@ class KeyDirectory:
                 self._wrap(keys, key_id, secrets.token_bytes(_DATA_KEY_BYTES), in_use)
                 self._write(keys)
             return keys.epoch
+
+    def merge(self, saved: KeyDirectory) -> int:
+        """Add and count the data keys that only a saved copy has. No key is removed or revived."""
+        if not saved.is_prepared():
+            raise ConfigError(f"{saved.path} has no keys; name a copy of the key directory")
+        with self._locked():
+            in_use, added = self._masters_in_use(), 0
+            for theirs in saved.tenants():
+                own = self.read(theirs.tenant)
+                known = {*own.wrapped, *own.destroyed}
+                destroyed = [each for each in theirs.destroyed if each not in known]
+                merged = TenantKeys(own.tenant, {}, [*own.destroyed, *destroyed])
+                for key_id in theirs.wrapped:
+                    if key_id in own.wrapped:
+                        merged.wrapped[key_id] = own.wrapped[key_id]
+                    elif key_id not in known:
+                        self._wrap(merged, key_id, saved.unwrap(theirs, key_id), in_use)
+                        added += 1
+                merged.wrapped |= own.wrapped  # keys that only this directory has are the newest
+                self._write(merged)
+            return added
 
     def destroy(self, tenant: str, needed: KeyIds | None = None) -> int:
         """Destroy the keys of a tenant's namespaces, and count them. This needs no master key."""
