@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
+
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache import _held_kernels as kernels
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache.index import key_words
+from dpu_agent.cache.index import hashes_of, key_words
 from dpu_agent.cache.records import KernelState
 from kvlane.capsule import KeyArray
 
@@ -15,10 +17,11 @@ _LEAST_ENTRIES, _AT_ONCE = 64, 1024
 
 
 class HeldKeys(KernelState):
-    """Counts holds by key, room and account. One thread may change them."""
+    """Counts holds by key, room and account. One thread may change them, and any may ask."""
 
     def __init__(self) -> None:
         self._entries = np.zeros(_LEAST_ENTRIES, kernels.ENTRY)
+        self._lock = threading.Lock()
         super().__init__(kernels.TABLE, entries=self._entries, mask=_LEAST_ENTRIES - 1)
 
     def __len__(self) -> int:
@@ -40,14 +43,31 @@ class HeldKeys(KernelState):
         words, nbytes = key_words(keys), 0
         for first in range(0, len(keys), _AT_ONCE):  # each piece takes the store's lock
             piece = slice(first, first + _AT_ONCE)
-            nbytes += kernels.change(self.address, words[piece], rooms[piece], account, sign)
+            with self._lock:
+                nbytes += kernels.change(self.address, words[piece], rooms[piece], account, sign)
         self._fit(len(self))
         return sign * nbytes
+
+    def protects(self, keys: KeyArray, lengths: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return which blocks are held, whether or not the store has them."""
+        hashes = hashes_of(self._arrays.by_key, keys).tolist()
+        with self._lock:
+            return np.array(list(map(self._has_entry, hashes, lengths.tolist())), np.bool_)
+
+    def _has_entry(self, hashed: int, length: int) -> bool:
+        mask = len(self._entries) - 1
+        at = hashed & mask
+        while (entry := self._entries[at])["holds"]:
+            if entry["hashed"] == hashed and entry["room"] >= length:
+                return True
+            at = (at + 1) & mask
+        return False
 
     def _fit(self, count: int) -> None:
         """Keep the table between a sixteenth and a half full."""
         size = max(1 << (2 * count).bit_length(), _LEAST_ENTRIES)
         if not size <= len(self._entries) <= 4 * size:
             entries = np.zeros(size, kernels.ENTRY)
-            kernels.move_to(self.address, int(entries.ctypes.data), size)
-            self._entries = entries
+            with self._lock:
+                kernels.move_to(self.address, int(entries.ctypes.data), size)
+                self._entries = entries

@@ -6,6 +6,7 @@ A block store holds the metadata, and a parallel array maps each slot to a locat
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from enum import IntEnum
 from itertools import islice
@@ -14,10 +15,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import choose_victims, peek, unpin_held
+from dpu_agent.cache._demotion_kernels import Victims, choose_victims, peek, unpin_held
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
+from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
@@ -89,7 +91,7 @@ class ColdTier(LowerTier):
         self.store = store
         self._medium = medium
         self._full = full
-        self._removals = DurableNotes(medium.bury, self._make_room)
+        self._removals = DurableNotes(medium.bury, self._make_room_for_removal)
         self._marks = DurableNotes(medium.mark, full)
         self.tenants = TenantIds()
         self._is_short = is_short
@@ -103,12 +105,14 @@ class ColdTier(LowerTier):
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
+        self._had_promised = False
+        """Whether any block has been persistent. Until then the store may choose all victims."""
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
         self.discarded_promised = 0
         """The number of persistent and held blocks that did not fit at the start."""
         self.spares_promised = False
-        """Whether a new block is refused if only a persistent one could make room for it."""
+        """Whether persistent and held blocks, like cache, evict no persistent block."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -182,6 +186,7 @@ class ColdTier(LowerTier):
             flags & _PERSISTENT,
             flags & _UNSURE,
         )
+        self._had_promised |= bool((flags & _PERSISTENT).any())
         self._locations[slots[has_slot]] = np.array([each.location for each in fits])[has_slot]
         checksums = np.array([each.checksum for each in fits], np.uint32)
         self.store.publish(slots[has_slot], checksums[has_slot], now)
@@ -197,12 +202,26 @@ class ColdTier(LowerTier):
         for slot in slots[slots >= 0].tolist():
             self._locations[slot] = newest_of(new_of, int(self._locations[slot]))
 
-    def has_room_for(self, lengths: NDArray[np.int64]) -> bool:
-        """Return whether to retry refused writes now; if not, evict blocks to make room."""
-        if self._has_room() or not self._takes_blocks():
-            return True
-        self._make_room(lengths[:_MOST_REFUSED])
-        return False
+    def has_room(self) -> bool:
+        """Return whether to retry refused writes now."""
+        return self._has_room() or not self._takes_blocks()
+
+    def make_room_for(self, slots: SlotArray, are_persistent: Mask) -> Mask:
+        """Evict for refused writes; return the cache among them if no other cache can leave."""
+        lengths, owners = self.store.lengths(slots), self.store.owners(slots)
+        is_dropped = np.zeros(len(slots), np.bool_)
+        if self._lacks_cache(int(self.store.shape.rooms_of(lengths[:_MOST_REFUSED]).sum()), owners):
+            keys = self.store.arrays.by_key.keys[slots].view(np.uint8)
+            renewed = [slot for slot, copy in self._former.items() if copy.is_promised]
+            is_dropped = ~(are_persistent | np.isin(slots, renewed) | self._are_held(keys, lengths))
+            if not is_dropped.all():
+                self._evict(1)  # alone, because the next look may find room
+        self._full()
+        return is_dropped
+
+    def _are_held(self, keys: KeyArray, lengths: NDArray[np.int64]) -> Mask:
+        held = self.store.held
+        return np.zeros(len(keys), np.bool_) if held is None else held.protects(keys, lengths)
 
     def reserve(
         self,
@@ -214,24 +233,30 @@ class ColdTier(LowerTier):
     ) -> SlotArray:
         """Reserve slots, and delete from the medium the blocks that this evicts.
 
-        Ordinary blocks evict persistent ones only once the medium refuses them, not ahead of need.
+        Cache never evicts a persistent block. A held block does so only for lack of any other room.
         """
         if not self._takes_blocks():
             return np.full(len(keys), -1)
+        owners = np.full(len(keys), ANYBODY) if owners is None else owners
         # Do this first, so that the evictions below cannot choose these copies.
         aside, rooms = self._set_aside(keys), lengths.copy()
         for row, copy in aside.items():  # it needs its slot again if the write fails
             rooms[row] = max(rooms[row], copy.length)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            self._evict(nbytes, spares=not persistent)
-        displaced = self.store.displaced_blocks
-        if self.spares_promised:
-            slots = self._reserve_sparing(keys, rooms, owners, list(aside))
-        else:
-            slots = super().reserve(keys, rooms, owners)
-        freed = self.store.freed_last(self.store.displaced_blocks - displaced)
-        self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
+            self._evict(nbytes, owners, spares=not persistent)
+        is_aside = np.isin(np.arange(len(keys)), list(aside))
+        spares = np.full(len(keys), self.spares_promised)
+        if self._had_promised and not persistent and self._lacking_bytes(rooms) > 0:
+            is_cache = ~self._are_held(keys, lengths)
+            is_cache[[row for row, copy in aside.items() if copy.is_promised]] = False
+            spares |= is_cache
+        slots = np.full(len(keys), -1)
+        slots[~spares] = self._reserve_evicting(keys[~spares], rooms[~spares], owners[~spares])
+        if spares.any():
+            slots[spares] = self._reserve_sparing(
+                keys[spares], rooms[spares], owners[spares], is_aside[spares]
+            )
         for row, copy in aside.items():
             if slots[row] >= 0 and copy.length == rooms[row]:
                 self._former[int(slots[row])] = copy
@@ -242,31 +267,37 @@ class ColdTier(LowerTier):
             self._forget([copy.location])
         return slots
 
-    def _reserve_sparing(
-        self,
-        keys: KeyArray,
-        lengths: NDArray[np.int64],
-        owners: NDArray[np.int64] | None,
-        aside: list[int],
+    def _reserve_evicting(
+        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64]
     ) -> SlotArray:
-        """Evict first and then take only free slots, because the store would evict any block.
+        """Let the store evict any block that is not held."""
+        displaced = self.store.displaced_blocks
+        slots = super().reserve(keys, lengths, owners)
+        freed = self.store.freed_last(self.store.displaced_blocks - displaced)
+        self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
+        return slots
 
-        The rows ``aside`` have just given their slots up, so they get theirs before the others.
+    def _reserve_sparing(
+        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64], is_aside: Mask
+    ) -> SlotArray:
+        """Evict cache first, and then take only free slots.
+
+        The rows ``is_aside`` have just given their slots up, so they get theirs before the others.
         """
-        store, rooms = self.store, self.store.shape.rooms_of(lengths)
-        while True:
-            lacking_bytes = int(rooms.sum()) - store.free_bytes
-            slotless_bytes = int(rooms[store.free_slots :].sum())
-            if not self._evict(max(lacking_bytes, slotless_bytes), spares=True):
-                break
-        owners = np.full(len(keys), ANYBODY) if owners is None else owners
+        while self._evict(self._lacking_bytes(lengths), owners, spares=True):
+            pass
         slots = np.full(len(keys), -1)
-        is_aside = np.isin(np.arange(len(keys)), aside)
         for rows in (is_aside, ~is_aside):
             slots[rows], _ = reserve_for(
-                store, keys[rows], lengths[rows], owners[rows], evicts=False
+                self.store, keys[rows], lengths[rows], owners[rows], evicts=False
             )
         return slots
+
+    def _lacking_bytes(self, lengths: NDArray[np.int64]) -> int:
+        """Return the room that must leave the index before these blocks fit into it."""
+        rooms = self.store.shape.rooms_of(lengths)
+        slotless_bytes = int(rooms[self.store.free_slots :].sum())
+        return max(int(rooms.sum()) - self.store.free_bytes, slotless_bytes)
 
     def _publish(self, slot: int, location: int, checksum: int, now: int) -> None:
         self._locations[slot] = location
@@ -282,6 +313,7 @@ class ColdTier(LowerTier):
         for record, slot, owner in zip(records, slots, owners, strict=True):
             was_promised = slot in self._former and self._former[slot].is_promised
             self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
+            self._had_promised |= bool(flags & _PERSISTENT)
             described.append(replace(record, tenant=self.tenants.id_of(owner), flags=flags))
         turn = self._moves.begin()
         ticket = self._medium.append(described, durable=True)
@@ -356,6 +388,7 @@ class ColdTier(LowerTier):
             tell()
 
         if is_new.any():
+            self._had_promised = True
             self._marks.begin(key_names(keys[is_new]), end)
         else:
             tell()
@@ -407,18 +440,16 @@ class ColdTier(LowerTier):
         """Make the removal of these keys durable; see ``DurableNotes.begin``."""
         self._removals.begin(key_names(keys), told)
 
-    def _make_room(self, lengths: NDArray[np.int64] | None = None) -> None:
-        """Evict blocks from a full medium, so that compaction has dead records to reclaim.
-
-        A persistent block leaves only if no other can, and alone: the next look may find room.
-        """
-        nbytes = (
-            self.store.usual_bytes if lengths is None else self.store.shape.rooms_of(lengths).sum()
-        )
-        leaving = _LEAVING_FOR_ONE * int(nbytes)
-        if self._is_short(leaving) and not self._evict(leaving, spares=True):
+    def _make_room_for_removal(self) -> None:
+        """Evict for a refused removal, without which no host could free full files."""
+        if self._lacks_cache(self.store.usual_bytes, None):
             self._evict(1)
         self._full()
+
+    def _lacks_cache(self, nbytes: int, owners: NDArray[np.int64] | None) -> bool:
+        """Evict cache if compaction needs more dead records; return whether it found none."""
+        leaving = _LEAVING_FOR_ONE * nbytes
+        return self._is_short(leaving) and not self._evict(leaving, owners, spares=True)
 
     def next_try_in_ns(self) -> int | None:
         """Return the delay until notes are retried; compaction may never wake the thread."""
@@ -443,23 +474,40 @@ class ColdTier(LowerTier):
                 return worked
             self._follow(moved)
 
-    def _evict(self, nbytes: int, *, spares: bool = False) -> int:
-        """Evict so many bytes, and count the blocks; with ``spares``, no persistent one."""
-        spares = spares or self.spares_promised
-        count = 0
-        while nbytes > 0:
-            leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
-            slots, generations = leaving.slots, leaving.generations
-            stays = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
-            stays |= self._promised[slots] & spares
-            self._discard_evicted(slots[~stays])
-            unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
-            unpin_held(self.store.arrays, slots[stays], generations[stays], False)
-            count += int((~stays).sum())
-            if stays.any() or len(slots) < _EVICTED_AT_ONCE:
-                break
-            nbytes -= int(self.store.shape.rooms_of(leaving.lengths).sum())
+    def _evict(
+        self, nbytes: int, owners: NDArray[np.int64] | None = None, *, spares: bool = False
+    ) -> int:
+        """Evict so many bytes, and count the blocks; with ``spares``, no persistent one.
+
+        A share that has only spared blocks left is passed over, and the next one loses its cache.
+        That ends once the ``owners`` of the new blocks are passed over themselves.
+        """
+        policy, count, passed = self.store.policy, 0, set[int]()
+        with ExitStack() as undo:
+            while nbytes > 0:
+                leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
+                stays = self._let_go(leaving, spares=spares or self.spares_promised)
+                count += int((~stays).sum())
+                nbytes -= int(self.store.shape.rooms_of(leaving.lengths[~stays]).sum())
+                if not stays.any() and len(stays) == _EVICTED_AT_ONCE:
+                    continue
+                spent = _shares_among(self.store.owners(leaving.slots[stays])) - passed
+                passed |= spent
+                is_own_turn = owners is not None and _shares_among(owners) <= passed
+                if is_own_turn or not spent or not isinstance(policy, TenantShares):
+                    break
+                undo.enter_context(policy.passing_over(list(spent), self.store.quiet))
         return count
+
+    def _let_go(self, victims: Victims, *, spares: bool) -> Mask:
+        """Evict pinned victims, and return which of them stay."""
+        slots, generations = victims.slots, victims.generations
+        stays: Mask = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
+        stays |= self._promised[slots] & spares
+        self._discard_evicted(slots[~stays])
+        unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
+        unpin_held(self.store.arrays, slots[stays], generations[stays], False)
+        return stays
 
     def _discard_evicted(self, slots: SlotArray) -> None:
         self.evicted_promised += int(self._promised[slots].sum())
@@ -471,3 +519,7 @@ class ColdTier(LowerTier):
         self._locations[slots] = NOWHERE
         self._promised[slots] = self._unsure[slots] = self.unreadable[slots] = False
         return [place for place in places if place != NOWHERE]
+
+
+def _shares_among(owners: NDArray[np.int64]) -> set[int]:
+    return set((owners & SHARE_MASK).tolist())

@@ -48,6 +48,8 @@ class _Copying:
     evicts: bool
     flags: int
     keepers: list[_Keeper] = field(default_factory=list)
+    hopeless: SlotArray = field(default_factory=lambda: np.empty(0, np.int64))
+    """The lower slots for which no room is made, so that a refusal of their write is final."""
 
     @property
     def keys(self) -> list[bytes]:
@@ -212,19 +214,37 @@ class Demotions:
         if not self._refused or now < self._look_at:
             return
         self._look_at = now + _LOOK_AGAIN_NS
-        lengths = np.concatenate([copying.blocks.lengths for copying in self._refused])
-        if self._lower.has_room_for(lengths) or self._waits_in_vain(now):
+        if self._lower.has_room() or self._waits_in_vain(now):
             refused, self._refused = self._refused, []
             for copying in refused:
+                self._start(copying)
+        else:
+            self._make_room()
+
+    def _make_room(self) -> None:
+        """Have the lower tier evict, and give a last try to the blocks for which it may not."""
+        slots = np.concatenate([each.lower_slots for each in self._refused])
+        are_persistent = np.concatenate(
+            [np.full(len(each.lower_slots), bool(each.flags)) for each in self._refused]
+        )
+        hopeless = slots[self._lower.make_room_for(slots, are_persistent)]
+        if len(hopeless) == len(slots):
+            self._full_since = None  # dropped cache must not use up a later block's time to wait
+        for copying in list(self._refused) if len(hopeless) else ():
+            copying.hopeless = np.intersect1d(copying.lower_slots, hopeless)
+            if len(copying.hopeless):
+                self._refused.remove(copying)
                 self._start(copying)
 
     def _waits_in_vain(self, now: int) -> bool:
         """Return whether the timeout has passed; writes then fail at once until one succeeds."""
         return self._full_since is not None and now - self._full_since >= _FULL_TIER_TIMEOUT_NS
 
-    def _to_wait(self, statuses: Sequence[ItemStatus], now: int) -> Mask:
+    def _to_wait(self, copying: _Copying, statuses: Sequence[ItemStatus], now: int) -> Mask:
         """Return which blocks were refused for lack of space and should be retried."""
         had_none = np.array([status is ItemStatus.NO_SPACE for status in statuses], np.bool_)
+        if len(copying.hopeless):
+            had_none &= ~np.isin(copying.lower_slots, copying.hopeless)
         if ItemStatus.OK in statuses:
             self._full_since = now if self._refused else None
         if had_none.any() and self._full_since is None:
@@ -239,7 +259,7 @@ class Demotions:
         self._silent_since = None
         blocks, slots, evicts = copying.blocks, copying.lower_slots, copying.evicts
         exists = are_there(self._upper.arrays, blocks.slots, blocks.generations)
-        waits = exists & self._to_wait(done.statuses, now)
+        waits = exists & self._to_wait(copying, done.statuses, now)
         if waits.any():
             rest = _Copying(select(blocks, waits), slots[waits], evicts, copying.flags)
             for keeper in copying.keepers:

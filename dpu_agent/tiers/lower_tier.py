@@ -47,9 +47,13 @@ class LowerTier(ABC):
         """Return False while no room can come, because a tier further down takes no blocks."""
         return True
 
-    def has_room_for(self, lengths: NDArray[np.int64]) -> bool:  # noqa: ARG002
-        """Return whether to retry writes that got NO_SPACE; if not, start making room."""
+    def has_room(self) -> bool:
+        """Return whether to retry writes that got NO_SPACE."""
         return True
+
+    def make_room_for(self, slots: SlotArray, are_persistent: Mask) -> Mask:  # noqa: ARG002
+        """Start making room for the reserved slots of such writes; return those that get none."""
+        return np.zeros(len(slots), np.bool_)
 
     def reserve(
         self,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 import numpy as np
@@ -77,6 +78,20 @@ class TenantShares(CompiledPolicy):
     def entitle(self, shares: Sequence[float]) -> None:
         """Change the tenants' shares."""
         self._rows["entitled"] = entitled_slots(shares, int(self._state["capacity"][0]))
+
+    @contextmanager
+    def passing_over(
+        self, rows: list[int], locked: Callable[[], AbstractContextManager[None]]
+    ) -> Iterator[None]:
+        """Let these owners evict last meanwhile. ``locked()`` holds the store's lock."""
+        units = int(self._state["capacity"][0])
+        with locked():
+            self._rows["counted"][rows] -= units
+        try:
+            yield
+        finally:
+            with locked():
+                self._rows["counted"][rows] += units
 
     def take_fault(self) -> BaseException | None:
         """The fault of the first policy that has one."""

@@ -212,6 +212,8 @@ def test_what_is_kept_stays_so_when_it_is_written_anew() -> None:
     assert rig.places(1) == (False, True)
     rig.store(2)
     rig.step()
+    assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
+    rig.leave(2)
     assert [rig.places(key)[1] for key in (1, 2)] == [False, True]
     assert rig.tier.evicted_promised == 1
 

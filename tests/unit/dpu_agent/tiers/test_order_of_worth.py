@@ -1,0 +1,150 @@
+"""Held, then persistent, then cache: in a full tier a lower kind never displaces a higher one.
+
+The log is real. Its threads, compaction and the clock take turns, so each seed has one outcome.
+"""
+
+from contextlib import closing
+from itertools import count, product
+from random import Random
+
+import numpy as np
+import pytest
+
+from dpu_agent.cache._index_kernels import hash_all
+from dpu_agent.cache.index import hashes_of, key_words, new_index
+from dpu_agent.cache.policy.classic import LruPolicy
+from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares
+from dpu_agent.cache.shape import StoreShape
+from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.volume import DirectoryVolume
+from dpu_agent.tiers.cold_tier import ColdTier
+from dpu_agent.tiers.lower_tier import key_rows, present
+from dpu_agent.tiers.mover import TierMover
+from dpu_agent.tiers.nvme import Room
+from tests.support.segment_blocks import Memory, key_of
+from tests.support.turns import Turns
+
+BLOCK_BYTES, SEGMENT_BYTES, SEGMENTS, BATCH = 32 << 10, 512 << 10, 8, 4
+TURN_NS = 50_000_000
+CACHE, PERSISTENT, HELD = KINDS = "cache", "persistent", "held"
+SLOTS = {"bytes": 256, "slots": 48}
+"""By what runs out first. Short and well compressed blocks run out of slots."""
+FITTING = {"bytes": 84, "slots": 48}
+"""The blocks with which the tier is at its limit, and has evicted none."""
+
+
+def lowest_store(slots, promised, *, has_shares):
+    halves = [Owner(name, slots // 2, LruPolicy(slots)) for name in "ab"]
+    policy = TenantShares(slots, halves) if has_shares else LruPolicy(slots)
+    return BlockStore.lowest(
+        StoreShape.of_equal_slots(slots, BLOCK_BYTES), policy, 1, None, promised
+    )
+
+
+class Files:
+    def __init__(self, folder, limit, *, has_shares=False, seed=0):
+        sizes = SEGMENTS * SEGMENT_BYTES, SEGMENT_BYTES, BLOCK_BYTES
+        config = SegmentLogConfig((folder,), *sizes, direct="off")
+        self._turns, self._rng, self._numbers, self._now = Turns(), Random(seed), count(), 0
+        self._log = log = SegmentLog.open(config, DirectoryVolume, self._turns.workers())
+        self.close, promised = log.close, np.zeros(SLOTS[limit], np.bool_)
+        self.store = lowest_store(SLOTS[limit], promised, has_shares=has_shares)
+        is_short = Room(log, config, lambda: None).is_short
+        self.tier = ColdTier(
+            self.store, log, is_short=is_short, has_room=log.has_room, promised=promised
+        )
+        self._hot = lowest_store(BATCH, None, has_shares=has_shares)
+        self._hot.arrays = self._hot.arrays._replace(may_refuse=False)
+        self._memory = memory = Memory(BATCH * BLOCK_BYTES)
+        self._checksum = memory.record(0, 1, BLOCK_BYTES).checksum
+        memory.bytes[:] = np.tile(memory.bytes[:BLOCK_BYTES], BATCH)
+        self._mover = TierMover(self._hot, self.tier, memory.address)
+        self._mover._demotions.is_due = lambda _: False  # only ``put`` writes
+
+    def put(self, kind, blocks, owner=0):
+        """Write new blocks; return their keys, and how many of them the tier took."""
+        keys, taken = key_rows([key_of(next(self._numbers)) for _ in range(blocks)]), 0
+        lengths = np.full(BATCH, BLOCK_BYTES)
+        for some in np.split(keys, blocks // BATCH):
+            if kind == HELD:
+                self.store.held.change(some, lengths, 1, 1)
+            slots, _ = self._hot.reserve(some, lengths, owner)
+            self._hot.publish(slots, np.full(BATCH, self._checksum, np.uint32), self._now)
+            told = []
+            self._mover.keep(some, lambda t=told: t.append(True), persistent=kind == PERSISTENT)
+            while not told:
+                self._turn()
+            taken += self.count(some)
+            self._hot.delete(some)
+        return keys, taken
+
+    def count(self, keys):
+        return int(present(self.store, keys).sum())
+
+    def _turn(self):
+        self._now += TURN_NS
+        self._mover.step(self._now)
+        while self._turns.perform():
+            pass
+        if self._rng.random() < 1 / 3:
+            self._log.compact_once(1 << 30)
+
+
+@pytest.mark.parametrize("has_shares", [False, True])
+@pytest.mark.parametrize("limit", SLOTS)
+@pytest.mark.parametrize(("old", "new"), list(product(KINDS, KINDS)))
+def test_each_kind_displaces_only_its_equals_and_lower_ones(tmp_path, old, new, limit, has_shares):
+    with closing(Files(tmp_path, limit, has_shares=has_shares, seed=old + new)) as files:
+        olds, _ = files.put(old, FITTING[limit])
+        before = files.count(olds)
+        assert old == CACHE or before == len(olds)
+        _, taken = files.put(new, 24, owner=int(has_shares))  # within its share
+        if old == HELD or KINDS.index(new) < KINDS.index(old):
+            assert files.count(olds) == before
+        else:
+            assert (taken, files.count(olds) < before) == (24, True)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("limit", SLOTS)
+def test_a_flood_of_cache_costs_nothing_and_leaves_room_to_be_made(tmp_path, limit, seed):
+    with closing(Files(tmp_path, limit, seed=seed)) as files:
+        kept, held = files.put(PERSISTENT, FITTING[limit] - 20)[0], files.put(HELD, 20)[0]
+        files.put(CACHE, 400)  # for longer than refused writes wait
+        assert (files.count(kept), files.count(held)) == (len(kept), len(held))
+        assert files.put(PERSISTENT, 8)[1] == 8
+
+
+@pytest.mark.parametrize("has_shares", [False, True])
+@pytest.mark.parametrize("limit", SLOTS)
+def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, limit, has_shares):
+    with closing(Files(tmp_path, limit, has_shares=has_shares)) as files:
+        kept, _ = files.put(PERSISTENT, {"bytes": 56, "slots": 32}[limit])
+        cache, taken = files.put(CACHE, 200, owner=int(has_shares))
+        assert (taken, files.count(cache[:100]), files.count(kept)) == (200, 0, len(kept))
+        if not has_shares:
+            assert (files.put(PERSISTENT, 8)[1], files.count(kept)) == (8, len(kept))
+
+
+def test_cache_beyond_a_share_takes_no_cache_from_within_another(tmp_path):
+    with closing(Files(tmp_path, "slots", has_shares=True)) as files:
+        kept, theirs = files.put(PERSISTENT, 32)[0], files.put(CACHE, 16, owner=1)[0]
+        assert (files.put(CACHE, 16)[1], files.count(kept), files.count(theirs)) == (0, 32, 16)
+
+
+@pytest.mark.parametrize("has_shares", [False, True])
+def test_a_lowest_tier_in_memory_refuses_cache_rather_than_evict_held_blocks(has_shares):
+    store, lengths = lowest_store(8, None, has_shares=has_shares), np.full(8, BLOCK_BYTES)
+    held, cache = np.split(key_rows(list(map(key_of, range(16)))), 2)
+    store.held.change(held, lengths, 1, 1)
+    store.publish(store.reserve(held, lengths)[0], np.zeros(8, np.uint32), 0)
+    assert (store.reserve(cache, lengths, int(has_shares))[0] == -1).all()
+    assert present(store, held).all()
+
+
+def test_held_keys_are_found_by_the_hash_of_the_kernels():
+    index, keys = new_index(8, 5), np.random.default_rng(0).integers(256, size=(999, 32))
+    keys = np.vstack((keys, np.full(32, 255))).astype(np.uint8)
+    assert (hashes_of(index, keys) == hash_all(index.secrets, key_words(keys))).all()
