@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
@@ -39,6 +39,7 @@ class Reader:
 
     def __init__(self, log: LogState) -> None:
         self._log = log
+        self.on_loss: Callable[[], None] = lambda: None
 
     def start(self, ticket: Ticket, reads: Sequence[Read]) -> None:
         """Queue reads with their directories. An invalid read completes at once."""
@@ -79,13 +80,16 @@ class Reader:
         has_failed = failure is not None or read_errors(file) != former_errors
         # After a failed read the record may still be whole, so it is not given up as damaged.
         fault = ItemStatus.IO_ERROR if has_failed else ItemStatus.BAD_CHECKSUM
+        bad = (each for each, is_right in zip(job, good, strict=True) if not is_right)
+        lost = {(each.segment.incarnation, each.offset) for each in bad}
+        if not has_failed and not lost <= self._log.losses:
+            self.on_loss()
         with self._log.lock:
             if has_failed:
                 self._log.counters.io_errors += not all(good)
             else:
                 self._log.counters.checksum_failures += good.count(False)
-                bad = (each for each, is_right in zip(job, good, strict=True) if not is_right)
-                self._log.losses.update((each.segment.incarnation, each.offset) for each in bad)
+                self._log.losses.update(lost)
             for each, is_right in zip(job, good, strict=True):
                 each.segment.holders -= 1
                 each.ticket.finish(each.index, ItemStatus.OK if is_right else fault, 0, each.length)

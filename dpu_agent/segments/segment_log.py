@@ -9,7 +9,7 @@ import resource
 import secrets
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -37,6 +37,9 @@ from kvlane.errors import ConfigError, StorageError
 _UPKEEP_THREADS = 3
 _CLOSE_TIMEOUT_S = 60.0
 _THREADS = Workers()
+_SEQUENCE_GAP_BITS = 40
+"""A crash may take the newest records. Each opening skips a random count of sequence numbers, so
+that no later record has one of theirs: backups tell two writes of a key apart by it."""
 
 
 class SegmentLog:
@@ -138,6 +141,10 @@ class SegmentLog:
     def losses(self) -> int:
         """A number that grows whenever the opening or a read finds new damage beyond repair."""
         return len(self._log.losses)
+
+    def call_on_loss(self, listener: Callable[[], None]) -> None:
+        """Tell of each new damaged record before its read ends, and so before it is dropped."""
+        self._reader.on_loss = listener
 
     def append(self, records: Sequence[Record], *, durable: bool) -> int:
         """Start to append records, and return a ticket. A record replaces any other of its key. The
@@ -450,6 +457,7 @@ def _recovered(
         if len(rows):
             state.next_sequence = max(state.next_sequence, int(rows["sequence"].max()) + 1)
         state.index.update(zip(*table.live_keys(segment), strict=True))
+    state.next_sequence += secrets.randbits(_SEQUENCE_GAP_BITS)
     for segment in segments:
         for _, entry in table.needed_marks(segment):
             entry["flags"] = EntryFlags.PERSISTENT
