@@ -6,6 +6,7 @@ takes long, and a host can store a block that looks like one.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from dpu_agent.offload.key_directory import KeyDirectory
 
 _FORMAT = FileFormat("needed-keys.json", version=2, first_with_checksum=2)
+_log = logging.getLogger(__name__)
 
 
 class NeededKeys:
@@ -76,6 +78,7 @@ class NeededKeys:
         """Record a key before its first use."""
         if key_id not in self.ids.get(namespace, ()):
             self.add({namespace: [key_id]})
+            _log.info("%r uses a new data key; save the key directory again", namespace)
 
     def require(self, directory: KeyDirectory, namespace: str) -> None:
         """Raise ``StorageError`` if a namespace has lost keys, which a new key would conceal."""
@@ -110,7 +113,8 @@ class NeededKeys:
 
 def _with_remedy(cause: str) -> str:
     return (
-        f"{cause}; restore the key directory, or give the blocks up with "
+        f"{cause}; restore the key directory, add a copy's keys with `kvlane keys merge COPY`, "
+        f"or give the blocks up with "
         f"`kvlane keys destroy TENANT --config FILE` or by emptying the nvme directories"
     )
 

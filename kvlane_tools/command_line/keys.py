@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -104,6 +105,28 @@ def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) ->
     ]:
         epoch = directory.add_key(tenant)
         click.echo(f"{'new ' * (epoch == 1)}tenant {tenant!r} is at epoch {epoch}")
+
+
+@keys.command()
+@_with_directory
+@click.argument("saved")
+@click.option("--saved-master-key-file", metavar="FILE", help="The copy's, if it has another.")
+def merge(directory: KeyDirectory, saved: str, saved_master_key_file: str | None) -> None:
+    """Add the data keys of SAVED, a copy of the key directory.
+
+    The present keys stay, while copying files over them would lose those that SAVED lacks.
+    """
+    config = replace(directory.config, key_directory=saved)
+    if saved_master_key_file:
+        config = OffloadConfig(key_directory=saved, master_key_file=saved_master_key_file)
+    copy = KeyDirectory(config)
+    click.echo(f"added data keys: {directory.merge(copy)}")
+    destroyed = copy.destroyed_ids()
+    for each in directory.tenants():
+        if destroyed & each.wrapped.keys():
+            click.echo(
+                f"{each.tenant!r} keeps keys that the copy has destroyed; see `keys destroy`"
+            )
 
 
 @keys.command("rotate-master")
