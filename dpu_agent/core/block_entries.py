@@ -28,17 +28,22 @@ ENTRY = np.dtype(
         ("key", "V32"),
         ("length", "<u4"),
         ("checksum", "<u4"),
+        ("write", "<u8"),  # the log's sequence number, or ``IN_MEMORY``, tier, slot and generation
         ("stored_length", "<u4"),  # below ``length``, the pack has the block as the log compresses
         ("stored_checksum", "<u4"),
         ("tenant", "<u8"),
         ("flags", "<u4"),
         ("pack", "<u4"),
         ("offset", "<u4"),
+        ("digest", "V16"),  # zeros until a backup has read the block
     ]
 )
 """One block. Backups store these rows, so a change needs a new version of the manifest."""
 Entries = Any
 """An array of ``ENTRY``."""
+IN_MEMORY = 1 << 63
+"""Marks a write that only this run knows."""
+_TIER_SHIFT, _SLOT_SHIFT = 62, 32
 _KEY = np.dtype({"names": ["first"], "formats": ["S32"], "itemsize": ENTRY.itemsize})
 _PINNED_AT_ONCE = 16
 
@@ -82,7 +87,7 @@ class TierReader:
 
     def entries(self) -> Entries:
         """Return one entry for each block. Memory is listed first, because blocks move down."""
-        found = [self._in_memory(store) for store, _ in self._memories]
+        found = [self._in_memory(tier, store) for tier, (store, _) in enumerate(self._memories)]
         both = np.concatenate([self.in_files(), *found])
         return both[np.sort(np.unique(keys_in(both), return_index=True)[1])]
 
@@ -94,18 +99,21 @@ class TierReader:
         entries, headers = np.zeros(len(rows), ENTRY), rows["tag"].copy().view(HEADER)
         for name in ("key", "tenant", "flags"):
             entries[name] = rows[name]
+        entries["write"] = rows["sequence"]
         for name in ("length", "checksum"):
             entries[name] = np.where(rows["encoding"] == RAW, rows[name], headers[name])
             entries[f"stored_{name}"] = rows[name]
         return entries
 
-    def _in_memory(self, store: BlockStore) -> Entries:
+    def _in_memory(self, tier: int, store: BlockStore) -> Entries:
         with store.quiet():
             slots = np.flatnonzero(states(store.used_table) == SlotState.PUBLISHED)
             rows, keys = store.arrays.table[slots], store.arrays.by_key.keys[slots]
             owners, places = np.unique(store.owners(slots), return_inverse=True)
         entries = np.zeros(len(slots), ENTRY)
         entries["key"] = keys.view(ENTRY["key"]).ravel()
+        entries["write"] = slots.astype(np.uint64) << _SLOT_SHIFT | rows["generation"]
+        entries["write"] |= np.uint64(IN_MEMORY | tier << _TIER_SHIFT)
         entries["tenant"] = np.array([*map(self._sources.id_of, owners.tolist())], np.uint64)[
             places
         ]

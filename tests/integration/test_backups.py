@@ -1,14 +1,20 @@
 """Backups of real agents in a folder: increments, restores into other layouts, and faults."""
 
+import base64
+import json
+import lzma
 import math
 import os
 import re
 import resource
 import shutil
+import socket
 import threading
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -260,11 +266,90 @@ def test_a_restore_brings_all_that_saved_keys_open_and_the_rest_later(tmp_path):
     with running(*disks(tmp_path / "new"), *options) as agent, host(agent, "team-a") as dpu:
         assert "and 1 conversations of backup" in run(agent, "backup restore", 2)
         assert (found(agent, ALL[:9]), heard(dpu.conversation("a"))) == (ALL[:5], early)
-    shutil.rmtree(keys.directory)
-    latest.rename(keys.directory)
-    with running(*disks(tmp_path / "new"), *options) as agent, host(agent, "team-a") as dpu:
+        keys.run("merge", str(latest))
         run(agent, "backup restore")
         assert (found(agent, ALL[:9]), heard(dpu.conversation("b"))) == (ALL[:9], late)
+
+
+@pytest.mark.slow
+def test_keys_that_are_made_after_a_partial_restore_outlast_the_rest_of_it(tmp_path):
+    keys, target = KeyPlace(tmp_path), tmp_path / "target"
+    options = target_in(target), *keys.agent_options, f"--set=offload.pipeline={AES}"
+    with running(*disks(tmp_path / "old"), *options) as agent:
+        store(agent, ALL[:3], "team-a/early")
+        assert "save the key directory" in run(agent, "backup create")["notes"][0]
+        assert run(agent, "backup create")["notes"] == []
+        saved = shutil.copytree(keys.directory, tmp_path / "saved")
+        for name in ("team-a/late", "team-b"):
+            store(agent, ALL[:3], name)
+        made = run(agent, "backup create")
+        assert made["notes"][0].startswith("2 data keys")
+    old_master = shutil.copy(keys.master, tmp_path / "old.key")
+    latest = keys.directory.rename(tmp_path / "latest")
+    saved.rename(keys.directory)
+    options += (*disks(tmp_path / "new"), target_in(target, "restore_from"))
+    with running(*options) as agent:
+        assert found(agent, ALL[:3], "team-a/early") == ALL[:3]
+        assert "keys merge" in run(agent, "backup restore --tenant team-a", 2)
+        assert "keys merge" in run(agent, "backup restore --tenant team-b", 2)
+        store(agent, ALL[3:6], "team-a/late")
+        keys.run("rotate-master")
+        keys.run("merge", str(latest), exit_code=2)
+        assert ": 2" in keys.run("merge", str(latest), f"--saved-master-key-file={old_master}")
+        run(agent, "backup restore --tenant team-a")
+        wait_until(lambda: "restore_incomplete" in stats(agent).conditions)
+        run(agent, f"backup restore {made['backup']}")
+        wait_until(lambda: "restore_incomplete" not in stats(agent).conditions)
+    with running(*options) as agent:
+        assert found(agent, ALL[:6], "team-a/late") == ALL[:6]
+        assert found(agent, ALL[:3], "team-b") == ALL[:3]
+
+
+@pytest.mark.slow
+def test_an_empty_target_of_this_host_name_is_a_condition(tmp_path):
+    (own := tmp_path / socket.gethostname()).mkdir()
+    with running(f"--set=backup.restore_from={tmp_path}/{{host}}") as agent:
+        wait_until(lambda: str(own) in stats(agent).conditions.get("restore_incomplete", ""))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_files", [True, False], ids=["files", "memory"])
+def test_other_bytes_with_an_equal_checksum_replace_the_former_ones(tmp_path, has_files):
+    options = [target_in(tmp_path / "target"), *(disks(tmp_path / "files") if has_files else ())]
+    made, key = {}, bytes(range(32))
+    for texts in ((b"monday", b"friday"), (b"sunday",)):
+        with running(*options) as agent, host(agent) as dpu:
+            for text in texts:
+                record = text + zlib.crc32(text).to_bytes(4, "little")  # all have one CRC-32
+                dpu.delete([key])
+                assert dpu.store([key], [record], persistent=has_files).ok.all()
+                made[text] = run(agent, "backup create")["backup"]
+            if len(made) == 3:
+                for text, backup in made.items():
+                    dpu.delete([key])
+                    run(agent, f"backup restore {backup}")
+                    assert dpu.retrieve([key], [got := bytearray(10)]).ok.all()
+                    assert got[:6] == text
+
+
+@pytest.mark.slow
+def test_a_backup_of_version_1_opens_whole_and_outlasts_repacking(tmp_path):
+    saved = json.loads(Path(__file__).with_name("backup_version_1.json").read_text())
+    for name, lines in saved["files"].items():
+        (path := tmp_path / "target" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(lzma.decompress(base64.b64decode("".join(lines))))
+    keys = [bytes([number]) * 32 for number in range(2)]
+    with running(*disks(tmp_path / "files"), target_in(tmp_path / "target")) as agent:
+        run(agent, "backup verify")
+        for is_repacked in (False, True):
+            assert run(agent, "backup restore")["skipped_blocks"] == 0
+            with host(agent) as dpu:
+                assert dpu.retrieve(keys, got := [bytearray(5000), bytearray(5000)]).ok.all()
+                assert got == [b"\0\7" * 2500, b"\1\7" * 2500]
+                assert heard(dpu.conversation("a")) == saved["tokens"]
+                dpu.delete(keys)
+            if not is_repacked:
+                assert run(agent, "backup prune --keep 1")["freed_bytes"] > 0
 
 
 @pytest.mark.slow
@@ -280,7 +365,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
             whole[:-1],
             whole + b"!",
             b"PK" * 99,
-            whole[:4] + b"\2" + whole[5:],
+            whole[:4] + b"\3" + whole[5:],
         ):
             manifest.write_bytes(harmed)
             for command in ("verify", "restore", "prune"):

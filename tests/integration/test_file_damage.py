@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.backups import blocks_of, delete, disks, found, run, running, store, target_in
-from tests.support.chats import stats
+from tests.support.chats import heard, host, say, stats
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -82,3 +82,39 @@ def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, pa
         assert run(agent, "backup create")["persistent_blocks"] == 19
         delete(agent, ALL[:-2])
         assert run(agent, "backup restore --tenant team-a")["blocks"] == 18
+
+
+@pytest.mark.parametrize("loss", ["damaged block", "less room", "emptied catalogue"])
+def test_a_loss_spares_its_backup_though_the_target_was_away_until_a_kill(tmp_path, loss):
+    files, target = tmp_path / "files", tmp_path / "target"
+    options = [*disks(files), "--nvme-segment=1MiB", target_in(target)]
+    with running(*options) as agent, host(agent) as dpu:
+        store_singly(agent)
+        store(agent, range(100, 700 if loss == "less room" else 101))
+        said = say(dpu.conversation("a"), 0, 40)
+        whole = run(agent, "backup create")["backup"]
+    target.rename(tmp_path / "away")
+    if loss == "damaged block":
+        damage(files, 1, "block")
+    elif loss == "less room":
+        options[1] = "--nvme-capacity=16MiB"
+    else:
+        for path in files.glob("*/conversations.db*"):
+            path.write_bytes(b"")
+    with running(*options) as agent, host(agent) as dpu:
+        if loss == "damaged block":
+            assert found(agent, [1]) == []
+        elif loss == "emptied catalogue":
+            for turn in range(3):
+                say(dpu.conversation("a"), 100 + turn, 1)
+    (tmp_path / "away").rename(target)
+    with running(*options) as agent, host(agent) as dpu:
+        run(agent, "backup create")
+        if loss == "emptied catalogue":
+            assert "begun anew" in run(agent, f"backup restore {whole}")["notes"][-1]
+        assert whole in run(agent, "backup prune --keep 1")["notes"][0]
+        if loss == "emptied catalogue":
+            dpu.conversation("a").drop()
+            run(agent, f"backup restore {whole}")
+            assert heard(dpu.conversation("a")) == said
+            assert run(agent, "backup prune --keep 1")["kept"] == 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import configparser
 import os
 import re
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,9 +15,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from cryptography.hazmat.primitives.serialization import Encoding
+
 from dpu_agent.config import BackupConfig
 from kvlane.errors import ConfigError, StorageError
 from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.tls.chain import certificates_in
 
 T = TypeVar("T")
 RETRY_S = 60.0
@@ -38,7 +40,6 @@ _REMEDIES = {
     r"": "check the server and its room",
 }
 _UNTRUSTED = "InvalidCertificate"
-_CERTIFICATE = r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----"
 _MOST_TOLD = 300
 _MOST_PEM_BYTES = 1 << 20
 _KEY_NAMES = "aws_access_key_id", "aws_secret_access_key", "aws_session_token"
@@ -84,15 +85,13 @@ def read_authorities(name: str) -> str:
     try:
         if not (path := Path(name)).is_file() or path.stat().st_size > _MOST_PEM_BYTES:
             raise UnreadableFileError(f"it is no file of up to {_MOST_PEM_BYTES >> 20} MiB")
-        text = read_text(path)
-        certificates = "\n".join(re.findall(_CERTIFICATE, text, re.S))
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
-    except (OSError, ValueError, TypeError, UnreadableFileError) as error:
+        certificates = certificates_in(path.read_bytes(), path)
+    except (OSError, UnreadableFileError) as error:
         cause = getattr(error, "strerror", None) or error
         raise ConfigError(
             f"{name} has no readable certificate ({cause}); set backup.s3_ca_file to a PEM file"
         ) from None
-    return certificates
+    return "".join(each.public_bytes(Encoding.PEM).decode() for each in certificates)
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
 
@@ -17,11 +17,14 @@ import numpy as np
 from dpu_agent.config import AgentConfig, TenantConfig
 from dpu_agent.core.block_entries import Entries, TierReader, keys_in
 from dpu_agent.features.backup.kept_tables import send_tables
+from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.manifests import Backup
 from dpu_agent.features.backup.packs import Packer, PackWorkers
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import BACKUPS, Repository
+from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode, BackupSummary
@@ -44,10 +47,18 @@ def tenant_settings(config: AgentConfig) -> dict[str, str]:
 
 
 def create(
-    parts: BackupParts, log_id: bytes, repository: Repository, advance: Advance
+    parts: BackupParts,
+    origin: Origin,
+    repository: Repository,
+    duty: SparingDuty,
+    spare: Callable[[], None],
+    advance: Advance,
 ) -> TaskOutcome:
-    """Send a checkpoint to the target."""
-    with repository.locked("shared") as renew, closing(PackWorkers()) as workers:
+    """Send a checkpoint to the target. ``spare`` fulfils the duty, or raises."""
+    former_key_ids: set[bytes] = set()
+    with ExitStack() as stack:
+        renew = stack.enter_context(repository.locked("shared"))
+        workers = stack.enter_context(closing(PackWorkers()))
 
         def told(done: int, total: int) -> None:
             renew(False)
@@ -57,12 +68,15 @@ def create(
         repository.next_id()
         for each in reversed(repository.ids()):
             with suppress(StorageFormatError):
-                packer.learn(repository.read(each))
+                packer.learn(former := repository.read(each))
+                former_key_ids |= _key_ids(former.contents)
             told(0, 0)
-        packer.send(_wanted(parts, reader, None), reader.fill)
+        packer.send(_wanted(parts, origin, reader, None), reader.fill)
         reader.unreadable.clear()
+        spare()
+        stack.enter_context(duty.checkpoint())
         with _spared(parts), closing(parts.in_ledger(parts.keeper.ledger.catalogue.snapshot)) as db:
-            name, entries = repository.next_id(), _wanted(parts, reader, db)
+            name, entries = repository.next_id(), _wanted(parts, origin, reader, db)
             packer.send(entries, reader.fill)
             contents = _contents(parts, db)
         contents.tables.update(send_tables(repository, parts.offload.tables))
@@ -76,8 +90,9 @@ def create(
             "unreadable_blocks": len(reader.unreadable),
         }
         summary = BackupSummary(host=parts.environment.host_name()[:_HOST_CHARS], **figures)
-        summary.log_id = log_id
+        summary.log_id = origin.log_id
         (backup := Backup(summary, contents, entries)).name_packs(packer.packs)
+        spare()
         renew(True)
         repository.target.put(BACKUPS, name, manifest := backup.emit())
     outcome = TaskOutcome(backup=name, figures=figures | {"manifest_bytes": len(manifest)})
@@ -90,7 +105,20 @@ def create(
         outcome.notes.append(
             f"{len(reader.unreadable)} blocks are unreadable and left out; check the agent's disks."
         )
+    if new_keys := len(_key_ids(contents) - former_key_ids):
+        outcome.notes.append(
+            f"{new_keys} data keys are in use that no earlier backup needs; save the key directory."
+        )
     return outcome
+
+
+def _key_ids(contents: BackupContents) -> set[bytes]:
+    return set().union(*map(split_key_ids, contents.key_ids.values()))
+
+
+def split_key_ids(raw: bytes) -> set[bytes]:
+    """Return the ids that a manifest has for one namespace."""
+    return {raw[at : at + KEY_ID_BYTES] for at in range(0, len(raw), KEY_ID_BYTES)}
 
 
 @contextmanager
@@ -104,8 +132,11 @@ def _spared(parts: BackupParts) -> Iterator[None]:
         yield
 
 
-def _wanted(parts: BackupParts, reader: TierReader, db: sqlite3.Connection | None) -> Entries:
+def _wanted(
+    parts: BackupParts, origin: Origin, reader: TierReader, db: sqlite3.Connection | None
+) -> Entries:
     entries, statement = reader.entries(), "SELECT stored_key FROM nodes"
+    origin.stamp(entries)
     restored = np.array([*parts.once_persistent], keys_in(entries).dtype)
     entries["flags"][np.isin(keys_in(entries), restored)] = EntryFlags.PERSISTENT
     if parts.config().backup.ordinary_blocks:

@@ -20,16 +20,23 @@ from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import CapacityError, StorageFormatError
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 1, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 2, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
-_IDENTITY = np.dtype({"names": ["first"], "formats": ["S40"], "itemsize": ENTRY.itemsize})
-
-
-def identities(entries: Entries) -> Any:
-    """Return key, length and checksum in the same form. Equal ones are taken as equal blocks."""
-    return entries.view(_IDENTITY)["first"]
+_ENTRY_OF_VERSION_1 = np.dtype(
+    [
+        ("key", "V32"),
+        ("length", "<u4"),
+        ("checksum", "<u4"),
+        ("stored_length", "<u4"),
+        ("stored_checksum", "<u4"),
+        ("tenant", "<u8"),
+        ("flags", "<u4"),
+        ("pack", "<u4"),
+        ("offset", "<u4"),
+    ]
+)
 
 
 @dataclass(slots=True)
@@ -92,17 +99,30 @@ def parse_backup(raw: memoryview) -> Backup:
     if sha256(raw[start:]).digest() != summary.contents_sha256:
         raise StorageFormatError("its manifest is damaged or cut short")
     contents = _parsed(BackupContents, raw[start:])
-    count, rest = divmod(len(table := contents.entries), ENTRY.itemsize)
-    entries, sizes = np.frombuffer(table, ENTRY, count), np.array([*contents.pack_bytes, 0])
+    entries = _entries_in(contents.entries, version=_START.unpack_from(raw)[1])
+    sizes = np.array([*contents.pack_bytes, 0])
     contents.ClearField("entries")
     ends = entries["offset"].astype(np.int64) + entries["stored_length"]
     is_sound = ends <= sizes[np.minimum(entries["pack"], len(sizes) - 1)]
     is_sound &= (entries["stored_length"] > 0) & (entries["stored_length"] <= entries["length"])
     is_sound &= entries["length"] <= MAX_BLOCK_BYTES
     is_listed = len(set(contents.packs)) == len(contents.packs) == len(sizes) - 1
-    if rest or not (is_listed and is_sound.all() and sizes.max() <= MAX_BLOCK_BYTES):
+    if not (is_listed and is_sound.all() and sizes.max() <= MAX_BLOCK_BYTES):
         raise StorageFormatError("its manifest contradicts itself")
     return Backup(summary, contents, entries)
+
+
+def _entries_in(table: bytes, version: int) -> Entries:
+    """Those of version 1 get zeros as write and digest, so no later backup builds on them."""
+    row = _ENTRY_OF_VERSION_1 if version == 1 else ENTRY
+    if len(table) % row.itemsize:
+        raise StorageFormatError("its manifest contradicts itself")
+    saved = np.frombuffer(table, row)
+    if row is ENTRY:
+        return saved
+    entries = np.zeros(len(saved), ENTRY)
+    entries[list(row.names or ())] = saved
+    return entries
 
 
 def _parsed(kind: Any, raw: memoryview) -> Any:

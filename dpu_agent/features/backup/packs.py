@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from hashlib import sha256
@@ -13,19 +13,22 @@ from hashlib import sha256
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.core.block_entries import ENTRY, Bytes, Entries
-from dpu_agent.features.backup.manifests import Backup, identities
+from dpu_agent.core.block_entries import Bytes, Entries
+from dpu_agent.features.backup.known_blocks import KnownBlocks, add_digests
+from dpu_agent.features.backup.manifests import Backup
 from dpu_agent.features.backup.repository import DAMAGED, PACKS, Repository
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
+from kvlane.errors import StorageError
 from kvlane.limits import PACK_BYTES
 
 Fill = Callable[[Entries, Bytes], Mask]
 """Reads blocks to their ``offset`` in a pack's memory, and returns which of them it has read."""
 _AT_ONCE, _NICENESS = 3, 10
-_PLACE = ["stored_length", "stored_checksum", "pack", "offset"]
+_FULL_BYTES = PACK_BYTES * 3 // 4
+"""A pack with more is sent, because its rest would be filled by ever shorter reads."""
 
 
 def _yield_to_hosts() -> None:
@@ -85,62 +88,72 @@ def rooms_of(lengths: NDArray[np.uint32]) -> NDArray[np.int64]:
     return -(-lengths.astype(np.int64) // PAGE_BYTES) * PAGE_BYTES
 
 
+def _close_gaps(entries: Entries, pack: Bytes, end: int) -> int:
+    """Move blocks up to ``end``, one behind the other and padded with zeros; return their end."""
+    rooms = rooms_of(entries["stored_length"]).tolist()
+    for row, (offset, nbytes) in enumerate(entries[["offset", "stored_length"]].tolist()):
+        if offset != end:
+            pack[end : end + nbytes] = pack[offset : offset + nbytes]
+            entries["offset"][row] = end
+        pack[end + nbytes : end + rooms[row]] = 0
+        end += rooms[row]
+    return end
+
+
 class Packer:
     """Knows where a target has each block, and sends those that it lacks."""
 
     def __init__(self, repository: Repository, workers: PackWorkers, advance: Advance) -> None:
         self._repository, self._workers, self._advance = repository, workers, advance
         self._sound, self._damaged = repository.sound_packs(), repository.target.list(DAMAGED)
-        self._known = np.zeros(0, ENTRY)
-        """Sorted by identity. Their ``pack`` counts ``packs``."""
+        self._known = KnownBlocks()
+        """Their ``pack`` counts ``packs``."""
         self.packs: list[tuple[str, int]] = []
         self.sent: list[int] = []
         """The size of each pack that was sent."""
         self._done_bytes = 0
 
-    def learn(self, backup: Backup, without: Iterable[str] = ()) -> None:
+    def learn(self, backup: Backup) -> None:
         """Note the blocks of a backup whose packs are there."""
-        packs, shunned = list(backup.packs.items()), set(without)
-        is_there = [self._sound.get(name) == n and name not in shunned for name, n in packs]
+        packs = list(backup.packs.items())
+        is_there = [self._sound.get(name) == nbytes for name, nbytes in packs]
         entries = backup.entries[np.array(is_there, np.bool_)[backup.entries["pack"]]]
         entries["pack"] += len(self.packs)
         self.packs += packs
-        self._add(entries)
-
-    def _add(self, entries: Entries) -> None:
-        both = np.concatenate([self._known, entries])
-        self._known = both[np.unique(identities(both), return_index=True)[1]]
+        self._known.add(entries)
 
     def placed(self, entries: Entries) -> tuple[Entries, Mask]:
         """Return those of the entries that the target has, with their places, and their mask."""
-        at = np.searchsorted(identities(self._known), identities(entries))
-        is_known = at < len(self._known)
-        is_known[is_known] = identities(self._known)[at[is_known]] == identities(entries)[is_known]
-        found = entries[is_known]
-        found[_PLACE] = self._known[_PLACE][at[is_known]]
-        return found, is_known
+        return self._known.by_write(entries)
 
     def send(self, entries: Entries, fill: Fill) -> None:
-        """Pack the blocks that the target lacks, as far as ``fill`` finds them."""
-        left, sent = entries[~self.placed(entries)[1]], []
+        """Read the blocks of unknown writes, and pack those whose bytes the target lacks."""
+        left, placed = entries[~self.placed(entries)[1]], [entries[:0]]
         total = self._done_bytes + int(rooms_of(left["stored_length"]).sum())
+        memory, end = np.zeros(0, np.uint8), 0
         while len(left):
             rooms = rooms_of(left["stored_length"][: PACK_BYTES // PAGE_BYTES])
-            rooms = rooms[: max(1, fitting_count(rooms, PACK_BYTES))]
-            some, left, ends = left[: len(rooms)], left[len(rooms) :], np.cumsum(rooms)
-            some["pack"], some["offset"] = len(self.packs), ends - rooms
-            is_read = fill(some, memory := self._workers.memory(int(ends[-1])))
-            for start, end in zip(
-                some["offset"] + some["stored_length"] * is_read, ends, strict=True
-            ):
-                memory[start:end] = 0
-            if is_read.any():
-                sent.append(some[is_read])
-                self._start(memory, int(ends[is_read][-1]))
-            self._done_bytes += int(ends[-1])
+            rooms = rooms[: max(1, fitting_count(rooms, PACK_BYTES - end))]
+            if end and end + rooms.sum() > PACK_BYTES:
+                self._start(memory, end)
+                memory, end = memory[:0], 0
+                continue
+            if rooms.sum() > len(memory):
+                memory = self._workers.memory(int(rooms.sum()))
+            some, left = left[: len(rooms)], left[len(rooms) :]
+            some["pack"], some["offset"] = len(self.packs), end + np.cumsum(rooms) - rooms
+            some = some[fill(some, memory)]
+            add_digests(some, memory)
+            known, is_known = self._known.by_digest(some)
+            end = _close_gaps(new := some[~is_known], memory, end)
+            placed += [known, new]
+            if end and (end > _FULL_BYTES or not len(left)):
+                self._start(memory, end)
+                memory, end = memory[:0], 0
+            self._done_bytes += int(rooms.sum())
             self._advance(self._done_bytes, total)
         self._workers.wait()
-        self._add(np.concatenate([entries[:0], *sent]))
+        self._known.add(np.concatenate(placed))
 
     def _start(self, memory: Bytes, nbytes: int) -> None:
         number, target = len(self.packs), self._repository.target
@@ -152,7 +165,8 @@ class Packer:
                 target.put(PACKS, name, pack)
                 self.sent.append(nbytes)
             if name in self._damaged:
-                target.delete(DAMAGED, name)
+                with suppress(StorageError):  # the keys may not delete; the pack is then sent again
+                    target.delete(DAMAGED, name)
             self.packs[number] = name, nbytes
 
         self._workers.start(put, memory)

@@ -137,14 +137,12 @@ class Repository:
             if not at_once and self._environment.now_s() < due_s:
                 return
             due_s, now_s = self._environment.now_s() + _RENEW_S, self._environment.wall_ms() // 1000
-            if held and held not in self.target.list(LOCKS):
+            if held and held not in self._locks():
                 raise StorageError("another writer has taken this one's lock as stale; try again")
             self.target.put(LOCKS, held := f"{self._writer}.{kind}.{now_s}", b"")
-            for other in filter(
-                None, map(_LOCK.fullmatch, self.target.list(LOCKS).keys() - {held})
-            ):
+            for other in filter(None, map(_LOCK.fullmatch, self._locks() - {held})):
                 if other[1] == self._writer or int(other[3]) < now_s - _STALE_S:
-                    self.target.delete(LOCKS, other[0])
+                    self._end_lock(other[0])
                 elif "alone" in (kind, other[2]):
                     raise StorageError(
                         f"another agent is using {self.target.url}; try again when it has ended, "
@@ -157,4 +155,20 @@ class Repository:
         finally:
             with suppress(StorageError):
                 if held:
-                    self.target.delete(LOCKS, held)
+                    self._end_lock(held)
+
+    def remove_ended_locks(self) -> None:
+        """Remove the locks that writers have ended without deleting them."""
+        for name, nbytes in self.target.list(LOCKS).items():
+            if nbytes and _LOCK.fullmatch(name):
+                self.target.delete(LOCKS, name)
+
+    def _locks(self) -> set[str]:
+        return {name for name, nbytes in self.target.list(LOCKS).items() if not nbytes}
+
+    def _end_lock(self, name: str) -> None:
+        """Delete a lock. S3 keys that may not delete give it content instead."""
+        try:
+            self.target.delete(LOCKS, name)
+        except StorageError:
+            self.target.put(LOCKS, name, b"ended")

@@ -22,7 +22,7 @@ from dpu_agent.core.block_entries import (
     keys_in,
 )
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
-from dpu_agent.features.backup.checkpoint import tenant_settings
+from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.kept_tables import restore_tables
 from dpu_agent.features.backup.manifests import Backup
 from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
@@ -31,18 +31,19 @@ from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import fitting
 from dpu_agent.features.nvmeof.keys import KeyMap
-from dpu_agent.offload.frames import KEY_ID_BYTES, data_key_id
+from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
+_NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 Sized = dict[str, list[tuple[bytes, int]]]
 
@@ -135,26 +136,16 @@ def restore(
         parts.on_loop(_secure(blocks, chosen[is_present]))
         copier = _Copier(parts, repository, newer, lacking_ids)
         copier.copy(backup, chosen[~is_present], advance)
-    if parts.files is None:
-        parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
-    locked_chats = chats.leave_out(copier.locked, lacking_ids)
-    for record in chats.records:
-        parts.on_loop(chats.add(record))
-        advance(0, 0)
+        if parts.files is None:
+            parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
+        locked_chats = chats.leave_out(copier.locked, lacking_ids)
+        for record in chats.records:
+            parts.on_loop(chats.add(record))
+            advance(0, 0)
     parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
     if lost_tables:
         raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
-    if copier.locked or locked_chats:
-        raise StorageFormatError(
-            f"{len(copier.locked)} blocks and {locked_chats} conversations of backup {name} need "
-            f"data keys that this agent lacks, and all else is restored; restore a later copy of "
-            f"the key directory, and then this backup again"
-        )
-    if damaged := sum(copier.damaged.values()):
-        raise StorageFormatError(
-            f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
-            f"restore an older backup too, which may have them"
-        )
+    _require_whole(name, copier, locked_chats)
     is_wanted = ~newer.have_overtaken(entries)
     entries, is_needed = entries[is_wanted], is_needed[is_wanted]
     is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
@@ -163,7 +154,7 @@ def restore(
             f"{lost} persistent or held blocks have found no room, and all else is restored; see "
             f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
         )
-    if not tenant:
+    if not tenant and not chats.hidden:
         with suppress(StorageError):  # the target may be read-only
             repository.target.delete(SPARED, name)
     there = int(np.count_nonzero(blocks.is_readable(key_array(entries))))
@@ -171,7 +162,27 @@ def restore(
     figures |= {"blocks": max(there - figures["present_blocks"], 0), **chats.counts}
     figures["policies"] = policies
     notes = [_UNDOES, *_notes(parts, backup.contents, tenant, figures)]
+    if chats.hidden:
+        notes.append(
+            f"{chats.hidden} of the existing conversations are older than the backup's, or were "
+            f"begun anew; a spared backup stays spared for them."
+        )
     return TaskOutcome(backup=name, figures=figures, notes=notes)
+
+
+def _require_whole(name: str, copier: _Copier, locked_chats: int) -> None:
+    if copier.locked or locked_chats:
+        raise StorageFormatError(
+            f"{len(copier.locked)} blocks and {locked_chats} conversations of backup {name} need "
+            f"data keys that this agent lacks, and all else is restored; run `kvlane keys merge "
+            f"COPY` with a later copy of the key directory, and `kvlane backup restore {name}`. "
+            f"Do not copy its files over the present ones, which may have new keys"
+        )
+    if damaged := sum(copier.damaged.values()):
+        raise StorageFormatError(
+            f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
+            f"restore an older backup too, which may have them"
+        )
 
 
 def _are_among(entries: Entries, blocks: Sized) -> Mask:
@@ -200,14 +211,15 @@ def _adopt_key_ids(parts: BackupParts, contents: BackupContents, tenant: str) ->
     lacking: set[bytes] = set()
     for namespace, raw in sorted(contents.key_ids.items()):
         if not tenant or tenant in names_of(namespace):
-            ids = {raw[at : at + KEY_ID_BYTES] for at in range(0, len(raw), KEY_ID_BYTES)}
+            ids = split_key_ids(raw)
             keys = directory.read(namespace) if directory else None
             known[namespace] = ids & {*keys.wrapped, *keys.destroyed} if keys else set()
             lacking |= ids - known[namespace]
     if lacking and not any(known.values()):
         raise ConfigError(
             f"the backup has encrypted blocks of {min(known)!r}, whose data keys this agent "
-            f"lacks; restore its key directory and master key first, or other tenants only"
+            f"lacks; add them with `kvlane keys merge COPY` from a copy of its key directory, or "
+            f"restore other tenants only"
         )
     parts.offload.needed_keys.add(known)
     return lacking
@@ -215,11 +227,14 @@ def _adopt_key_ids(parts: BackupParts, contents: BackupContents, tenant: str) ->
 
 @contextmanager
 def _protected(parts: BackupParts, held: Sized) -> Iterator[None]:
-    """Hold blocks before their conversations exist."""
+    """Hold blocks until their conversations do, without counting against a tenant's limit."""
+    lowest, sized = parts.blocks.stores[-1], [block for own in held.values() for block in own]
+    keys = key_rows([key for key, _ in sized])
+    rooms = lowest.shape.rooms_of([length for _, length in sized])
 
     def change(sign: int) -> None:
-        for namespace, blocks in held.items():
-            parts.keeper.ledger.holds.change(namespace, blocks, sign)
+        assert lowest.held is not None
+        lowest.held.change(keys, rooms, _NO_ACCOUNT, sign)
 
     parts.in_ledger(change, 1)
     try:

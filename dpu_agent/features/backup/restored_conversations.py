@@ -31,6 +31,8 @@ class RestoredConversations:
             if not tenant or tenant in names_of(each.facts.namespace)
         ]
         self.counts = Counter(conversations=0, present_conversations=0, ended_holds=0)
+        self.hidden = 0
+        """The conversations that stay out for a present one that does not continue them."""
         self._placed: dict[int, int] = {}
         """The agent's node for each of the backup's, so that forks cost no more than before."""
         self._collected = 0
@@ -85,8 +87,11 @@ class RestoredConversations:
         """Add one conversation, without its hold if that exceeds the tenant's limit."""
         keeper = self._keeper
         async with keeper.members.alone_with(record.facts.id, takes=False) as found:
-            if found.is_elsewhere or await keeper.load(record.facts.id):
+            present = None if found.is_elsewhere else await keeper.load(record.facts.id)
+            if found.is_elsewhere or present:
                 self.counts["present_conversations"] += 1
+                if present and not _continues(present, record):
+                    self.hidden += 1
                 return
             keeper.is_used = True
             try:
@@ -121,3 +126,15 @@ class RestoredConversations:
         self._placed, self._collected = placed, ledger.tree.collected
         if record.facts.is_rival:
             ledger.list_rivals()
+
+
+def _continues(present: ConversationRecord, saved: ConversationRecord) -> bool:
+    """Return whether a conversation is the saved one, at the saved version or a later one."""
+    if present.facts.created_ms != saved.facts.created_ms:
+        return False
+    own = {each.number: each for each in present.facts.versions}
+    for last in saved.facts.versions[-1:]:
+        if last.number in own:
+            return own[last.number].stamp == last.stamp
+        return last.number < max(own, default=0)
+    return True

@@ -6,7 +6,6 @@ import errno
 import os
 import re
 import secrets
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from dpu_agent.base.durable_files import sync_directory
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.config import BackupConfig
 from dpu_agent.features.backup.buckets import BucketTarget
 from dpu_agent.features.backup.buckets import read_s3_keys as read_s3_keys  # released here
@@ -22,6 +22,8 @@ from kvlane.errors import ConfigError, StorageError
 
 DRAFT = re.compile(r"\.[0-9a-f]{16}\.new")
 """The name of a file that is being written, or whose writer was killed."""
+HOST = "{host}"
+"""Stands for the machine's name in a target."""
 _PATIENCE_S = 1.0
 T = TypeVar("T")
 
@@ -44,11 +46,13 @@ class BackupTarget(Protocol):
         """Remove an object durably, if it exists."""
 
 
-def open_target(url: str, config: BackupConfig) -> BackupTarget:
+def open_target(
+    url: str, config: BackupConfig, environment: Environment = THIS_MACHINE
+) -> BackupTarget:
     """Return the target that a setting names, without reaching it."""
     if not url:
         raise ConfigError("backup.target is empty; set it to a folder or to s3://BUCKET/PREFIX")
-    url = url.replace("{host}", socket.gethostname())
+    url = url.replace(HOST, environment.host_name())
     return BucketTarget(url, config) if url.startswith("s3://") else FolderTarget(url)
 
 

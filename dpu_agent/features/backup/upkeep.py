@@ -8,9 +8,11 @@ from functools import partial
 from hashlib import sha256
 
 import numpy as np
+from numpy.typing import ArrayLike
 
-from dpu_agent.core.block_entries import ENTRY, Bytes, Entries, are_right
+from dpu_agent.core.block_entries import Bytes, Entries, are_right
 from dpu_agent.features.backup.kept_tables import TABLES, verify_tables
+from dpu_agent.features.backup.known_blocks import PLACE
 from dpu_agent.features.backup.packs import (
     Packer,
     PackWorkers,
@@ -34,6 +36,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import StorageError, StorageFormatError
 
+_OFFSETS = 1 << 32
 _LEAST_USED = 0.5
 """A pack of which the backups need less is written again without the rest."""
 
@@ -164,6 +167,7 @@ def _sweep(
     """Remove unused packs, their marks and drafts. Objects of other names are not ours."""
     target = repository.target
     renew(True)
+    repository.remove_ended_locks()
     for folder in (VERIFIED, SPARED, SUCCEEDED):
         for each in set(repository.ids(folder)) - set(ids):
             target.delete(folder, each)
@@ -189,7 +193,7 @@ def _repack(
     ]
     if not sparse:
         return False
-    sources = {each.tobytes()[:40]: (name, each) for name in sparse for each in used[name]}
+    numbers = {name: number for number, name in enumerate(sparse)}
     with closing(PackWorkers()) as workers:
         opened, memory = "", workers.memory(max(sizes[name] for name in sparse))
         pack = memory[:0]
@@ -197,24 +201,33 @@ def _repack(
         def fill(entries: Entries, into: Bytes) -> Mask:
             nonlocal opened, pack
             for entry in entries:
-                name, source = sources[entry.tobytes()[:40]]
-                if name != opened:
+                number, offset = divmod(int(entry["write"]), _OFFSETS)
+                if (name := sparse[number]) != opened:
                     opened, pack = name, read_pack(repository, name, sizes[name], memory)
-                found = pack[source["offset"] :][: entry["stored_length"]]
+                found = pack[offset:][: entry["stored_length"]]
                 into[entry["offset"] :][: len(found)] = found
             return are_right(entries, into)
 
         packer = Packer(repository, workers, advance)
-        packer.send(np.array([each for _, each in sources.values()], ENTRY), fill)
+        packer.send(np.concatenate([_by_place(used[name], numbers[name]) for name in sparse]), fill)
     for name in ids:
         backup = repository.read(name)
         packs, entries = list(backup.packs.items()), backup.entries.copy()
-        rows = np.flatnonzero(np.isin([pack for pack, _ in packs], sparse)[entries["pack"]])
-        moved, is_moved = packer.placed(entries[rows])
+        sources = np.array([numbers.get(pack, -1) for pack, _ in packs], np.int64)[entries["pack"]]
+        rows = np.flatnonzero(sources >= 0)
+        moved, is_moved = packer.placed(_by_place(entries[rows], sources[rows]))
         if len(moved):
             moved["pack"] += len(packs)
-            entries[rows[is_moved]], backup.entries = moved, entries
+            entries[PLACE][rows[is_moved]] = moved[PLACE]
+            backup.entries = entries
             backup.name_packs([*packs, *packer.packs])
             advance(0, 0)
             repository.target.put(BACKUPS, name, backup.emit())
     return True
+
+
+def _by_place(entries: Entries, packs: ArrayLike) -> Entries:
+    """Return entries whose write is their place, because several writes may share one block."""
+    entries = entries.copy()
+    entries["write"] = np.asarray(packs, np.int64) * _OFFSETS + entries["offset"]
+    return entries

@@ -17,11 +17,13 @@ from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.core.long_tasks import LongTask, StoppedTaskError
 from dpu_agent.features.backup import upkeep
 from dpu_agent.features.backup.checkpoint import create
+from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.own_backups import OwnBackups, is_due
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository
 from dpu_agent.features.backup.restore import restore
-from dpu_agent.features.backup.targets import ImpatientTarget, open_target
+from dpu_agent.features.backup.sparing_duty import SparingDuty
+from dpu_agent.features.backup.targets import HOST, ImpatientTarget, open_target
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.volume import MANIFEST_FILE
 from dpu_agent.tiers.nvme import readable_directories
@@ -49,6 +51,18 @@ def mark_if_new(config: AgentConfig) -> None:
                 write_durably(path / UNRESTORED, "")
 
 
+def _opened_duty(parts: BackupParts) -> SparingDuty:
+    """Return the duty, which has the losses of the start, and is told of later damaged blocks."""
+    if (files := parts.files) is None:
+        return SparingDuty((), 0)
+    duty = SparingDuty(map(str, _directories(parts.config())), files.discarded_ever)
+    parts.agent.mirrored.each.append(duty.file)
+    files.log.call_on_loss(duty.note_loss)
+    if files.log.losses:
+        duty.note_loss()
+    return duty
+
+
 class Warden:
     """All methods belong to the agent's loop, except ``figures``."""
 
@@ -59,20 +73,22 @@ class Warden:
         self._flaws: dict[str, str] = {}
         """The conditions that the start or a recovery has left, each with its cause."""
         # Without files, all data ends with the run.
-        log_id = parts.files.log_id if parts.files else environment.random.randbytes(_LOG_ID_BYTES)
+        run_id = environment.random.randbytes(_LOG_ID_BYTES)
+        log_id = parts.files.log_id if parts.files else run_id
+        self._origin = Origin(log_id, run_id)
         self._own = OwnBackups(
             log_id, environment.wall_ms, lambda: environment.now_ns() // 1_000_000
         )
         self._log_ids: dict[str, bytes] = {}
         """The log of each backup in the target, at the last look."""
-        self._discarded = parts.files.discarded_blocks if parts.files else 0
-        if self._discarded:
+        if parts.files and (discarded := parts.files.discarded_blocks):
             self._flaws["blocks_discarded"] = (
-                f"{self._discarded} persistent or held blocks did not fit at the start"
+                f"{discarded} persistent or held blocks did not fit at the start"
             )
         self._looking = threading.Lock()
-        self._spared_losses = 0
-        """All losses when a backup was last spared."""
+        self._duty = _opened_duty(parts)
+        self._catalogue_losses = 0
+        self._follow_catalogue()
         config = parts.config()
         own = f"{environment.host_name()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
@@ -80,7 +96,7 @@ class Warden:
     def repository(self, url: str = "") -> Repository:
         """Open a target, by default that of the settings. This may block."""
         config = self.parts.config().backup
-        target = open_target(url or config.target, config)
+        target = open_target(url or config.target, config, self.parts.environment)
         impatient = ImpatientTarget(target, lambda: self.tasks.is_stopping)
         return Repository(impatient, self._writer, self.parts.environment)
 
@@ -91,16 +107,12 @@ class Warden:
             require_name(request.tenant, "the tenant")
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
 
-        def create_one(at: Repository, told: Advance) -> TaskOutcome:
-            self._spare_backup(at)
-            return self._create(at, told)
-
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
             outcome = restore(self.parts, at, request.backup, request.tenant, told)
             if not request.tenant:
                 self._own.restored.add(outcome.backup)
                 self.parts.keeper.ledger.catalogue.lost_changes = 0
-                self._flaws["blocks_discarded"] = ""
+                self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
@@ -109,16 +121,18 @@ class Warden:
             return upkeep.prune(at, keep, backup, told)
 
         works: dict[str, Callable[[Repository, Advance], TaskOutcome]] = {
-            "create": create_one,
+            "create": self._create,
             "verify": lambda at, told: upkeep.verify(at, backup, request.is_quick, told),
             "prune": prune,
             "restore": restore_one,
         }
         if name not in works:
             raise ConfigError(f"the task is unknown; name scrub, rebuild, {', '.join(works)}")
+        rate = request.bytes_per_s
         if name == "restore":
-            url = url or config.restore_from * (not config.target)
-        rate = request.bytes_per_s or config.bytes_per_s * (name != "restore")
+            url = url or config.target or config.restore_from
+        else:
+            rate = rate or config.bytes_per_s
         return self.tasks.start(
             "backup", name, partial(self._in_target, name, works[name], url), rate
         )
@@ -126,7 +140,8 @@ class Warden:
     def _create(self, repository: Repository, advance: Advance) -> TaskOutcome:
         """Make a backup. Without files, it releases the last backups of the restored runs."""
         restored = set(self._own.restored) if self.parts.files is None else set()
-        outcome = create(self.parts, self._own.log_id, repository, advance)
+        spare = partial(self._spare_backup, repository)
+        outcome = create(self.parts, self._origin, repository, self._duty, spare, advance)
         self._own.note_made(outcome.backup)
         # Without files, a restored persistent block may have been evicted meanwhile.
         has_all = outcome.figures["persistent_blocks"] >= len(self.parts.once_persistent)
@@ -154,35 +169,35 @@ class Warden:
                 self._look()
             raise
         self._note(name, None)
-        if name == "restore":
-            self._flaws["restore_incomplete"] = ""
-        self._look(outcome.backup * (name == "create"))
+        self._look()
         return outcome
 
     def _note(self, name: str, error: KvlaneError | None) -> None:
         others = {key: cause for key, cause in self._failures.items() if key != name}
         self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
 
-    def _look(self, made: str = "") -> None:
+    def _look(self) -> None:
         """List the target for this agent's newest backups; spare one after a loss."""
+        self._follow_catalogue()
         try:
             if self.parts.config().backup.target:
                 repository = self.repository()
                 with self._looking:
                     self._log_ids = repository.log_ids(self._log_ids)
                     self._own.follow(self._log_ids, repository.ids(VERIFIED))
-                self._spare_backup(repository, made)
+                self._spare_backup(repository)
             self._note("look", None)
         except KvlaneError as error:
             self._note("look", error)
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        causes = list(self._failures.values()) * bool(self.parts.config().backup.target)
-        own = {name: cause for name, cause in self._flaws.copy().items() if cause}
+        causes = {name: cause for name, cause in self._flaws.copy().items() if cause}
         if self.parts.config().backup.target:
-            own |= self._own.causes()
-        return own | ({"backup_failed": causes[0]} if causes else {})
+            causes |= self._own.causes()
+            if failures := list(self._failures.values()):
+                causes["backup_failed"] = failures[0]
+        return causes
 
     def figures(self) -> dict[str, int]:
         """Return the number of backups, and the known ages of this agent's newest ones."""
@@ -197,23 +212,24 @@ class Warden:
 
     # Losses
 
-    def _losses(self) -> int:
-        of_blocks = self.parts.files.log.losses if self.parts.files else 0
-        return of_blocks + self._discarded + self.parts.keeper.ledger.catalogue.losses
+    def _follow_catalogue(self) -> None:
+        if self._catalogue_losses < (losses := self.parts.keeper.ledger.catalogue.losses):
+            self._duty.note_loss()
+            self._catalogue_losses = losses
 
-    def _spare_backup(self, repository: Repository, made: str = "") -> None:
-        """Spare the newest own backup after a loss, because the next ones lack the lost blocks.
+    def _spare_backup(self, repository: Repository) -> None:
+        """Spare the newest own backup after a loss, because the next ones lack what is lost."""
 
-        ``made`` is a backup that has only just ended, and may lack them too.
-        """
-        if self._spared_losses < (losses := self._losses()):
-            own = self._own.among(repository.log_ids(self._log_ids))
-            for newest in [each for each in own if each != made][-1:]:
+        def spare_newest() -> None:
+            for newest in self._own.among(repository.log_ids(self._log_ids))[-1:]:
                 repository.target.put(SPARED, newest, b"")
-            self._spared_losses = losses
+
+        self._follow_catalogue()
+        self._duty.fulfil(spare_newest)
 
     def name_spared(self) -> list[str]:
         """Spare a backup after a loss, and tell of the spared ones. This may block."""
+        self._follow_catalogue()
         with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
             self._spare_backup(repository := self.repository())
             return [
@@ -271,7 +287,10 @@ class Warden:
                 cause = cause or str(error)
             else:
                 return backup, cause
-        _log.warning("%s has no backup yet, so the agent starts empty", repository.target.url)
+        cause = f"{repository.target.url} has no backup yet, so the agent starts empty"
+        _log.warning("%s", cause)
+        if HOST in url:
+            return "", f"{cause}, though its backups may lie under a former host name"
         return "", ""
 
     async def follow_schedule(self) -> None:

@@ -160,5 +160,5 @@ def test_a_private_authority_is_trusted_only_by_the_setting(tmp_path, monkeypatc
         bucket_at(server, tmp_path, s3_ca_file=str(authority)).put("packs", "a", b"bytes")
         assert len(server.requests) == 1
         for unusable in ("keys", "absent", "."):
-            with pytest.raises(ConfigError, match="no readable certificate"):
+            with pytest.raises(ConfigError, match=r"no (readable|PEM) certificate"):
                 bucket_at(server, tmp_path, s3_ca_file=str(tmp_path / unusable))

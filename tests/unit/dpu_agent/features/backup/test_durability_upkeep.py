@@ -7,10 +7,11 @@ import pytest
 
 from dpu_agent.core.block_entries import ENTRY
 from dpu_agent.features.backup.manifests import Backup
-from dpu_agent.features.backup.repository import BACKUPS, PACKS, SUCCEEDED, Repository
+from dpu_agent.features.backup.repository import BACKUPS, LOCKS, PACKS, SUCCEEDED, Repository
 from dpu_agent.features.backup.targets import FolderTarget
 from dpu_agent.features.backup.upkeep import prune
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
+from kvlane.errors import StorageError
 
 
 def add_backup(repository, flaw="", log_id=b"log"):
@@ -52,3 +53,22 @@ def test_the_last_backup_of_a_former_log_stays_until_it_is_succeeded(tmp_path, f
         prune(repository, 1, "", lambda *_: None)
         assert repository.ids() == left
     assert repository.ids(SUCCEEDED) == []
+
+
+class TargetWithoutDeletes(FolderTarget):
+    def delete(self, folder, name):
+        raise StorageError(f"{folder}/{name}: AccessDenied")
+
+
+def test_a_writer_that_may_not_delete_takes_and_ends_its_locks(tmp_path):
+    writer = Repository(TargetWithoutDeletes(str(tmp_path)), "writer")
+    pruner = Repository(FolderTarget(str(tmp_path)), "pruner")
+    for stale in ("writer.shared.1", "dead.alone.1"):
+        writer.target.put(LOCKS, stale, b"")
+    for _ in range(2):
+        with writer.locked("shared") as renew:
+            renew(True)
+            with pytest.raises(StorageError, match="another agent is using"):
+                prune(pruner, 1, "", lambda *_: None)
+    prune(pruner, 1, "", lambda *_: None)
+    assert pruner.target.list(LOCKS) == {}

@@ -1,0 +1,48 @@
+"""The blocks that a packer reads, and those that it sends."""
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from dpu_agent.core.block_entries import ENTRY
+from dpu_agent.features.backup import packs
+from dpu_agent.features.backup.repository import PACKS, Repository
+from dpu_agent.features.backup.targets import FolderTarget
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_only_new_writes_are_read_and_only_new_bytes_are_sent(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(packs, "PACK_BYTES", 32768)
+    monkeypatch.setattr(packs, "_FULL_BYTES", 24576)
+    random, entries = np.random.default_rng(seed), np.zeros(60, ENTRY)
+    entries["key"] = [bytes([number]) * 32 for number in range(60)]
+    entries["length"] = entries["stored_length"] = random.choice([9, 4096, 9000, 40000], 60)
+    values = [random.bytes(length) for length in entries["length"]]
+    read = []
+
+    def fill(some, memory):
+        numbers = [key[0] for key in some["key"].tolist()]
+        read.extend(numbers)
+        for number, offset in zip(numbers, some["offset"].tolist(), strict=True):
+            memory.data[offset : offset + len(values[number])] = values[number]
+        return np.array(numbers) != 7  # this one has gone
+
+    with closing(packs.PackWorkers()) as workers:
+        packer = packs.Packer(Repository(FolderTarget(str(tmp_path))), workers, lambda *_: None)
+        packer.send(entries, fill)
+        read.clear()
+        packer.sent.clear()
+        written = sorted({*random.choice(60, 40).tolist(), 7})
+        changed = [number for number in written[::3] if number != 7]
+        entries["write"][written] = 1
+        for number in changed:
+            values[number] = random.bytes(len(values[number]))
+        packer.send(entries, fill)
+    assert read == written
+    assert sum(packer.sent) == packs.rooms_of(entries["length"][changed]).sum()
+    placed = packer.placed(entries)[0][["key", "pack", "offset", "length"]].tolist()
+    assert len(placed) == 59
+    for key, pack, offset, length in placed:
+        raw = (tmp_path / PACKS / packer.packs[pack][0]).read_bytes()
+        assert raw[offset : offset + length] == values[key[0]]
