@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from dpu_agent.base.durable_files import create_private, sync_directory
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 
 
 def make_key_pair(path: Path) -> Path:
@@ -70,7 +70,7 @@ def _read_pem(path: Path) -> bytes:
     try:
         lines = (" ".join(line.split()) for line in read_text(path).splitlines())
     except (OSError, UnreadableFileError) as error:
-        cause = getattr(error, "strerror", None) or "it is no text"
+        cause = cause_of(error)
         raise ConfigError(
             f"{path}: the audit key cannot be read ({cause}); name a file that "
             f"`kvlane audit keygen` wrote"

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from dpu_agent.security.audit_records import MAX_LINE_CHARS, Record, is_signed_by, parse_record
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, open_text
+from kvlane.text.saved_files import RecordLines, UnreadableFileError, open_text
 
 MAX_PROBLEMS = 100
 _MAX_UNSIGNED_LINES = 500_000
@@ -130,9 +130,8 @@ def _read_lines(path: Path) -> Iterator[_AuditLine]:
         with open_text(path, errors="replace") as text:
             for number, line in enumerate(iter(lambda: text.readline(MAX_LINE_CHARS), ""), 1):
                 if len(line) == MAX_LINE_CHARS:
-                    rest = line
-                    while rest and not rest.endswith("\n"):
-                        rest = text.readline(MAX_LINE_CHARS)
+                    if not line.endswith("\n"):
+                        next(RecordLines(text), "")
                     yield _AuditLine(str(path), number, None)
                 elif line.strip():
                     yield _AuditLine(str(path), number, parse_record(line))

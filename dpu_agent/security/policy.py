@@ -13,6 +13,8 @@ import yaml
 from dpu_agent.base.tenant_names import names_of
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.errors import ConfigError
+from kvlane.text.file_limits import MAX_SETTINGS_FILE_BYTES
+from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
 
 READ, WRITE, DELETE, ADMINISTER = OPERATIONS = ("read", "write", "delete", "administer")
 _RULE_KEYS = ("identities", "tenants", "namespaces", "operations", "service_class")
@@ -83,10 +85,10 @@ def _matches(name: str, patterns: Sequence[str]) -> bool:
 def read_policy_file(path: str) -> bytes:
     """Return the file's bytes, or raise ``ConfigError``."""
     try:
-        return Path(path).read_bytes()
-    except OSError as error:
+        return read_bytes(Path(path), MAX_SETTINGS_FILE_BYTES)
+    except (OSError, UnreadableFileError) as error:
         raise ConfigError(
-            f"{path} cannot be read ({error.strerror}); check security.policy_file"
+            f"{path} cannot be read ({cause_of(error)}); check security.policy_file"
         ) from None
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import json
 import tempfile
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import count, pairwise
 from pathlib import Path
@@ -20,7 +21,8 @@ from numpy.typing import NDArray
 import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane.errors import OverQuotaError, TraceFormatError
+from kvlane.errors import ConfigError, OverQuotaError, TraceFormatError
+from kvlane.text.saved_files import RecordLines, UnreadableFileError, open_text
 from kvlane_tools.bench.workload import PCIE, driver_config
 
 HASH_TOKENS, BLOCK_TOKENS, ROW_BYTES = 64, 256, 16
@@ -41,19 +43,32 @@ class AgentTurn(NamedTuple):
     calls_tool: bool
 
 
+def session_lines(path: Path) -> Iterator[str]:
+    """Yield the lines of a trace that has one session on each."""
+    try:
+        with open_text(path, errors="replace") as text:
+            lines = RecordLines(text)
+            for line in lines:
+                lines.end_record()
+                yield line
+    except OSError as error:
+        raise ConfigError(f"sessions {str(path)!r}: {error.strerror}; name a trace") from None
+    except UnreadableFileError as error:
+        raise TraceFormatError(f"{path}: {error}") from None
+
+
 def read_sessions(path: Path) -> list[list[AgentTurn]]:
     """Read the sessions of kv-cache-tester, one on each line, without their subagents."""
     sessions = []
-    with path.open("rb") as file:
-        for number, line in enumerate(file, 1):
-            try:
-                requests = json.loads(line)["requests"] if line.strip() else []
-                sessions.append([_turn_of(each) for each in requests if "requests" not in each])
-            except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
-                raise TraceFormatError(
-                    f"{path}, line {number} is no session; each line needs requests with t, in, "
-                    f"hash_ids and stop"
-                ) from None
+    for number, line in enumerate(session_lines(path), 1):
+        try:
+            requests = json.loads(line)["requests"] if line.strip() else []
+            sessions.append([_turn_of(each) for each in requests if "requests" not in each])
+        except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+            raise TraceFormatError(
+                f"{path}, line {number} is no session; each line needs requests with t, in, "
+                f"hash_ids and stop"
+            ) from None
     if not any(len(session) > 1 for session in sessions):
         raise TraceFormatError(f"{path} has no session of two turns; name a file with some")
     return [session for session in sessions if session]

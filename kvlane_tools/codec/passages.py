@@ -11,6 +11,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 from kvlane.errors import ConfigError
+from kvlane.text.file_limits import MAX_PASSAGES_CHARS
 from kvlane.text.saved_files import UnreadableFileError, open_text
 
 _CHARS_OF_A_TOKEN = 6
@@ -52,7 +53,7 @@ def _of_files(paths: Sequence[Path], chars: int) -> Iterator[str]:
     if len(files) > _MOST_FILES:
         raise ConfigError(f"--text names {len(files)} files; name {_MOST_FILES} at most")
     skipped = 0
-    while files:
+    while files and skipped + chars <= MAX_PASSAGES_CHARS:
         longer = []
         for path in files:
             if len(passage := _read(path, skipped, chars)) == chars:

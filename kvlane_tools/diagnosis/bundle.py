@@ -15,10 +15,13 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import metadata
+from itertools import islice
 from pathlib import Path
 
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.jit.origin import host_name, origin
+from kvlane.text.byte_sizes import format_bytes
+from kvlane.text.file_limits import MAX_PIPED_LOG_BYTES
 
 _LOG_BYTES = 2 << 20
 _NAMED = r"(?:(?:password|passwd|secret)\w{0,32}|token|salt|api[-_]?key|authorization)"
@@ -54,7 +57,11 @@ def end_of_log(path: Path) -> str:
     with path.open("rb") as log:
         if log.seekable():
             log.seek(max(0, path.stat().st_size - 2 * _LOG_BYTES))
-        end = b"".join(deque(iter(partial(log.read, _LOG_BYTES), b""), maxlen=2))
+        pieces = iter(partial(log.read, _LOG_BYTES), b"")
+        end = b"".join(deque(islice(pieces, MAX_PIPED_LOG_BYTES // _LOG_BYTES), maxlen=2))
+        if not path.is_file() and log.read(1):
+            limit = format_bytes(MAX_PIPED_LOG_BYTES)
+            raise ConfigError(f"{path} is longer than {limit}; pass it through tail")
     if len(end) > _LOG_BYTES:
         end = end[-_LOG_BYTES:].split(b"\n", 1)[-1]
     text = end.decode(errors="replace")

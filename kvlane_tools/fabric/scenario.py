@@ -19,7 +19,7 @@ from emulator.fabric.simulation import OFF, SimulatedNicSettings
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_CABLES, MAX_FABRIC_PACKETS, MAX_SCENARIO_BYTES
 from kvlane.settings.config import load_mapping, setting
-from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line.overrides import put_setting
 from kvlane_tools.fabric.topologies import TOPOLOGIES, CableSettings, ListedCable, hosts_of, is_host
@@ -149,13 +149,10 @@ def scenario_text(name: str) -> str:
     """Return the text of a file, or else of a ready scenario."""
     path = READY[name] if name in READY and not Path(name).is_file() else Path(name)
     try:
-        text = read_text(path)
+        return read_text(path, MAX_SCENARIO_BYTES)
     except (OSError, UnreadableFileError, ValueError) as error:
-        cause = getattr(error, "strerror", None) or str(error).partition("; ")[0]
+        cause = cause_of(error)
         raise ConfigError(f"{name}: {cause}; name a YAML file, or {', '.join(READY)}") from error
-    if len(text) > MAX_SCENARIO_BYTES:
-        raise ConfigError(f"{name}: it exceeds {MAX_SCENARIO_BYTES:,} bytes; make it smaller")
-    return text
 
 
 def read_scenario(

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import STANDARD_INPUT, UnreadableFileError, open_text
+from kvlane.text.saved_files import STANDARD_INPUT, UnreadableFileError, read_text
 from kvlane_tools.model_size import hub
 
 MAX_CONFIG_BYTES = 8 << 20
@@ -31,8 +31,7 @@ def read_config(model: str, variables: Mapping[str, str]) -> dict[str, Any]:
     def content_of(file: str) -> str | bytes:
         if path is None:
             return hub.fetch_file(model, file, variables, MAX_CONFIG_BYTES + 1)
-        with open_text(path if file == _CONFIG else path.with_name(file)) as text:
-            return text.read(MAX_CONFIG_BYTES + 1)
+        return read_text(path if file == _CONFIG else path.with_name(file), MAX_CONFIG_BYTES)
 
     remedy = "give a model's name, its folder or its config.json"
     config = _parsed(partial(content_of, _CONFIG), remedy)

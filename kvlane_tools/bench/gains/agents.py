@@ -16,6 +16,7 @@ import host_driver
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH
+from kvlane.text.saved_files import read_text
 from kvlane_tools.bench.gains.claims import (
     MEASURED,
     MODELLED,
@@ -39,7 +40,7 @@ from kvlane_tools.fabric.playing import FabricRun
 from kvlane_tools.fabric.scenario import read_scenario
 from kvlane_tools.world.experiments import directory_costs, spread
 
-_BLOCK_TOKENS, _SMALL_BYTES, _CALLS, _MOST_FIGURES_BYTES = 256, 4096, 2000, 16 * MIB
+_BLOCK_TOKENS, _SMALL_BYTES, _CALLS = 256, 4096, 2000
 _LEAST_CAPACITY_BYTES, _UPDATES, _LOSS = 256 * MIB, 20, 0.01
 
 
@@ -154,8 +155,7 @@ def compression(path: str) -> GainClaim:
     if not path:
         return not_run(claimed, "name the output of kvlane codec compare --json as codec_figures")
     try:
-        with Path(path).open("rb") as file:
-            rows = json.loads(file.read(_MOST_FIGURES_BYTES))
+        rows = json.loads(read_text(Path(path)))
         best = max(rows, key=lambda row: (min(row["equal_tokens"], 0.992), row["saved"]))
         return GainClaim(
             claimed,

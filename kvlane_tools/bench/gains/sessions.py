@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from kvlane.errors import ConfigError, TraceFormatError
-from kvlane_tools.bench.agent_sessions import HASH_TOKENS
+from kvlane_tools.bench.agent_sessions import HASH_TOKENS, session_lines
 
 BLOCK_TOKENS = 32
 """vLLM's least block on a processor."""
@@ -57,12 +57,8 @@ class ScaledTurn(NamedTuple):
 
 def read_traced_sessions(path: Path) -> list[TracedSession]:
     """Read the sessions of kv-cache-tester, one on each line, without their subagents."""
-    try:
-        lines = path.read_bytes().splitlines()
-    except OSError as error:
-        raise ConfigError(f"sessions {str(path)!r}: {error.strerror}; name a trace") from None
     sessions = []
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(session_lines(path), 1):
         try:
             sessions += [_session_of(json.loads(line), number)] if line.strip() else []
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvlane.cluster.key_ring import SECRET_BYTES, key_line, parse_keys
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, read_text
+from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 
 
 def read_keys(path: Path) -> dict[int, bytes]:
@@ -16,7 +16,7 @@ def read_keys(path: Path) -> dict[int, bytes]:
     try:
         return parse_keys(read_text(path), str(path))
     except (OSError, UnreadableFileError) as error:
-        cause = getattr(error, "strerror", None) or "it is no text"
+        cause = cause_of(error)
         raise ConfigError(
             f"{path}: the key file cannot be read ({cause}); write one with "
             f"`kvlane cluster keygen FILE`, readable by the agent"
@@ -25,7 +25,7 @@ def read_keys(path: Path) -> dict[int, bytes]:
 
 def _open_without_truncating(name: str, flags: int) -> int:
     """Open the file in place, so that it keeps its owner and a full disk loses no keys."""
-    return os.open(name, flags & ~os.O_TRUNC, 0o600)
+    return os.open(name, flags & ~os.O_TRUNC | os.O_NONBLOCK, 0o600)
 
 
 def add_key(path: Path) -> int:

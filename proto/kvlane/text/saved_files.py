@@ -7,11 +7,18 @@ import gzip
 import io
 import json
 import lzma
+import os
+import select
+import stat
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, cast
+
+from kvlane.text import file_limits
+from kvlane.text.byte_sizes import format_bytes
 
 STANDARD_INPUT = Path("-")
 """The name that stands for standard input."""
@@ -19,26 +26,37 @@ STANDARD_INPUT = Path("-")
 _PIPES = (Path("/dev/fd"), Path("/proc/self/fd"))
 _HEAD_BYTES = 512
 _BUFFER_BYTES = 1 << 20
-_PIECE_BYTES = 1 << 17
-"""Bytes read from a compressed file at a time."""
+_ZSTD_PIECE_BYTES = 512
+"""Bytes unpacked at a time. Four may stand for 128 KiB, so these give at most 16 MiB."""
 _TAR_MARK = slice(257, 262)
 
 
 class UnreadableFileError(ValueError):
-    """A file does not contain text. The message names its format and the remedy."""
+    """A file is no text, or is too long. The message names the cause and the remedy."""
 
 
-def open_text(path: Path, *, errors: str = "strict") -> IO[str]:
+def cause_of(error: Exception) -> str:
+    """Return why a file cannot be read, for a message that has its own remedy."""
+    return getattr(error, "strerror", None) or str(error).partition("; ")[0]
+
+
+def open_text(path: Path, *, errors: str = "strict", most_bytes: int | None = None) -> IO[str]:
     """Open a file as decompressed, decoded text with universal newlines.
 
     gzip, zstd, bzip2 and xz are recognised by their first bytes. Opening or reading raises
-    ``UnreadableFileError`` if the content is not text.
+    ``UnreadableFileError`` if the content is not text, or exceeds ``most_bytes`` packed or
+    unpacked. Without that limit, read the text through ``RecordLines``.
     """
-    source = sys.stdin.buffer if path == STANDARD_INPUT else path.open("rb", buffering=0)
-    head, stream = _begin(cast(IO[bytes], source))
+    if path == STANDARD_INPUT:
+        source = cast(IO[bytes], sys.stdin.buffer)
+    elif most_bytes is None:
+        source = path.open("rb", buffering=0)
+    else:
+        source = _open_whole(path, most_bytes)
+    head, stream = _begin(source, most_bytes)
     unpack = next((opened for magic, opened in _PACKED.items() if head.startswith(magic)), None)
     if unpack is not None:
-        head, stream = _begin(unpack(stream))
+        head, stream = _begin(unpack(stream), most_bytes)
     _reject_binary_formats(head)
     encoding = json.detect_encoding(head[:4])
     if encoding != "utf-8" and errors == "surrogateescape":
@@ -53,9 +71,9 @@ def title_of(path: Path) -> str:
     return "a pipe" if path.parent in _PIPES else path.name
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, most_bytes: int = file_limits.MAX_SETTINGS_FILE_BYTES) -> str:
     """Read a whole file like ``open_text``; a wrong encoding raises ``UnreadableFileError``."""
-    with open_text(path) as text:
+    with open_text(path, most_bytes=most_bytes) as text:
         try:
             return text.read()
         except UnicodeDecodeError as error:
@@ -64,12 +82,82 @@ def read_text(path: Path) -> str:
             ) from error
 
 
+def read_bytes(path: Path, most_bytes: int) -> bytes:
+    """Read a whole file as it is; a longer one raises ``UnreadableFileError``."""
+    with _Stream(b"", _open_whole(path, most_bytes), most_bytes) as stream:
+        return stream.readall()
+
+
+class RecordLines(Iterator[str]):
+    """The lines of a streamed text. A record that is too long raises ``UnreadableFileError``."""
+
+    def __init__(self, text: IO[str]) -> None:
+        self._text = text
+        self.end_record()
+
+    def end_record(self) -> None:
+        """Begin to count the next record."""
+        self._left_chars = file_limits.MAX_RECORD_CHARS
+
+    def __next__(self) -> str:
+        if line := self._counted(self._text.readline(self._left_chars + 1)):
+            return line
+        raise StopIteration
+
+    def rest(self) -> str:
+        """Read all that is left, as a part of the present record."""
+        return self._counted(self._text.read(self._left_chars + 1))
+
+    def _counted(self, text: str) -> str:
+        self._left_chars -= len(text)
+        if self._left_chars < 0:
+            raise UnreadableFileError(
+                f"a record is longer than {file_limits.MAX_RECORD_CHARS:,} characters; "
+                f"name a file with one record on each line"
+            )
+        return text
+
+
+def _too_long(most_bytes: int) -> UnreadableFileError:
+    return UnreadableFileError(f"it is longer than {format_bytes(most_bytes)}; name the right file")
+
+
+def _open_whole(path: Path, most_bytes: int) -> IO[bytes]:
+    """Open a file, unless its size exceeds the limit or it is a pipe that nobody writes to."""
+    with ExitStack() as undo:
+        file = undo.enter_context(open(path, "rb", buffering=0, opener=_open_at_once))
+        about = os.fstat(file.fileno())
+        if about.st_size > most_bytes:
+            raise _too_long(most_bytes)
+        head = _await_writer(file) if stat.S_ISFIFO(about.st_mode) else b""
+        os.set_blocking(file.fileno(), True)
+        undo.pop_all()
+    return cast(IO[bytes], _Stream(head, file, None))
+
+
+def _open_at_once(name: str, flags: int) -> int:
+    return os.open(name, flags | os.O_NONBLOCK)
+
+
+def _await_writer(pipe: IO[bytes]) -> bytes:
+    """Wait until a pipe has had a writer, and return the bytes that were read to learn that."""
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    if poll.poll(1000 * file_limits.WRITER_WAIT_S):
+        return b""
+    if (head := pipe.read(1)) == b"":  # a writer that is silent gives None
+        raise UnreadableFileError("it is a pipe that nobody writes to; name a file")
+    return head or b""
+
+
 class _Stream(io.RawIOBase):
     """A stream of the bytes that were read ahead, followed by the rest of their source."""
 
-    def __init__(self, head: bytes, rest: IO[bytes]) -> None:
+    def __init__(self, head: bytes, rest: IO[bytes], most_bytes: int | None) -> None:
         self._head = head
         self._rest = rest
+        self._most_bytes = most_bytes
+        self._read_bytes = 0
 
     def readable(self) -> bool:
         return True
@@ -77,6 +165,9 @@ class _Stream(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         data = self._head[: len(buffer)] or _read(self._rest, len(buffer))
         self._head = self._head[len(data) :]
+        self._read_bytes += len(data)
+        if self._most_bytes is not None and self._read_bytes > self._most_bytes:
+            raise _too_long(self._most_bytes)
         buffer[: len(data)] = data
         return len(data)
 
@@ -86,12 +177,12 @@ class _Stream(io.RawIOBase):
         super().close()
 
 
-def _begin(source: IO[bytes]) -> tuple[bytes, io.BufferedReader]:
+def _begin(source: IO[bytes], most_bytes: int | None) -> tuple[bytes, io.BufferedReader]:
     """Return a stream's first bytes, and a reader that still starts at the beginning."""
     head = b""
     while len(head) < _HEAD_BYTES and (more := _read(source, _HEAD_BYTES - len(head))):
         head += more
-    return head, io.BufferedReader(_Stream(head, source), _BUFFER_BYTES)
+    return head, io.BufferedReader(_Stream(head, source, most_bytes), _BUFFER_BYTES)
 
 
 def _read(source: IO[bytes], size: int) -> bytes:
@@ -121,19 +212,19 @@ class _ZstdFrames(io.RawIOBase):
         self._packed = packed
         self._new_frame = new_frame
         self._frame: Any = None
-        self._unpacked = b""
+        self._unpacked = memoryview(b"")
 
     def read(self, size: int = -1) -> bytes:
         """Read up to ``size`` bytes; raise ``EOFError`` if the last frame is truncated."""
         while not self._unpacked:
-            packed = self._packed.read(_PIECE_BYTES)
+            packed = self._packed.read(_ZSTD_PIECE_BYTES)
             if not packed:
                 if self._frame is not None:
                     raise EOFError("the last frame has no end")
                 return b""
             self._unpack(packed)
         data, self._unpacked = self._unpacked[:size], self._unpacked[size:]
-        return data
+        return bytes(data)
 
     def _unpack(self, packed: bytes) -> None:
         parts = []
@@ -143,7 +234,7 @@ class _ZstdFrames(io.RawIOBase):
             packed = self._frame.unused_data if self._frame.eof else b""
             if self._frame.eof:
                 self._frame = None
-        self._unpacked = b"".join(parts)
+        self._unpacked = memoryview(b"".join(parts))
 
     def close(self) -> None:
         if not self.closed:

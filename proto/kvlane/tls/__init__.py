@@ -6,7 +6,6 @@ A directory has the authorities (ca.pem), a certificate with its chain (cert.pem
 
 from __future__ import annotations
 
-import errno
 import ipaddress
 import logging
 import os
@@ -28,6 +27,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvlane.errors import ConfigError
+from kvlane.text.file_limits import MAX_PEM_FILE_BYTES
+from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
 from kvlane.tls.chain import (
     belongs_to,
     best_first,
@@ -49,7 +50,6 @@ _CLOCK_SKEW = timedelta(hours=1)
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _DNS_NAME = re.compile(r"(\*\.)?[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
-_MAX_BYTES = 1 << 20
 _CURVES = ("secp256r1", "secp384r1")
 _USUAL = (
     "with digitalSignature, by a CA without constraints on IP addresses, and with SHA-256 and "
@@ -152,18 +152,7 @@ class TlsDirectory:
         return self.files
 
     def _read(self) -> list[bytes]:
-        found = []
-        for where in (self.path / name for name in FILES):
-            try:
-                if not stat.S_ISREG((about := where.stat()).st_mode) or about.st_size > _MAX_BYTES:
-                    raise OSError(errno.EINVAL, "it is no file of at most 1 MiB")
-                found.append(where.read_bytes())
-            except OSError as error:
-                raise ConfigError(
-                    f"{where} cannot be read ({error.strerror}); a TLS directory has "
-                    f"{', '.join(FILES)}, as `kvlane certs` writes them"
-                ) from None
-        return found
+        return [_read_pem(self.path / name) for name in FILES]
 
     def _checked(self, saved: list[bytes], must_be_listed: bool) -> TlsFiles:
         where, now = self.path / CERT_FILE, _now()
@@ -317,10 +306,10 @@ def _authority(directory: Path) -> _Issuer:
             )
         made = _issue("kvlane authority", TRUST_DOMAIN, [], _AUTHORITY_DAYS, None)
         _write(directory, made[0], *made)
-    key = key_in(key_file.read_bytes(), key_file)
+    key = key_in(_read_pem(key_file), key_file)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(f"{key_file} is not from `kvlane certs`; choose another folder")
-    root = certificates_in(cert_file.read_bytes(), cert_file)[0]
+    root = certificates_in(_read_pem(cert_file), cert_file)[0]
     if root.not_valid_after_utc < _now():
         raise ConfigError(f"{cert_file} has expired; make a new authority in another folder")
     return root, key
@@ -355,13 +344,26 @@ def _issue(
     return builder.sign(signer, hashes.SHA256()), key
 
 
+def _read_pem(path: Path) -> bytes:
+    try:
+        about = path.stat()
+        if not stat.S_ISREG(about.st_mode) or about.st_size > MAX_PEM_FILE_BYTES:
+            raise UnreadableFileError(f"it is no file of at most {MAX_PEM_FILE_BYTES >> 20} MiB")
+        return read_bytes(path, MAX_PEM_FILE_BYTES)
+    except (OSError, UnreadableFileError) as error:
+        raise ConfigError(
+            f"{path} cannot be read ({cause_of(error)}); a TLS directory has "
+            f"{', '.join(FILES)}, as `kvlane certs` writes them"
+        ) from None
+
+
 def _write(
     directory: Path, root: x509.Certificate, leaf: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     files = {CA_FILE: pem_of(root), KEY_FILE: pem_of(key), CERT_FILE: pem_of(leaf)}
-    with suppress(FileNotFoundError, ConfigError):
-        if root in certificates_in((directory / CA_FILE).read_bytes(), directory / CA_FILE):
+    with suppress(ConfigError):
+        if root in certificates_in(_read_pem(directory / CA_FILE), directory / CA_FILE):
             del files[CA_FILE]  # it lists a second authority while the operator changes over
     for name, pem in files.items():
         descriptor, draft = tempfile.mkstemp(dir=directory)  # only its owner can read it

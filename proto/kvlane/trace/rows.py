@@ -10,6 +10,8 @@ from itertools import chain
 from typing import IO, Any
 
 from kvlane.errors import TraceFormatError
+from kvlane.text.file_limits import MAX_RECORD_CHARS
+from kvlane.text.saved_files import RecordLines
 from kvlane.trace.shapes import BLOCKS, canonical_names, foreign_format
 
 EXAMPLE = '{"timestamp": 0, "input_length": 900, "output_length": 80, "hash_ids": [0, 1]}'
@@ -23,8 +25,6 @@ _LOG_LINE = re.compile(r'(?:[^{\["]|\[\w)[^{"]*\{\s*"')
 _MOST_TITLE_LINES = 20
 _DELIMITERS = ("\t", ";", "|", ",")
 _DECODER = json.JSONDecoder()
-# A table has whole prompts in one cell; the default limit is 128 KiB.
-_MOST_CELL_CHARACTERS = 1 << 30
 
 
 def read_rows(lines: IO[str], name: str) -> Iterator[Row]:
@@ -32,7 +32,14 @@ def read_rows(lines: IO[str], name: str) -> Iterator[Row]:
 
     ``TraceFormatError`` names the file and the line that cannot be read.
     """
-    csv.field_size_limit(_MOST_CELL_CHARACTERS)
+    csv.field_size_limit(MAX_RECORD_CHARS)  # a table has whole prompts in one cell
+    limited = RecordLines(lines)
+    for row in _rows(limited, name):
+        limited.end_record()
+        yield row
+
+
+def _rows(lines: RecordLines, name: str) -> Iterator[Row]:
     titles: list[str] = []
     for number, line in enumerate(lines, start=1):
         text = line.strip("\ufeff \t\r\n")
@@ -64,7 +71,7 @@ def read_rows(lines: IO[str], name: str) -> Iterator[Row]:
         )
 
 
-def _json_rows(first: str, number: int, lines: IO[str], name: str) -> Iterator[Row]:
+def _json_rows(first: str, number: int, lines: RecordLines, name: str) -> Iterator[Row]:
     """Yield JSON records. Anything but one object per line is read into memory at once."""
     for at, line in enumerate(chain([first], lines), start=number):
         try:
@@ -74,7 +81,7 @@ def _json_rows(first: str, number: int, lines: IO[str], name: str) -> Iterator[R
         if isinstance(record, dict):
             yield at, record
         elif at == number:
-            yield from _objects(first + lines.read(), number, name)
+            yield from _objects(first + lines.rest(), number, name)
             return
         elif not line.isspace():
             yield from _objects(line, at, name)
@@ -145,7 +152,7 @@ def _foreign_table(lines: list[str]) -> str:
 
 
 def _table_rows(
-    heading: str, number: int, lines: IO[str], delimiter: str, name: str
+    heading: str, number: int, lines: RecordLines, delimiter: str, name: str
 ) -> Iterator[Row]:
     """Records from a table; its cells are texts, and empty ones are left out."""
     reader = csv.reader(chain([heading], lines), delimiter=delimiter, skipinitialspace=True)

@@ -73,7 +73,7 @@ def test_a_file_and_its_folder_are_read(tmp_path: Path, encoding: str) -> None:
 
 @pytest.mark.parametrize(
     ("content", "cause"),
-    [(b"", "not JSON"), (b"[1]", "not a JSON object"), (b"{\xff}", "not JSON"),
+    [(b"", "not JSON"), (b"[1]", "not a JSON object"), (b"{\xff}", "not UTF-8"),
      (b"[" * 200_000, "not JSON"), (b"PK\x03\x04", "ZIP")],
     ids=["empty", "list", "encoding", "deep", "archive"],
 )  # fmt: skip

@@ -1,0 +1,154 @@
+"""Every reader of a user's file refuses one that is too long, endless or packed too tightly."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import lzma
+import os
+import tracemalloc
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import zstandard
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from dpu_agent.config import AgentConfig
+from dpu_agent.config.nvmeof import NvmeofConfig
+from dpu_agent.features.nvmeof.target import read_chap_keys
+from dpu_agent.security.audit_keys import read_public_key
+from dpu_agent.security.audit_verify import verify_log
+from dpu_agent.security.policy import read_policy_file
+from kvlane.errors import KvlaneError
+from kvlane.limits import MAX_SCENARIO_BYTES, MAX_TABLES_BYTES
+from kvlane.settings.config import load_file
+from kvlane.settings.key_file import read_keys
+from kvlane.text import file_limits
+from kvlane.text.saved_files import UnreadableFileError, read_bytes, read_text
+from kvlane.trace import read_trace
+from kvlane_tools.bench.agent_sessions import read_sessions
+from kvlane_tools.bench.gains.agents import compression
+from kvlane_tools.bench.gains.sessions import read_traced_sessions
+from kvlane_tools.diagnosis.bundle import end_of_log
+from kvlane_tools.fabric.scenario import scenario_text
+from kvlane_tools.model_size.config_file import MAX_CONFIG_BYTES, read_config
+from kvlane_tools.planning.profile import load_profile
+from tests.support.repository import ROOT
+
+ZEROS = Path("/dev/zero")
+Reader = Callable[[Path], object]
+WHOLE: dict[str, Reader] = {
+    "settings": lambda path: load_file(AgentConfig, path),
+    "profile": lambda path: load_profile(str(path)),
+    "policy": lambda path: read_policy_file(str(path)),
+    "cluster keys": read_keys,
+    "nvmeof keys": lambda path: read_chap_keys(NvmeofConfig(keys_file=str(path))),
+    "audit key": read_public_key,
+    "scenario": lambda path: scenario_text(str(path)),
+    "model": lambda path: read_config(str(path), {}),
+    "codec figures": lambda path: compression(str(path)),
+}
+STREAMED: dict[str, Reader] = {
+    "trace": lambda path: list(read_trace(path)),
+    "sessions": read_sessions,
+    "traced sessions": read_traced_sessions,
+    "audit log": lambda path: verify_log([path], Ed25519PrivateKey.generate().public_key()),
+}
+PACKERS = [gzip.compress, bz2.compress, lzma.compress, zstandard.compress]
+RECORD = '{"timestamp": 0, "input_length": 9, "output_length": 8, "hash_ids": [0]}\n'
+
+
+@pytest.fixture
+def short_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_limits, "MAX_RECORD_CHARS", 1000)
+
+
+@pytest.mark.parametrize("name", WHOLE)
+def test_a_whole_file_must_end(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_limits, "WRITER_WAIT_S", 0)
+    huge, pipe = tmp_path / "huge", tmp_path / "pipe"
+    huge.touch()
+    os.truncate(huge, 1 << 40)
+    os.mkfifo(pipe)
+    for path, cause in (huge, "longer than"), (ZEROS, "longer than"), (pipe, "nobody writes"):
+        with pytest.raises(KvlaneError, match=cause):
+            WHOLE[name](path)
+
+
+@pytest.mark.parametrize("name", STREAMED)
+@pytest.mark.usefixtures("short_records")
+def test_a_streamed_record_must_end(name: str) -> None:
+    with pytest.raises(KvlaneError, match="a record is longer than 1,000"):
+        STREAMED[name](ZEROS)
+
+
+def test_a_log_must_end() -> None:
+    with pytest.raises(KvlaneError, match="longer than 1GiB"):
+        end_of_log(ZEROS)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["[\n" + RECORD * 100 + "]", "hash_ids,a\n" + '"\n",' * 1000, RECORD + "\n" * 2000],
+    ids=["document", "row of many lines", "blank lines"],
+)
+@pytest.mark.usefixtures("short_records")
+def test_the_limit_of_a_trace_is_that_of_a_record(text: str, tmp_path: Path) -> None:
+    (path := tmp_path / "trace").write_text(RECORD * 100)
+    assert len(list(read_trace(path))) == 100
+    path.write_text(text)
+    with pytest.raises(KvlaneError, match="a record is longer"):
+        list(read_trace(path))
+
+
+@pytest.mark.parametrize("pack", [bytes, *PACKERS])
+def test_the_limit_holds_to_the_byte(pack: Callable[[bytes], bytes], tmp_path: Path) -> None:
+    (path := tmp_path / "file").write_bytes(pack(b"a" * 5000))
+    assert read_text(path, 5000) == "a" * 5000
+    with pytest.raises(UnreadableFileError, match="longer than"):
+        read_text(path, 4999)
+
+
+def test_a_tightly_packed_file_is_not_unpacked_whole(tmp_path: Path) -> None:
+    with zstandard.open(path := tmp_path / "file", "wb") as file:
+        for _ in range(512):
+            file.write(b"a" * (1 << 20))
+    tracemalloc.start()
+    try:
+        with pytest.raises(UnreadableFileError, match="longer than 1MiB"):
+            read_text(path, 1 << 20)
+        assert tracemalloc.get_traced_memory()[1] < 64 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_silent_writer_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_limits, "WRITER_WAIT_S", 0)
+    theirs, ours = os.pipe()
+    set_blocking = os.set_blocking
+
+    def write_only_now(descriptor: int, blocks: bool) -> None:
+        set_blocking(descriptor, blocks)
+        os.write(ours, b"late")
+        os.close(ours)
+
+    monkeypatch.setattr(os, "set_blocking", write_only_now)
+    assert read_bytes(Path(f"/dev/fd/{theirs}"), 4) == b"late"
+    os.close(theirs)
+
+
+def test_the_reference_states_the_limits() -> None:
+    page = (ROOT / "docs/reference/limits.md").read_text()
+    stated = {
+        "settings and profiles": f"{file_limits.MAX_SETTINGS_FILE_BYTES >> 20} MiB",
+        "certificates and their keys": f"{file_limits.MAX_PEM_FILE_BYTES >> 20} MiB",
+        "scenario": f"{MAX_SCENARIO_BYTES >> 10} KiB",
+        "a model's `config.json`": f"{MAX_CONFIG_BYTES >> 20} MiB",
+        "a model's tables": f"{MAX_TABLES_BYTES >> 30} GiB",
+        "trace, streamed": f"{file_limits.MAX_RECORD_CHARS:,}",
+        "text": f"{file_limits.MAX_PASSAGES_CHARS:,}",
+        "the agent's log": f"{file_limits.MAX_PIPED_LOG_BYTES >> 30} GiB",
+    }
+    rows = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
+    assert [name for name, limit in stated.items() if f" {limit}" not in rows[name]] == []
