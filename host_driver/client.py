@@ -187,7 +187,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
 
 async def connect(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",

@@ -14,6 +14,7 @@ from kvlane.codecs.steps import parse_pipeline
 from kvlane.control.choices import SERVICE_CLASSES, wants_psp
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
+from kvlane.text.listed_values import joined
 from kvlane.tracing import check_collector
 
 MIN_STAGING_BYTES = 4096
@@ -91,6 +92,7 @@ class DriverConfig:
     def __post_init__(self) -> None:
         self._require_kinds()
         self._require_choices()
+        object.__setattr__(self, "pipeline", joined(self.pipeline, "pipeline"))
         if not isinstance(self.pipeline, str):
             raise ConfigError(f"pipeline is {self.pipeline!r}; pass a text such as 'int8,zstd'")
         parse_pipeline(self.pipeline)

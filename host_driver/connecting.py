@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from host_driver import client, sync
@@ -13,7 +14,7 @@ from kvlane.namespace import Namespace
 
 
 async def connect(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",
@@ -21,7 +22,7 @@ async def connect(
 ) -> client.Dpu:
     """Connect to the agent at ``target``: ``host:port``, or ``emulated:`` for a private one.
 
-    ``a:50057,b:50057`` names several members of a cluster; the first that answers is used.
+    ``a:50057,b:50057``, or a list, names several members of a cluster; the first to answer is used.
     ``cluster://a:50057?zone=rack-7`` takes any member of that cluster, and moves between them.
     ``emulated:?capacity=1GiB&store.policy=lru`` gives settings to the private agent, which ends
     with the connection. ``namespace`` describes the blocks' bytes and ``salt`` is the tenant's
@@ -40,7 +41,7 @@ async def connect(
 
 
 def connect_sync(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",

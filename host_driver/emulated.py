@@ -21,7 +21,7 @@ from kvlane.jit.ahead import compile_sets
 from kvlane.jit.folder import child_environment
 from kvlane.jit.progress import Patience
 from kvlane.settings.config import load_mapping
-from kvlane.settings.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES
+from kvlane.settings.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_value
 from kvlane.settings.short_names import EmulatedOptions as EmulatedOptions
 from kvlane.system.descriptors import pidfd_open
 from kvlane.system.interpreter import module_arguments
@@ -52,8 +52,8 @@ def is_emulated(target: str) -> bool:
 def parse_emulated(target: str) -> EmulatedOptions:
     """Parse a target, or raise ``ConfigError``.
 
-    The value of a short name is plain text; that of a full name is YAML, as in the agent's file.
-    Settings without a field in ``EmulatedOptions`` are checked by the agent when it starts.
+    The value of a short name is plain text or a list; that of a full name is YAML, as in the
+    agent's file. Settings without a field in ``EmulatedOptions`` are checked at its start.
     """
     query = target.removeprefix(SCHEME)
     if query and not query.startswith("?"):
@@ -74,7 +74,9 @@ def parse_emulated(target: str) -> EmulatedOptions:
         if "." in key:
             others[key] = f"{path}={text if name == path else json.dumps(text)}"
         else:
-            values[key] = parse_yaml(text, f"{target}: {name}") if "." in name else text
+            values[key] = (
+                parse_yaml(text, f"{target}: {name}") if "." in name else short_value(name, text)
+            )
     return load_mapping(EmulatedOptions, {**values, "settings": [*others.values()]}, target)
 
 

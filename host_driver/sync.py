@@ -197,7 +197,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
 
 def connect_sync(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",

@@ -25,7 +25,9 @@ class OffloadConfig:
     threads: int = setting(
         2, "Threads of each lane that run steps.", minimum=1, maximum=MAX_OFFLOAD_THREADS
     )
-    pipeline: str = setting("", "Lossless steps for all tenants, such as 'zstd,aes-256-gcm'.")
+    pipeline: str = setting(
+        "", "Lossless steps for all tenants, such as 'zstd,aes-256-gcm'.", separator=","
+    )
     pipelines: Mapping[str, object] = setting(
         {}, "Another place for tenants.NAME.pipeline, by the name of a tenant or a namespace."
     )

@@ -43,7 +43,10 @@ class TenantConfig:
     nvme_policy: str = setting("", "Overrides policy in the nvme tier.", check=_check_policy)
     hbm_policy: str = setting("", "Overrides policy in the hbm tier.", check=_check_policy)
     pipeline: str = setting(
-        "", "Steps for its stored blocks, such as 'int8,aes-256-gcm'.", check=parse_pipeline
+        "",
+        "Steps for its stored blocks, such as 'int8,aes-256-gcm'.",
+        check=parse_pipeline,
+        separator=",",
     )
     cold_step: str = setting(
         "",

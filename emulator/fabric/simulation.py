@@ -48,7 +48,10 @@ class SimulatedNicSettings:
 
     dscp: int = setting(26, "DSCP of the traffic.", minimum=0, maximum=63)
     dcqcn: str = setting(
-        OFF, "Congestion control: off, or as the NIC's option dcqcn.", check=_dcqcn_of
+        OFF,
+        "Congestion control: off, or as the NIC's option dcqcn.",
+        check=_dcqcn_of,
+        separator=",",
     )
     mtu_bytes: int = setting(4096, "Path MTU.", minimum=256, maximum=4096)
     window_bytes: int = setting(

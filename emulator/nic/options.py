@@ -46,7 +46,7 @@ class NicOptions(SharedNicOptions):
         "the network marks packets; 0 for no congestion control. Set it on both ends.",
         minimum=0,
     )
-    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn)
+    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn, separator=",")
     pcap: str = setting(
         "",
         "File that gets every packet, for Wireshark (pcapng); empty for none. An older file is "

@@ -64,7 +64,7 @@ class FabricConfig:
         "the network marks packets; 0 disables it. Set it on both ends.",
         minimum=0,
     )
-    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn)
+    dcqcn: str = setting("", DCQCN_DOC, check=parse_dcqcn, separator=",")
     switch: str = setting(
         "",
         "Address of a `kvlane fabric switch`, at which each device takes a port; empty for none.",
@@ -75,6 +75,7 @@ class FabricConfig:
         "Faults that the link injects both ways, such as drop=0.01,dup=0.01,reorder=0.01; "
         "empty for none.",
         check=FaultPlan.parse,
+        separator=",",
     )
     seed: int = setting(0, "Seed of faults and first PSNs; 0 selects a random seed.")
     pcap: str = setting(

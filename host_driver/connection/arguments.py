@@ -9,6 +9,7 @@ from host_driver.config import DriverConfig
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from kvlane.namespace import Namespace
+from kvlane.text.listed_values import joined
 
 
 class Attachment(NamedTuple):
@@ -23,6 +24,7 @@ class Attachment(NamedTuple):
 
 def read_arguments(target: object, namespace: object, salt: object, config: object) -> Attachment:
     """Check the arguments and fill in defaults; ``ConfigError`` says what to pass instead."""
+    target = joined(target, "target")
     if not isinstance(target, str):
         raise ConfigError(f"target is {target!r}; pass text, such as 'dpu.example:50057'")
     if re.fullmatch(r"\s*emulated(\?.*)?\s*", target, re.IGNORECASE):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -54,7 +54,7 @@ class FallbackDpu(FallbackClient, Dpu):
 
 
 def connect_sync_with_fallback(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",
@@ -66,7 +66,7 @@ def connect_sync_with_fallback(
 
 
 async def connect_with_fallback(
-    target: str,
+    target: str | Sequence[str],
     *,
     namespace: Namespace | None = None,
     salt: bytes = b"",

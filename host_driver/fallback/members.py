@@ -9,6 +9,7 @@ from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse
 from kvlane.errors import ConfigError
 from kvlane.seams import Rng
 from kvlane.settings.config import parse_endpoint
+from kvlane.text.listed_values import joined
 
 PREFIX = "cluster://"
 _MOST_TRIED = 8
@@ -19,6 +20,7 @@ _DOUBTED_LOOKS = 15
 
 def is_cluster(target: object) -> bool:
     """Return whether a target leaves the choice of the member to the driver."""
+    target = joined(target, "target")
     return isinstance(target, str) and target.startswith(PREFIX)
 
 

@@ -10,11 +10,14 @@ from typing import Any, ClassVar, TypeVar
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from kvlane.errors import ConfigError
+from kvlane.text.listed_values import joined
 
 T = TypeVar("T", bound="EngineSettings")
 
 _OF_DRIVER = ("pipeline", "tls_directory", "data_path", "service_class", "verify_checksums")
 """Fields of the driver that may also stand beside ``driver``."""
+_WITH_SEVERAL_VALUES = ("target", "pipeline")
+"""Texts that may be given as lists."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +56,8 @@ class EngineSettings:
     driver: DriverConfig = field(default_factory=DriverConfig)
 
     def __post_init__(self) -> None:
+        for name in _WITH_SEVERAL_VALUES:
+            object.__setattr__(self, name, joined(getattr(self, name), name))
         if not self.target:
             raise ConfigError(f'{self.OPTION} needs "target": the agent\'s "host:port"')
         if not isinstance(self.salt, str):

@@ -36,6 +36,7 @@ from kvlane.codecs.steps import needs_tables
 from kvlane.control.conversations import ListedBlock, blocks_of, require_name, ttl_ms_of
 from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
 from kvlane.keys import block_chain, block_key, token_array
+from kvlane.text import listed_values
 
 DEFAULT_BLOCK_TOKENS = 16
 _BUFFER_BYTES = 32 << 20
@@ -104,6 +105,8 @@ class PromptCache:
         """
         if config is not None and settings.setdefault("driver", config) is not config:
             raise ConfigError("config and driver are the same setting; pass only one")
+        target = listed_values.joined(target, "target")
+        pipeline = listed_values.joined(pipeline, "pipeline")
         settings.update(target=target, deadline_ms=deadline_ms)
         config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
         require_whole("block_tokens", block_tokens)

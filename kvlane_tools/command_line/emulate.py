@@ -12,7 +12,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.process import Ready
 from emulator.nic.options import NicOptions
 from kvlane.settings.config import BYTES, Setting, declaration, load_mapping
-from kvlane.settings.short_names import NIC_SECTION, SHORT_NAMES
+from kvlane.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
 from kvlane_tools.command_line.agent import log_ready, run_command
 from kvlane_tools.command_line.overrides import add_settings, put_setting
 from kvlane_tools.owner import end_with
@@ -63,7 +63,7 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
     mapping: dict[str, Any] = {}
     for name, path in SHORT_NAMES.items():
         if flags[name] is not None:
-            put_setting(mapping, path, flags[name])
+            put_setting(mapping, path, short_value(name, flags[name]))
     if flags.get("nvmeof"):
         put_setting(mapping, "nvmeof.listen", ",".join(flags["nvmeof"]))
     add_settings(mapping, flags["settings"])

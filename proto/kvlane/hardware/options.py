@@ -31,6 +31,7 @@ class HardwareOptions:
         "Name of the RDMA device, such as mlx5_0 (`rdma link` lists them); empty takes the only "
         "device, or the first one with an active port. Several are written mlx5_0,mlx5_1, and a "
         "port as mlx5_0:2. An agent serves all of them, and a host takes the first usable one.",
+        separator=",",
     )
     port: int = setting(
         1,

@@ -116,8 +116,9 @@ class NvmeConfig:
 
     directories: str = setting(
         "",
-        "Directories of the nvme tier, separated by ':'; empty turns the tier off.",
+        "Directories of the nvme tier; empty turns the tier off.",
         rule="Use one per device, and let nothing else write there. Blocks survive a restart.",
+        separator=":",
     )
     capacity_bytes: int = setting(
         16 << 30,
@@ -274,7 +275,7 @@ class SharedNicOptions:
         maximum=MAX_CHANNELS,
     )
     faults: str = setting(
-        "", "Faults to inject both ways, such as drop=0.01,dup=0.01,reorder=0.01."
+        "", "Faults to inject both ways, such as drop=0.01,dup=0.01,reorder=0.01.", separator=","
     )
     switch: str = setting(
         "",

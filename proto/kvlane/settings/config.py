@@ -22,6 +22,7 @@ import yaml
 
 from kvlane.errors import ConfigError
 from kvlane.text.byte_sizes import format_bytes, parse_bytes
+from kvlane.text.listed_values import joined
 from kvlane.text.saved_files import UnreadableFileError, read_text
 from kvlane.text.shown_values import shown
 from kvlane.text.written_numbers import read_number
@@ -72,6 +73,7 @@ class Setting:
     choices: Collection[str] | None
     check: Callable[[str], object] | None
     words: Mapping[str, int]
+    separator: str = ""
 
     @staticmethod
     def of(field: dataclasses.Field[Any]) -> Setting:
@@ -85,6 +87,8 @@ class Setting:
             facts.append(f"Range: {self.range_text()}.")
         if self.choices is not None:
             facts.append(f"One of: {', '.join(sorted(self.choices))}.")
+        if separator := "," if isinstance(default, tuple) else self.separator:
+            facts.append(f"Takes a list, or a text with {separator!r} between the values.")
         facts += [f"{word} is {number}." for word, number in self.words.items()]
         facts.append(f"Default: {_plain(default, self.unit) or 'empty'}.")
         return " ".join(facts)
@@ -141,6 +145,7 @@ def setting(  # noqa: PLR0913 - all but two are optional keywords
     choices: Collection[str] | None = None,
     check: Callable[[str], object] | None = None,
     words: Mapping[str, int] | None = None,
+    separator: str = "",
 ) -> T:
     """Declare a documented field of a configuration dataclass.
 
@@ -154,8 +159,9 @@ def setting(  # noqa: PLR0913 - all but two are optional keywords
         choices: The texts allowed.
         check: Called with a text, raises ``ConfigError`` when it cannot be used.
         words: Words that may stand for some numbers, such as ``auto``.
+        separator: Stands between the values of a text that has several; YAML may give a list.
     """
-    about = Setting(doc, unit, rule, minimum, maximum, choices, check, words or {})
+    about = Setting(doc, unit, rule, minimum, maximum, choices, check, words or {}, separator)
     metadata = {_METADATA_KEY: about}
     if isinstance(default, Mapping):
         make = partial(ReadOnlyMapping, default)
@@ -303,6 +309,8 @@ def _convert(
     try:
         if get_origin(hint) is tuple:
             return tuple(_scalar(e, str, Setting.of(field)) for e in _listed(value))
+        if separator := Setting.of(field).separator:
+            value = joined(value, field.name, separator)
         return _scalar(value, hint, Setting.of(field))
     except ConfigError as error:
         cause = str(error).removeprefix(f"{field.name}: ")  # a check may name its field too

@@ -7,7 +7,8 @@ from typing import Any
 
 from kvlane.errors import ConfigError
 from kvlane.settings import agent_settings
-from kvlane.settings.config import declaration, render, setting
+from kvlane.settings.config import Setting, declaration, render, setting
+from kvlane.text.yaml_text import parse_yaml
 
 NIC_SECTION = "device.options"
 PRIVATE_PRESET = {
@@ -80,3 +81,12 @@ SHORT_NAMES = {
     **{name: path for path, name in FIELD_OF.items()},
 }
 """The full name for each short name."""
+
+
+def short_value(name: str, value: object) -> object:
+    """Read the value of a short name, which is plain unless it is a list for several values."""
+    is_bracketed = isinstance(value, str) and value.startswith("[") and value.endswith("]")
+    is_field = name in FIELD_OF.values()
+    if is_bracketed and is_field and Setting.of(declaration(EmulatedOptions, name)).separator:
+        return parse_yaml(str(value), name)
+    return value

@@ -219,9 +219,9 @@ def test_status_takes_a_target_or_a_configuration(tmp_path: Path) -> None:
     asked = kvlane("status", "--config", str(path))
     assert asked.exit_code == 2
     assert "127.0.0.1:1" in asked.stderr
-    both = kvlane("status", "127.0.0.1:1", "--config", str(path))
+    both = kvlane("status", "127.0.0.1:2", "--config", str(path))
     assert both.exit_code == 2
-    assert "no kvlane agent answers at 127.0.0.1:1 " in both.stderr
+    assert "no kvlane agent answers at 127.0.0.1:2 " in both.stderr
 
 
 @pytest.mark.parametrize(
