@@ -134,3 +134,22 @@ def test_nvme_values_that_come_during_a_restore_stay(tmp_path):
                 nvme.store(key, b"new")
         wanted = {b"untouched": b"old", b"emptied": b"", b"a": b"new", b"b": b"new"}
         assert {key: nvme.retrieve(key)[0] for key in wanted} == wanted
+
+
+@pytest.mark.parametrize("held_bytes", ["8MiB", "4KiB"], ids=["hold fits", "hold exceeds limit"])
+def test_cache_that_comes_during_a_restore_displaces_nothing_of_more_worth(tmp_path, held_bytes):
+    target = tmp_path / "target"
+    with running(*disks(tmp_path / "former"), target_in(target)) as agent, host(agent) as dpu:
+        store(agent, SAVED)
+        (chat := dpu.conversation("a")).hold(3600)
+        said = say(chat, 0, 2000)
+        store(agent, CACHED, persistent=False)
+        run(agent, "backup create")
+    options = *small_files(tmp_path), f"--set=tenants.chat={{held_bytes: {held_bytes}}}"
+    with PausedBucket(target) as bucket, running(*options, *bucket.options, memory="1MiB") as agent:
+        with bucket.restoring(agent) as restored:
+            store(agent, range(2000, 2600), persistent=False)
+        assert restored.result()["ended_holds"] == (held_bytes == "4KiB")
+        with host(agent) as dpu:
+            assert (found(agent, SAVED), heard(dpu.conversation("a"))) == (SAVED, said)
+            assert dpu.conversation("a").read().is_whole
