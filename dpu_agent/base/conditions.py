@@ -71,6 +71,8 @@ REMEDIES = {
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",
     "conversations_lost": "restore the backup that `kvlane backup list` marks as spared, or "
     "accept the loss and restart the agent after its next commit",
+    "conversations_damaged": "check the device, stop the agent, remove conversations.db from all "
+    "directories, start it, and restore a backup",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
 }
 """Every condition, with the text that follows its cause."""

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
 import stat
 from pathlib import Path
 
 _TICK_NS = 1000
+_FALLOC_FL_KEEP_SIZE = 1
+_fallocate = ctypes.CDLL(None, use_errno=True).fallocate
+_fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
 
 
 def sync_directory(path: Path) -> None:
@@ -16,6 +21,15 @@ def sync_directory(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def reserve_room(descriptor: int, nbytes: int) -> None:
+    """Allocate the room for a file to grow to ``nbytes``, if its file system can do that."""
+    size = os.fstat(descriptor).st_size
+    if nbytes <= size or not _fallocate(descriptor, _FALLOC_FL_KEEP_SIZE, size, nbytes - size):
+        return
+    if (number := ctypes.get_errno()) != errno.EOPNOTSUPP:
+        raise OSError(number, os.strerror(number))
 
 
 def create_private(path: Path, like: os.stat_result) -> int:
@@ -30,7 +44,7 @@ def create_private(path: Path, like: os.stat_result) -> int:
     return descriptor
 
 
-def write_durably(path: Path, text: str, *, keeps_access: bool = False) -> None:
+def write_durably(path: Path, content: str | bytes, *, keeps_access: bool = False) -> None:
     """Create or replace a file. Only one writer may do so at a time.
 
     With ``keeps_access``, a file that its group may read stays so.
@@ -40,11 +54,11 @@ def write_durably(path: Path, text: str, *, keeps_access: bool = False) -> None:
     draft = path.with_name(f".{path.name}.new")
     draft.unlink(missing_ok=True)
     try:
-        with open(create_private(draft, before), "w", encoding="utf-8") as file:
+        with open(create_private(draft, before), "wb") as file:
             if keeps_access and stat.S_ISREG(before.st_mode) and before.st_mode & stat.S_IRGRP:
                 os.fchown(file.fileno(), -1, before.st_gid)
                 os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
-            file.write(text)
+            file.write(content.encode() if isinstance(content, str) else content)
             file.flush()
             # Agents notice a change by stat, but Linux reuses inodes and its file times are coarse.
             changed_ns = max(os.fstat(file.fileno()).st_mtime_ns, before.st_mtime_ns + _TICK_NS)

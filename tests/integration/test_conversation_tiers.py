@@ -6,7 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dpu_agent.features.conversations.catalogue import FILE
+from dpu_agent.features.conversations.database import FILE
 from host_driver import errors
 from tests.support.agent_process import AgentProcess
 from tests.support.chats import (
@@ -185,7 +185,7 @@ def test_an_unusable_catalogue_stops_the_start_and_stays(tmp_path, damage):
     path = tmp_path / FILE
     if damage == "newer":
         with closing(sqlite3.connect(path)) as db:
-            db.execute("PRAGMA user_version = 2")
+            db.execute("PRAGMA user_version = 3")
     else:
         path.write_bytes(path.read_bytes()[:5000] if damage == "cut" else b"no database" * 99)
     before = path.read_bytes()

@@ -5,166 +5,84 @@ It lies in a directory of the nvme tier, from the first change on. Without files
 
 from __future__ import annotations
 
-import os
-import sqlite3
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import chain, product
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from dpu_agent.base.durable_files import sync_directory
-from dpu_agent.features.conversations.serial_file import note_serial, noted_serial
+import apsw
+
+from dpu_agent.base import witness_file
+from dpu_agent.features.conversations.database import (
+    DAMAGE,
+    FAULTS,
+    FILE,
+    NEVER_MS,
+    Database,
+    has_checksums,
+    has_copy,
+    unusable,
+)
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
 
-FILE, DRAFT = "conversations.db", "conversations.new"
-NEVER_MS = 1 << 62
+T = TypeVar("T")
 OWN, COPIES = f"used_ms < {NEVER_MS}", f"used_ms = {NEVER_MS}"
 """The conditions for the agent's own conversations, and for copies, which never expire."""
-_VERSION, _APPLICATION = 1, int.from_bytes(b"KVCV", "big")
-_SCHEMA = f"""
-BEGIN;
-PRAGMA application_id = {_APPLICATION};
-PRAGMA user_version = {_VERSION};
-CREATE TABLE conversations (
-    id BLOB PRIMARY KEY, namespace TEXT, name TEXT, is_held INT, is_rival INT, blocks INT,
-    created_ms INT, used_ms INT, due_ms INT, record BLOB
-) WITHOUT ROWID;
-CREATE INDEX by_name ON conversations (name);
-CREATE INDEX by_use ON conversations (is_held, used_ms);
-CREATE INDEX by_age ON conversations (is_held, created_ms);
-CREATE INDEX by_due ON conversations (due_ms) WHERE due_ms < {NEVER_MS};
-CREATE INDEX rivals ON conversations (name) WHERE is_rival;
-CREATE TABLE nodes (
-    id INTEGER PRIMARY KEY, root INT, parent INT, depth INT, refs INT, holds INT,
-    stored_key BLOB, stored_length INT, key BLOB, start INT, size INT, length INT, tokens BLOB
-);
-CREATE INDEX by_key ON nodes (stored_key, parent);
-CREATE INDEX garbage ON nodes (id) WHERE refs = 0;
-COMMIT;
-"""
-_SERIAL = (
-    "CREATE TABLE IF NOT EXISTS serial (number INT)",
-    "INSERT INTO serial SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM serial)",
-)
-"""Each transaction counts it up. Earlier releases made the table only with parity."""
-_SETTINGS = (
-    "locking_mode = EXCLUSIVE",  # so it maps no file, which a full disk would answer with SIGBUS
-    "auto_vacuum = FULL",
-    "journal_mode = WAL",
-    "journal_size_limit = 4194304",
-    "secure_delete = ON",
-    "temp_store = MEMORY",
-)
-_HEADER_BYTES, _INSERTED_AT_ONCE = 72, 32
+SERIAL_FILE = "conversations.serial"
+"""It has the serial of the last synced change. A catalogue that is behind it has lost changes."""
+_INSERTED_AT_ONCE = 32
+_log = logging.getLogger(__name__)
 
 
 def catalogue_path(directories: Sequence[Path]) -> Path | None:
     """Return the catalogue's file, or raise ``StorageError`` if it is foreign or newer."""
     paths = [directory / FILE for directory in directories]
-    found = [path for path in paths if os.path.lexists(path)]
+    found = [path for path in paths if has_copy(path.parent)]
     if len(found) > 1:
         raise StorageFormatError(f"{found[0]} and {found[1]} both exist; remove the foreign one")
     for path in found:
-        try:
-            with path.open("rb") as file:
-                header = file.read(_HEADER_BYTES)
-        except OSError as error:
-            raise StorageError(
-                f"{path} cannot be read ({error.strerror}); check its owner"
-            ) from None
-        # SQLite's file format, section 1.3. Both are 0 until the first checkpoint.
-        version, application = (int.from_bytes(header[at : at + 4], "big") for at in (60, 68))
-        is_ours = header.startswith(b"SQLite format 3") and application in (0, _APPLICATION)
-        if header and not (is_ours and version <= _VERSION):
-            raise unusable(path, "is damaged or of a newer release")
+        has_checksums(path)
     return next(iter(found or paths), None)
 
 
-def unusable(path: Path | None, cause: str) -> StorageFormatError:
-    """Return the error for a catalogue that cannot be opened."""
-    return StorageFormatError(
-        f"{path} {cause}; restore it, upgrade, or remove it to give up all conversations"
-    )
-
-
-def remove_copy(directory: Path) -> None:
-    """Remove the catalogue's files from a directory."""
-    for name, suffix in product((FILE, DRAFT), ("", "-wal", "-journal")):
-        (directory / f"{name}{suffix}").unlink(missing_ok=True)
-
-
-def connect(path: Path | None, source: sqlite3.Connection | None = None) -> sqlite3.Connection:
-    """Open or create a database, which is in memory without a path. It may copy a ``source``."""
-    if path is not None:
-        os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
-    db = sqlite3.connect(path or ":memory:", 0, isolation_level=None, check_same_thread=False)
+def upgraded(db: Database) -> Database:
+    """Give a file of version 1 its checksums. If the disk refuses that, it serves as it is."""
+    if not db.lacks_checksums:
+        return db
     try:
-        db.execute(f"PRAGMA {_SETTINGS[0]}")
-        if source is not None:
-            source.backup(db)
-        for each in _SETTINGS[1:]:
-            db.execute(f"PRAGMA {each}")
-        if not db.execute("PRAGMA user_version").fetchone()[0]:
-            db.executescript(_SCHEMA)
-        if path is not None:
-            sync_directory(path.parent)
-    except BaseException:
-        db.close()
-        raise
-    return db
-
-
-def _add_serial(db: sqlite3.Connection) -> None:
-    """Give a database the table of its serial, if it has none."""
-    for statement in _SERIAL:
-        db.execute(statement)
-
-
-def serial_of(db: sqlite3.Connection) -> int:
-    """Return the number of a database's transactions."""
-    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'serial'").fetchall():
-        return 0
-    return int(db.execute("SELECT coalesce(max(number), 0) FROM serial").fetchone()[0])
-
-
-@contextmanager
-def transaction_of(db: sqlite3.Connection, *, durable: bool) -> Iterator[None]:
-    """Commit the changes inside, or none of them."""
-    db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-    db.execute("BEGIN")
-    try:
-        yield
-        db.execute("COMMIT")
-    finally:
-        if db.in_transaction:
-            db.execute("ROLLBACK")
+        db.upgrade()
+    except FAULTS as error:
+        _log.warning("%s gets no checksums before the next start (%s)", db.path, error)
+    return Database(db.path)
 
 
 class Catalogue:
     """One thread uses it at a time."""
 
     def __init__(self, directories: Sequence[Path]) -> None:
-        """Raise ``StorageError`` if the file is unusable."""
+        """Raise ``StorageError`` if the file is unusable. The opening changes no serial."""
         self._path = path = catalogue_path(directories)
-        self._lacks_file = path is not None and not path.exists()
-        self._directories, self._has_serial = directories, False
+        self._directories = directories
         self.losses = 0
-        """How often the catalogue was found older than its last acknowledged change."""
+        """How often the catalogue was found damaged, or older than its last acknowledged change."""
+        self.on_loss: Callable[[], None] = lambda: None
+        """Called after ``losses`` has risen, and before any write."""
         self.lost_changes = 0
         """The changes that it then lacked, until a restore has brought what it can."""
+        self.damage = ""
+        """The damage that no mirror could repair, until a scrub finds none."""
         with self.explained():
-            self._db = connect(None if self._lacks_file else path)
-            if not self.has_file:
-                _add_serial(self._db)
+            self._db = upgraded(Database(path if path and has_copy(path.parent) else None))
             self._check_serial()
 
     @property
     def has_file(self) -> bool:
         """Whether the catalogue lies in a file."""
-        return self._path is not None and not self._lacks_file
+        return self._db.path is not None
 
     def close(self) -> None:
         """Release the file."""
@@ -174,63 +92,90 @@ class Catalogue:
         """Replace the copies that lay in lost directories; a single file has none."""
 
     def scrub(self) -> int:
-        """Replace the copies that are damaged, and count them."""
+        """Read all pages, replace the copies that are damaged, and count those. See ``damage``."""
+        if self._path is None or not self.has_file:
+            return 0
+        try:
+            if not has_copy(self._path.parent):
+                raise apsw.CorruptError("it is empty or removed")
+            self._db.check()
+            self.damage = ""
+        except DAMAGE as error:
+            self._note_damage(error)
         return 0
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions. Any thread may ask."""
-        if not self.lost_changes:
-            return {}
-        return {"conversations_lost": f"{FILE} lacks its last {self.lost_changes} changes"}
+        causes = {"conversations_damaged": self.damage} if self.damage else {}
+        if self.lost_changes:
+            causes["conversations_lost"] = f"{FILE} lacks its last {self.lost_changes} changes"
+        return causes
 
     def _check_serial(self) -> None:
-        if (lost := noted_serial(self._directories) - serial_of(self._db)) > 0:
+        noted = (witness_file.noted(each / SERIAL_FILE) for each in self._directories)
+        if (lost := max(noted, default=0) - self._db.serial) > 0:
             self.lost_changes = lost
-            self.losses += 1
+            self._count_loss()
+
+    def _note_damage(self, cause: object) -> None:
+        is_new, self.damage = not self.damage, f"{self._path} is damaged ({cause})"
+        if is_new:
+            self._count_loss()
+
+    def _count_loss(self) -> None:
+        self.losses += 1
+        self.on_loss()
 
     def _note_synced(self) -> None:
         if self.has_file:
-            with suppress(sqlite3.Error):  # the change is committed, and must not seem failed
-                note_serial(self._directories, serial_of(self._db))
+            with suppress(apsw.Error):  # the change is committed, and must not seem failed
+                serial = self._db.serial
+                for directory in self._directories:
+                    witness_file.note(directory / SERIAL_FILE, serial)
 
-    def snapshot(self) -> sqlite3.Connection:
+    def snapshot(self) -> Database:
         """Return a copy in memory, which any thread may read."""
-        return connect(None, self._db)
+        return self._on_sound_copy(lambda: self._db.snapshot())
+
+    def _on_sound_copy(self, step: Callable[[], T]) -> T:
+        """Take a step that reads pages. Only mirrors can take it again after damage."""
+        return step()
 
     @contextmanager
     def explained(self) -> Iterator[None]:
         """Turn the errors of SQLite and of Linux into ``StorageError``."""
         try:
             yield
-        except (sqlite3.OperationalError, OSError) as error:
+        except DAMAGE as error:
+            self._note_damage(error)
+            raise unusable(self._path, f"is damaged ({error})") from error
+        except (apsw.Error, OSError) as error:
             raise StorageError(
                 f"{self._path or 'the catalogue'} has failed ({error}); check the disk and its room"
             ) from error
-        except sqlite3.DatabaseError as error:
-            raise unusable(self._path, f"is damaged ({error})") from error
 
     @contextmanager
     def transaction(self, *, durable: bool = True) -> Iterator[None]:
         """Make the changes inside atomic. Unless ``durable``, a power failure may undo them."""
-        if self._lacks_file:
-            empty, self._db, self._lacks_file = self._db, connect(self._path), False
+        if self._path is not None and not self.has_file:
+            empty, self._db = self._db, self._db.copied_to(self._path.parent)
             empty.close()
-        with transaction_of(self._db, durable=durable and self._path is not None):
-            if not self._has_serial:
-                _add_serial(self._db)
+        try:
+            self._db.begin(durable=durable)
             yield
-            self.run("UPDATE serial SET number = number + 1")
-        self._has_serial = True
+            self._db.commit()
+        finally:
+            self._db.roll_back()
         if durable:
             self._note_synced()
 
     def run(self, statement: str, *values: object) -> list[Any]:
         """Run one statement, and return its rows."""
-        return self._db.execute(statement, values).fetchall()
+        return self._db.run(statement, values)
 
     def run_each(self, statement: str, rows: Sequence[Sequence[object]]) -> None:
         """Run one statement for each row of values."""
-        self._db.executemany(statement, rows)
+        self._db.run_each(statement, rows)
 
     def insert(self, table: str, rows: Sequence[Sequence[object]]) -> None:
         """Add rows, many in one statement, because each statement gives up Python's lock."""
@@ -246,11 +191,15 @@ class Catalogue:
     @property
     def nbytes(self) -> int:
         """The size of the database."""
-        return self.number("PRAGMA page_count") * self.number("PRAGMA page_size")
+        return self._on_sound_copy(lambda: self._db.nbytes)
+
+    def require_room(self) -> None:
+        """Raise ``OSError`` if new rows could take the room on the disk that a drop needs."""
+        self._on_sound_copy(lambda: self._db.require_room())
 
     def wipe_journal(self) -> None:
         """Remove the earlier states of pages, which may have dropped tokens."""
-        self.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._db.wipe_log()
         self._note_synced()
 
     # Records

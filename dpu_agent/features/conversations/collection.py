@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
-from dpu_agent.features.conversations.catalogue import NEVER_MS
+from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.ledger import Ledger
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 

@@ -7,14 +7,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
+from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.counters import Values
 from dpu_agent.base.interface import AgentStats
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
-from dpu_agent.features.conversations.catalogue import catalogue_path, remove_copy
+from dpu_agent.features.conversations.catalogue import catalogue_path
 from dpu_agent.features.conversations.counters import COUNTERS
+from dpu_agent.features.conversations.database import remove_copy
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.opening import held_keys_of
 from dpu_agent.features.conversations.service import ConversationService
@@ -62,8 +64,13 @@ class Conversations(Feature):
         stats.conversations.update(await self.keeper.figures())
 
     def scrub(self, outcome: TaskOutcome) -> None:
-        repair = self.keeper.run(self.keeper.ledger.catalogue.scrub)
-        outcome.figures["repaired_catalogues"] = self.parts.on_loop(repair)
+        catalogue = self.keeper.ledger.catalogue
+        outcome.figures["repaired_catalogues"] = self.parts.on_loop(
+            self.keeper.run(catalogue.scrub)
+        )
+        if catalogue.damage:
+            outcome.notes.append(f"{catalogue.damage}; {REMEDIES['conversations_damaged']}.")
+            outcome.is_flawed = True
 
     def add_folder(self, folder: Path) -> None:
         remove_copy(folder)

@@ -11,7 +11,8 @@ from contextlib import contextmanager, suppress
 from itertools import pairwise
 
 from dpu_agent.config import ConversationsConfig
-from dpu_agent.features.conversations.catalogue import NEVER_MS, Catalogue
+from dpu_agent.features.conversations.catalogue import Catalogue
+from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
 from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
@@ -151,6 +152,7 @@ class Ledger:
                 f"the catalogue has {nbytes} bytes, and conversations.catalogue_bytes is "
                 f"{self.config.catalogue_bytes}; raise that, or drop held conversations"
             )
+        self.catalogue.require_room()
 
     def use(self, record: ConversationRecord, now_ms: int) -> None:
         """Restart the idle time. A disk that takes no writes must not stop reads."""

@@ -1,0 +1,182 @@
+"""No damage of a catalogue gives a wrong answer, and files of version 1 gain their checksums."""
+
+import itertools
+import os
+import shutil
+import tarfile
+from pathlib import Path
+
+import apsw
+import pytest
+
+from dpu_agent.features.conversations import database
+from dpu_agent.features.conversations.checked_pages import PAGE_BYTES
+from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has_checksums
+from kvlane.errors import StorageError
+from tests.support.catalogues import WAL, commit, opened
+
+VERSION_1 = Path(__file__).with_name("catalogues_version_1.tar.xz")
+"""Ten commits as ``commit`` makes them, by the release b13381e."""
+QUERIES = (
+    "SELECT * FROM conversations",
+    "SELECT * FROM nodes",
+    "SELECT id FROM conversations WHERE name > ''",
+    "SELECT id FROM conversations INDEXED BY by_use WHERE is_held = 0",
+    "SELECT id FROM nodes INDEXED BY by_key WHERE stored_key > ''",
+)
+
+
+def answers(catalogue):
+    with catalogue.explained():
+        return [catalogue.run(each) for each in QUERIES]
+
+
+def filled(root, parity, commits=10):
+    with opened(root, parity) as catalogue:
+        for number in range(commits):
+            commit(catalogue, number, durable=number == commits - 1)
+        return answers(catalogue)
+
+
+def flip(path, at):
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 4]), at)
+
+
+def harmed_in_turn(tmp_path, header):
+    """Flip a bit in some bytes of the header, and in each page."""
+    size = (tmp_path / "sound/0" / FILE).stat().st_size
+    for at in [*header, *range(PAGE_BYTES - 9, size, PAGE_BYTES)]:
+        root = shutil.copytree(tmp_path / "sound", tmp_path / f"at-{at}")
+        flip(root / "0" / FILE, at)
+        yield root
+
+
+def test_without_parity_damage_fails_the_start_or_the_read_and_a_scrub_finds_it(tmp_path):
+    right, errors = filled(tmp_path / "sound", 0), []
+    for root in harmed_in_turn(tmp_path, range(100)):
+        try:
+            with opened(root, 0) as catalogue:
+                catalogue.scrub()
+                assert "conversations_damaged" in catalogue.causes()
+                assert catalogue.losses == 1
+                assert answers(catalogue) == right
+        except StorageError as error:
+            errors.append(str(error))
+    assert errors
+    assert [each for each in errors if f"{FILE} is damaged" not in each] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finder", ["read", "write", "scrub", "snapshot"])
+def test_a_sound_mirror_wins_whichever_page_is_damaged(tmp_path, finder):
+    filled(tmp_path / "sound", 1)
+    right = filled(tmp_path / "right", 1, 11)
+    for root in harmed_in_turn(tmp_path, [20, 63]):
+        with opened(root, 1) as catalogue:
+            if finder == "scrub":
+                catalogue.scrub()
+            elif finder == "read":
+                answers(catalogue)
+            elif finder == "snapshot":
+                assert len(catalogue.snapshot().run(QUERIES[1])) == 10
+            commit(catalogue, 10)
+            assert (answers(catalogue), catalogue.causes(), catalogue.losses) == (right, {}, 0)
+            catalogue.scrub()
+        for path in root.glob(f"*/{FILE}"):
+            (mirror := Database(path)).check()
+            assert [mirror.run(each) for each in QUERIES] == right
+            mirror.close()
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_checkpoint_passes_on_no_damage_of_the_write_ahead_log(tmp_path, parity):
+    with opened(tmp_path, parity) as catalogue:
+        commit(catalogue, 0)
+        right, path = answers(catalogue), tmp_path / "0" / WAL
+        flip(path, path.read_bytes().rindex(b"tokens 0"))
+        if parity:
+            catalogue.wipe_journal()
+            assert (catalogue.scrub(), answers(catalogue), catalogue.causes()) == (0, right, {})
+        else:
+            with pytest.raises(StorageError, match="is damaged"), catalogue.explained():
+                catalogue.wipe_journal()
+    with opened(tmp_path, parity) as catalogue:
+        assert (answers(catalogue) == right, catalogue.losses) == (bool(parity), 1 - parity)
+
+
+def test_an_older_sound_mirror_outlasts_a_newer_damaged_one_and_the_loss_is_told(tmp_path):
+    right = filled(tmp_path, 1)
+    older = (tmp_path / "1" / FILE).read_bytes()
+    with opened(tmp_path, 1) as catalogue:
+        commit(catalogue, 10)
+    (tmp_path / "1" / FILE).write_bytes(older)
+    flip(path := tmp_path / "0" / FILE, path.read_bytes().index(b"tokens 0"))
+    for _ in range(2):  # an opening erases no evidence
+        with opened(tmp_path, 1) as catalogue:
+            assert (answers(catalogue), catalogue.lost_changes) == (right, 1)
+            assert catalogue.losses == 1
+
+
+def test_damage_in_all_mirrors_costs_only_the_calls_that_need_the_page(tmp_path):
+    filled(tmp_path, 1)
+    for path in tmp_path.glob(f"*/{FILE}"):
+        flip(path, path.read_bytes().index(b"tokens 0"))
+    with opened(tmp_path, 1) as catalogue:
+        for _ in range(2):
+            with pytest.raises(StorageError, match="is damaged"):
+                answers(catalogue)
+        assert (len(catalogue.records("1")), catalogue.losses) == (10, 1)
+        assert list(catalogue.causes()) == ["conversations_damaged"]
+
+
+def of_version_1(folder, end, parity):
+    with tarfile.open(VERSION_1) as archive:
+        for member in filter(tarfile.TarInfo.isfile, archive):
+            (path := folder / member.name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(archive.extractfile(member).read())
+    return folder / f"{end}-{parity}"
+
+
+@pytest.mark.parametrize("end", ["stopped", "killed"])
+@pytest.mark.parametrize("parity", [0, 1])
+def test_version_1_opens_whole_after_a_kill_at_any_step_of_its_upgrade(
+    tmp_path, monkeypatch, end, parity
+):
+    right, root = filled(tmp_path / "right", parity), of_version_1(tmp_path, end, parity)
+    numbers, kills = itertools.count(), []
+
+    def after_a_copy(step):
+        def copying(*arguments):
+            kills.append(shutil.copytree(root, tmp_path / f"kill-{next(numbers)}"))
+            return step(*arguments)
+
+        return copying
+
+    with monkeypatch.context() as patch:
+        patch.setattr(database, "sync_directory", after_a_copy(database.sync_directory))
+        patch.setattr(Database, "wipe_log", after_a_copy(Database.wipe_log))
+        with opened(root, parity):
+            pass
+    assert len(kills) == 3 * (parity + 1)
+    for each in [root, *kills]:
+        with opened(each, parity) as catalogue:
+            assert (answers(catalogue), catalogue.causes()) == (right, {})
+            commit(catalogue, 10)
+        assert [*map(has_checksums, each.glob(f"*/{FILE}"))] == [True] * (parity + 1)
+        assert not [*each.glob(f"*/{DRAFT}*")]
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_version_1_serves_on_a_disk_without_room_for_its_upgrade(tmp_path, monkeypatch, parity):
+    def full(*_):
+        raise apsw.FullError("database or disk is full")
+
+    right, root = filled(tmp_path / "right", parity, 11), of_version_1(tmp_path, "killed", parity)
+    with monkeypatch.context() as patch:
+        patch.setattr("dpu_agent.features.conversations.checked_pages._DatabaseFile.xWrite", full)
+        with opened(root, parity) as catalogue:
+            commit(catalogue, 10)
+    assert not has_checksums(root / "0" / FILE)
+    with opened(root, parity) as catalogue:
+        assert (answers(catalogue), has_checksums(root / "0" / FILE)) == (right, True)
