@@ -8,8 +8,11 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -33,19 +36,79 @@ class FileFormat(NamedTuple):
     first_with_checksum: int
 
 
-class MirroredFile(Generic[T]):
-    """Reads, writes and repairs the mirrors. Any thread may call."""
+class Mirrors(ABC):
+    """The mirrors of one file, and their repair. A subclass has the format."""
+
+    def __init__(self, name: str, folders: Iterable[str | Path]) -> None:
+        self._name = name
+        self.paths = [Path(folder, name) for folder in folders if folder]
+        self._lock = threading.Lock()
+        self._failed: dict[Path, OSError] = {}
+
+    def scrub(self, lost: Collection[Path] = ()) -> int:
+        """Replace and count the mirrors that differ, except in ``lost`` directories."""
+        with self._lock:
+            paths = [path for path in self.paths if path.parent not in lost]
+            return sum(self._write_mirror(path) for path in paths if self._differs(path))
+
+    def add_folder(self, folder: Path) -> None:
+        """Put a mirror into a rebuilt directory and keep it current, or raise ``OSError``."""
+        with self._lock:
+            if (path := folder / self._name) not in self.paths:
+                self.paths.append(path)
+            if not self._write_mirror(path):
+                raise self._failed[path]
+
+    def retry(self) -> None:
+        """Write the mirrors whose last write has failed."""
+        with self._lock:
+            for path in [each for each in self._failed if os.path.isdir(each.parent)]:
+                self._write_mirror(path)
+
+    def failures(self) -> list[str]:
+        """Name the mirrors that are behind. A directory that is gone has its own condition."""
+        failed = self._failed.copy().items()
+        return [
+            f"{path} cannot be written ({error.strerror})"
+            for path, error in failed
+            if not isinstance(error, FileNotFoundError)
+        ]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``retry`` has work."""
+        return bool(self._failed)
+
+    def _try(self, write: Callable[[Path], None], path: Path) -> bool:
+        """Write one mirror, and note whether it is behind."""
+        try:
+            write(path)
+        except OSError as error:
+            self._failed[path] = error
+            return False
+        self._failed.pop(path, None)
+        return True
+
+    @abstractmethod
+    def _differs(self, path: Path) -> bool:
+        """Return whether a mirror is missing, damaged or behind."""
+
+    @abstractmethod
+    def _write_mirror(self, path: Path) -> bool:
+        """Give one mirror the present content through ``_try``."""
+
+
+class MirroredFile(Mirrors, Generic[T]):
+    """Reads and writes the mirrors of a JSON file. Any thread may call."""
 
     def __init__(
         self, form: FileFormat, folders: Iterable[str], parse: Callable[[dict[str, Any]], T]
     ) -> None:
         """``parse`` reads a document of any known version, and raises for a malformed one."""
+        super().__init__(form.name, folders)
         self._form, self._parse = form, parse
-        self.paths = [Path(folder, form.name) for folder in folders if folder]
-        self._lock = threading.Lock()
         self._text: str | None = None
         """The content that each mirror should have."""
-        self._failed: dict[Path, OSError] = {}
 
     def read(self, paths: Sequence[Path] | None = None) -> list[T]:
         """Return the sound mirrors among ``paths``, by default among all.
@@ -77,42 +140,6 @@ class MirroredFile(Generic[T]):
             self._text = json.dumps(document | {"sha256": _checksum_of(document)}) + "\n"
             return sum(map(self._write_mirror, self.paths)) > 0
 
-    def scrub(self, lost: Collection[Path] = ()) -> int:
-        """Replace and count the mirrors that differ, except in ``lost`` directories."""
-        with self._lock:
-            paths = [path for path in self.paths if path.parent not in lost]
-            return sum(self._write_mirror(path) for path in paths if self._differs(path))
-
-    def add_folder(self, folder: Path) -> None:
-        """Put a mirror into a rebuilt directory and keep it current, or raise ``OSError``."""
-        with self._lock:
-            if (path := folder / self._form.name) not in self.paths:
-                self.paths.append(path)
-            if self._text is None:
-                path.unlink(missing_ok=True)
-            elif not self._write_mirror(path):
-                raise self._failed[path]
-
-    def retry(self) -> None:
-        """Write the mirrors whose last write has failed."""
-        with self._lock:
-            for path in list(self._failed):
-                self._write_mirror(path)
-
-    def failures(self) -> list[str]:
-        """Name the mirrors that are behind. A directory that is gone has its own condition."""
-        failed = self._failed.copy().items()
-        return [
-            f"{path} cannot be written ({error.strerror})"
-            for path, error in failed
-            if not isinstance(error, FileNotFoundError)
-        ]
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether ``retry`` has work."""
-        return bool(self._failed)
-
     def _checked(self, path: Path) -> dict[str, Any]:
         document: dict[str, Any] = json.loads(_head_of(path))
         checksum, version = document.pop("sha256", None), document["format"]
@@ -131,21 +158,16 @@ class MirroredFile(Generic[T]):
             return self._text is not None
 
     def _write_mirror(self, path: Path) -> bool:
-        assert self._text is not None
-        try:
-            write_durably(path, self._text)
-        except OSError as error:
-            self._failed[path] = error
-            return False
-        self._failed.pop(path, None)
-        return True
+        if (text := self._text) is None:
+            return self._try(partial(Path.unlink, missing_ok=True), path)
+        return self._try(partial(write_durably, content=text), path)
 
 
 class MirroredFiles:
     """All mirrored files of an agent."""
 
     def __init__(self) -> None:
-        self.each: list[MirroredFile[Any]] = []
+        self.each: list[Mirrors] = []
 
     async def keep_retrying(self) -> None:
         """Write the mirrors that are behind, for ever."""

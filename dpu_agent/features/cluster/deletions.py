@@ -9,7 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.journal_file import JournalFile
+from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from kvlane.cluster.deletions import Standing
 from kvlane.cluster.roster import Rumor
@@ -58,7 +58,7 @@ class Deletions:
             if (file := self._file) is None:
                 self._journal.take_unsaved(kept_ms)
                 return False
-            part = self._journal.take_unsaved(kept_ms, whole=(whole := file.is_behind))
+            part = self._journal.take_unsaved(kept_ms, whole=(whole := file.lacks_changes))
             if part is None:
                 return True
             try:
@@ -166,7 +166,10 @@ class Deletions:
 
     def _cause(self) -> str:
         if self._journal.standing is Standing.OUTDATED:
-            return "it was away for longer than cluster.shared.deletions_kept_s, or was forgotten"
+            return (
+                "it was away for longer than cluster.shared.deletions_kept_s, was forgotten, or "
+                f"has lost its {NAME}"
+            )
         unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
         named = sorted(at for at, each in members.items() if each.member.files_id in unheard)
         who = ", ".join(named[:_MOST_CALLED]) or "other members"

@@ -19,7 +19,6 @@ from kvlane.errors import StorageError, StorageFormatError
 
 _FORMAT = FileFormat("members.json", version=3, first_with_checksum=3)
 _FORMAT_WITHOUT_SETTINGS = 1
-_RETRY_S = 5.0
 
 
 class EtcdSettings(NamedTuple):
@@ -36,6 +35,7 @@ class _Saved(NamedTuple):
     rumors: Sequence[bytes] = ()
     etcd: EtcdSettings = EtcdSettings()
     counted: Sequence[str] = ()
+    journal_of: int = 0
 
 
 class KnownMembers:
@@ -55,41 +55,37 @@ class KnownMembers:
         self.etcd = newest.etcd
         self.counted = newest.counted
         """The addresses of the members that make up the cluster's size."""
+        self.journal_of = newest.journal_of
+        """The ``files_id`` whose journal of deletions was saved, so that its loss is noticed."""
         current = [copy for copy in copies if copy.serial == newest.serial]
         self.rumors = [rumor for copy in current for rumor in copy.rumors]
         """The noted members as away, in an incarnation that any word of them outranks."""
         self.changed, self._saving = asyncio.Event(), asyncio.Lock()
-        self.changed.set()  # the first write repairs the mirrors
         self._written: Mapping[str, object] | None = None
 
     async def follow(self, roster: Roster) -> None:
-        """Write the files whenever ``changed`` is set."""
+        """Write the files at once, which repairs them, and whenever ``changed`` is set."""
         while self.file.paths:
-            await self.changed.wait()
             self.changed.clear()
-            is_saved = False
-            try:
-                is_saved = await self.save(roster)
-            finally:
-                if not is_saved:
-                    self.changed.set()
-            if not is_saved:
-                await asyncio.sleep(_RETRY_S)
+            await self.save(roster)
+            await self.changed.wait()
 
-    async def save(self, roster: Roster) -> bool:
-        """Write the files if their content has changed; return False if no copy took that."""
+    async def save(self, roster: Roster) -> None:
+        """Write the files if their content has changed, or if a mirror is behind."""
         async with self._saving:
             others = [roster.members[each] for each in sorted({*roster.peers, *roster.away()})]
             listed = [(each.address, each.boot, each.member.files_id) for each in others]
             counted = sorted({each.address for each in others}.intersection(self.counted))
-            content = {"members": listed, "etcd": self.etcd, "counted": counted}
-            if self.file.paths and content != self._written:
+            content = {
+                "members": listed,
+                "etcd": self.etcd,
+                "counted": counted,
+                "journal_of": self.journal_of,
+            }
+            if self.file.paths and (content != self._written or self.file.is_behind):
                 self._serial, self._written = self._serial + 1, None
-                numbered = {"serial": self._serial, **content}
-                if not await asyncio.to_thread(self.file.write, numbered):
-                    return False
+                await asyncio.to_thread(self.file.write, {"serial": self._serial, **content})
                 self._written = content
-            return True
 
 
 def _parse(saved: dict[str, Any]) -> _Saved:
@@ -105,4 +101,5 @@ def _parse(saved: dict[str, Any]) -> _Saved:
     ]
     etcd = EtcdSettings(int(revision), str(document), int(copies))
     counted = list(map(str, saved.get("counted", ())))
-    return _Saved(int(saved.get("serial", 0)), rumors, etcd, counted)
+    serial, journal_of = int(saved.get("serial", 0)), int(saved.get("journal_of", 0))
+    return _Saved(serial, rumors, etcd, counted, journal_of)

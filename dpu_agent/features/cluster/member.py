@@ -82,13 +82,12 @@ class ClusterMember:
         cluster, files = config.cluster, tiers.files
         self.own = own = parts.blocks
         self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
+        self._known = KnownMembers(config)
         file = JournalFile(files.directories, self._files_id) if files else None
-        saved = file.read(readable_directories(config.nvme).split(":")) if file else []
-        self.node = node = self._new_node(resources, saved)
+        self.node = node = self._new_node(resources, self._saved_journal(file) if file else [])
         node.on_change, node.keeps = self._note_member, own.keeps
         node.may_return = files.may_return if files else None
-        self._known = KnownMembers(config)
-        agent.mirrored.each.append(self._known.file)
+        agent.mirrored.each += [self._known.file, file] if file else [self._known.file]
         node.roster.hear(self._known.rumors, self._environment.now_ns())
         secure = _secure_of(agent.guard)
         self.edge = edge = Edge(node, resources.sockets, self._transfer, secure, parts.environment)
@@ -112,6 +111,12 @@ class ClusterMember:
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
         agent.await_admission = self.deletions.await_admission
+
+    def _saved_journal(self, file: JournalFile) -> list[Journal]:
+        saved = file.read(readable_directories(self._config.nvme).split(":"))
+        if not saved and self._known.journal_of == self._files_id:
+            return [Journal(current_until_ms=-1)]  # it is lost, so any deletion may be missed
+        return saved
 
     def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
         blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions
@@ -166,6 +171,8 @@ class ClusterMember:
         """Join the cluster. Seeds that do not answer within a second are tried again later."""
         edge = self.edge
         self.node.roster.announce(self._environment.now_ns(), control=self._reachable(control))
+        if await self.deletions.save():
+            self._known.journal_of = self._files_id
         await edge.start()
         lane, board = self._lane, self._routes.board
         lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))

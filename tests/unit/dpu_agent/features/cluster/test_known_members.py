@@ -29,6 +29,6 @@ async def test_a_file_of_version_1_keeps_its_members_and_gains_the_settings(tmp_
     roster.hear(known.rumors, 0)
     assert (roster.away(), known.etcd) == (["127.0.0.1:40313"], EtcdSettings())
     known.etcd = EtcdSettings(5, "{key_epoch: 2}", 2)
-    assert await known.save(roster)
+    await known.save(roster)
     again = KnownMembers(config)
     assert (again.rumors, again.etcd) == (known.rumors, known.etcd)
