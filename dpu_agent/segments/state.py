@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import threading
 from dataclasses import asdict, dataclass, field
 
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.direct_file import aligned_buffer
+from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
 from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, EntryKind, SegmentState, Superblock
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
@@ -28,6 +29,14 @@ WANTED_FOR_FILES = {
 }
 """Remedies for errors that mean a lack of space or descriptors, not a failed device."""
 _log = logging.getLogger(__name__)
+
+
+def left_for_others_bytes(room_bytes: int) -> int:
+    """Return the part of a disk's room that segments leave, above all to the catalogue.
+
+    It has the default catalogue twice, for a copy. Large disks list more blocks.
+    """
+    return max(min(room_bytes // 8, 512 << 20), room_bytes // 1024)
 
 
 @dataclass(eq=False, slots=True)
@@ -107,8 +116,21 @@ class LogState:
         if directory.failed:
             return used
         free = len(self.table.free[directory.number])
-        fit = directory.volume.room_bytes() // directory.sharers // self.config.segment_bytes
+        fit = self.room_bytes(directory) // directory.sharers // self.config.segment_bytes
         return used + free + min(self.segments_left(directory) - free, fit)
+
+    def room_bytes(self, directory: LogFolder) -> int:
+        """Return the room of a directory's disk for new segments, without that of other files."""
+        number, free_bytes = directory.number, directory.volume.room_bytes()
+        files = len(self.table.numbers[number]) + len(self.table.free[number])
+        whole_bytes = free_bytes + files * self.config.segment_bytes * directory.sharers
+        return max(free_bytes - left_for_others_bytes(whole_bytes), 0)
+
+    def create_segment(self, directory: LogFolder, number: int) -> SegmentFile:
+        """Create a file within ``room_bytes``, or raise ``OSError``. Needs no lock."""
+        if self.room_bytes(directory) < self.config.segment_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return directory.volume.create_segment(number, self.config.segment_bytes)
 
     def is_short(self, directory: LogFolder) -> bool:
         """Whether a directory has so few segments left that costly compaction is justified."""

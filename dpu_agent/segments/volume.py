@@ -8,11 +8,14 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable, Sequence
+import threading
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
 
+from dpu_agent.base import witness_file
 from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer
 from dpu_agent.segments.layout import (
     FORMAT_VERSION,
@@ -27,10 +30,13 @@ _log = logging.getLogger(__name__)
 _SEGMENT_NAME = re.compile(r"segment-([0-9]{6})")
 _NAME_ASIDE = re.compile(r"segment-[0-9]{6}\.damaged(-[0-9]+)?")
 MANIFEST_FILE = "manifest.json"
+COUNT_FILE = "segments.count"
 _LOCK = "lock"
 _PROBE = "probe"
 _MANIFEST_KIND = "kvlane segment log"
 _STRIPE_FIELDS = ("parity", "position", "generation", "lost")
+_CHECKED_VERSION = 4
+"""The format of a manifest with parity and a checksum. Its segments have ``STRIPED_VERSION``."""
 MOVE_BY_BACKUP = "keep the former settings, or make a backup, empty the directories and restore it"
 
 
@@ -111,11 +117,34 @@ def longest_segment_bytes(paths: Iterable[Path]) -> int:
     return max(sizes)
 
 
+def count_segments(path: Path) -> None:
+    """Note the number of segment files, which a log without parity never lowers."""
+    witness_file.note(path / COUNT_FILE, _count_names(path, _SEGMENT_NAME))
+
+
+def require_segments(path: Path) -> None:
+    """Raise ``StorageError`` if some of the counted files are gone. Without any, a log is new."""
+    present = _count_names(path, _SEGMENT_NAME) + _count_names(path, _NAME_ASIDE)
+    if present and (missing := witness_file.noted(path / COUNT_FILE) - present) > 0:
+        raise StorageError(
+            f"{path} lacks {missing} of its segment files; put them back, or remove {COUNT_FILE} "
+            f"to start without their blocks and their deletions"
+        )
+
+
+def _count_names(path: Path, pattern: re.Pattern[str]) -> int:
+    try:
+        return len(list(filter(pattern.fullmatch, os.listdir(path))))
+    except OSError:
+        return 0  # opening the log names the cause
+
+
 class DirectoryVolume:
     """A ``Volume`` in the file system, locked against other processes."""
 
     def __init__(self, path: Path, direct: str) -> None:
         self._path = path
+        self._counting = threading.Lock()
         self._lock_fd = _locked(path)
         try:
             self._flags = os.O_RDWR | os.O_CLOEXEC | _direct_flag(path, direct)
@@ -141,8 +170,7 @@ class DirectoryVolume:
         """Replace the manifest atomically."""
         beside = self._path / f"{MANIFEST_FILE}.new"
         with beside.open("w") as file:
-            omitted = () if manifest.parity else _STRIPE_FIELDS
-            json.dump({k: v for k, v in asdict(manifest).items() if k not in omitted}, file)
+            json.dump(_fields_of(manifest), file)
             file.flush()
             os.fsync(file.fileno())
         beside.replace(self._path / MANIFEST_FILE)
@@ -165,13 +193,17 @@ class DirectoryVolume:
             os.posix_fallocate(fd, 0, nbytes)
             os.fsync(fd)
             self._sync_names()
-            return self.open_segment(number)
+            file = self.open_segment(number)
         except OSError:
             with contextlib.suppress(OSError):
                 path.unlink()
             raise
         finally:
             os.close(fd)
+        with self._counting:
+            if count := witness_file.noted(self._path / COUNT_FILE):
+                witness_file.note(self._path / COUNT_FILE, count + 1)
+        return file
 
     def remove_segment(self, number: int) -> None:
         """Remove a segment file."""
@@ -280,17 +312,34 @@ def _direct_flag(path: Path, direct: str) -> int:
     return os.O_DIRECT
 
 
+def _fields_of(manifest: Manifest) -> dict[str, object]:
+    fields = asdict(manifest)
+    if not manifest.parity:
+        return {name: value for name, value in fields.items() if name not in _STRIPE_FIELDS}
+    # A wrong id or generation would otherwise outvote the sound directories.
+    fields["format"] = _CHECKED_VERSION
+    return fields | {"crc32": _checksum_of(fields)}
+
+
+def _checksum_of(fields: Mapping[str, object]) -> int:
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
+
+
 def _parse_manifest(text: bytes, path: Path) -> Manifest:
     """Parse a manifest. Raise ``StorageFormatError`` if it is invalid or of another version."""
     try:
         fields = json.loads(text)
+        if fields.get("format") == _CHECKED_VERSION:
+            if fields.pop("crc32", None) != _checksum_of(fields):
+                raise ValueError("its checksum differs")
+            fields["format"] = STRIPED_VERSION
         manifest = Manifest(**fields)
         ours = manifest.kind == _MANIFEST_KIND and type(manifest.directories) is int
         known = len(bytes.fromhex(manifest.log_id)) == LOG_ID_BYTES
         numbers = manifest.parity, manifest.position, manifest.generation, *manifest.lost
         ours &= all(type(each) is int and each >= 0 for each in numbers)
         ours &= manifest.position < manifest.directories or not manifest.parity
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, AttributeError) as error:
         raise StorageFormatError(f"{path}: not a manifest of kvlane ({error})") from error
     if not ours or not known:
         raise StorageFormatError(f"{path}: not a manifest of kvlane; name another directory")

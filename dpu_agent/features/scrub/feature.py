@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.durable_files import sync_directory
-from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.config import AgentConfig
+from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.state import FULL_DISK
+from dpu_agent.segments.volume import count_segments, require_segments
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
 from kvlane.errors import ConfigError
@@ -25,8 +27,20 @@ _STATES = {"is stale": "stale", "has failed": "failed", "is unreadable": "failed
 class Scrubbing(Feature):
     """Runs both tasks on request, and reports the damage that they cannot repair."""
 
+    @staticmethod
+    def checks(config: AgentConfig) -> Iterator[Check]:
+        for path in _without_parity(config):
+            yield "segments", partial(require_segments, path)
+
+    @staticmethod
+    def prepare(config: AgentConfig) -> None:
+        for path in _without_parity(config):
+            require_segments(path)
+
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
+        for path in _without_parity(parts.config()):
+            count_segments(path)
         self._damage = ""
         self._scrubbed_losses = 0
         """The log's losses at the last scrub."""
@@ -104,6 +118,12 @@ class Scrubbing(Feature):
         for file in self.parts.agent.mirrored.each:
             file.add_folder(folder)
         sync_directory(folder)
+
+
+def _without_parity(config: AgentConfig) -> list[Path]:
+    """Return the directories in which no other one would show that a segment is gone."""
+    named = config.nvme.directories.split(":")
+    return [] if config.nvme.parity else [Path(each) for each in named if each]
 
 
 def _lost_paths(log: SegmentLog) -> dict[Path, str]:

@@ -73,11 +73,11 @@ def test_no_append_follows_pages_that_a_sync_of_compaction_may_have_lost(tmp_pat
     log.close()
 
 
-def test_directories_on_one_disk_count_its_room_once(tmp_path: Path) -> None:
+def test_directories_on_one_disk_count_its_room_once_and_leave_an_eighth(tmp_path: Path) -> None:
     class SmallDisk(DirectoryVolume):
         def room_bytes(self) -> int:
             return (24 - len([*tmp_path.glob("*/segment-*")])) * SEGMENT_BYTES
 
     log = SegmentLog.open(config_for(tmp_path / "a", tmp_path / "b", segments=20), SmallDisk)
-    assert log.usage().capacity_bytes == 24 * SEGMENT_BYTES
+    assert log.usage().capacity_bytes == 20 * SEGMENT_BYTES
     log.close()

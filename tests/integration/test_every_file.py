@@ -1,0 +1,140 @@
+"""Each file of an agent is harmed in turn. The directories are listed, so new files are covered."""
+
+import re
+import shutil
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+
+from kvlane.errors import KvlaneError
+from kvlane.settings.key_file import add_key
+from tests.support.backups import delete, disks, found, run, running, store, target_in
+from tests.support.chats import heard, host, say, stats
+from tests.support.pipelines import KeyPlace
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+KEPT, DELETED = [0, 1, 2], [3]
+
+
+def flip_a_bit(path):
+    """Choose the middle one of the bytes that are in use."""
+    raw = np.fromfile(path, np.uint8)
+    if len(used := np.flatnonzero(raw)):
+        raw[used[len(used) // 2]] ^= 1
+        raw.tofile(path)
+
+
+HARMS = {
+    "flipped": flip_a_bit,
+    "emptied": lambda path: path.write_bytes(b""),
+    "removed": lambda path: path.unlink(),
+}
+
+
+class Machine:
+    """The files that a killed member with encryption has left."""
+
+    def __init__(self, root, parity):
+        self.folder, self._saved = root / "agent", root / "saved"
+        self.options = disks(self.folder / "nvme", 1 + 2 * parity, parity, "4MiB")
+        add_key(root / "cluster.keys")
+        self.options += (
+            *KeyPlace(self.folder).agent_options,
+            target_in(root / "backups"),
+            f"--set=state.directory={self.folder}/state",
+            "--set=offload.pipeline=aes-256-gcm",
+            "--set=cluster.listen=127.0.0.1:0",
+            f"--set=cluster.key_file={root}/cluster.keys",
+        )
+        with running(*self.options) as agent, host(agent) as dpu:
+            assert not store(agent, KEPT + DELETED).any()
+            self.said = {"early": say(dpu.conversation("early"), 0, 40)}
+            say(dropped := dpu.conversation("dropped"), 1, 20)
+            dropped.drop()  # which moves the catalogue's write-ahead log into its file
+            delete(agent, DELETED)
+            self.said["late"] = say(dpu.conversation("late"), 2, 40)
+            assert not store(agent, [99]).any()  # tells recovery that the others were synced
+            agent.process.kill()
+            agent.process.wait()
+        shutil.copytree(self.folder, self._saved)
+
+    def files(self):
+        """Directories are alike, and so are tenants' key files; the first stands for all."""
+        by_name = {}
+        for path in sorted(filter(lambda each: each.is_file(), self._saved.rglob("*"))):
+            path = path.relative_to(self._saved)
+            name = re.sub("^[0-9a-f]{64}", "", path.name)
+            by_name.setdefault((path.parts[0], name), self.folder / path)
+        return list(by_name.values())
+
+    def reset(self):
+        shutil.rmtree(self.folder)
+        shutil.copytree(self._saved, self.folder)
+
+    def losses(self, agent):
+        """Name what cannot be read. A wrong answer fails."""
+        lost = []
+        try:
+            assert found(agent, DELETED) == []
+            lost += sorted({*KEPT} - {*found(agent, KEPT)})
+            with host(agent) as dpu:
+                assert heard(dpu.conversation("dropped")) == []
+                for name, said in self.said.items():
+                    tokens = heard(dpu.conversation(name))
+                    assert tokens == said[: len(tokens)]
+                    lost += [name] if tokens != said else []
+        except KvlaneError as error:
+            lost.append(str(error))
+        return lost
+
+
+@pytest.fixture(scope="module", params=[0, 1], ids=["plain", "parity"])
+def machine(request, tmp_path_factory):
+    return Machine(tmp_path_factory.mktemp("machine"), request.param), request.param
+
+
+def fault_after_repair(agent, path):
+    run(agent, "storage rebuild")
+    run(agent, "storage scrub")
+    again = run(agent, "storage scrub")
+    if repairs := [name for name, count in again.items() if name.startswith("repaired") and count]:
+        return f"a second scrub has {repairs}"
+    return "" if path.exists() else "it is not made again"
+
+
+def fault_after(machine, path, *, is_protected):
+    """Start the agent, and return the way in which it breaks the promise."""
+    with ExitStack() as stack:
+        try:
+            agent = stack.enter_context(running(*machine.options))
+        except AssertionError as refusal:
+            is_clear = "Traceback" not in str(refusal) and str(machine.folder) in str(refusal)
+            return "" if is_clear and not is_protected else str(refusal)
+        lost = machine.losses(agent)
+        if is_protected:
+            return f"{lost} are lost" if lost else fault_after_repair(agent, path)
+        if not lost:
+            return ""
+        try:
+            wait_until(lambda: stats(agent).conditions.keys() - {"disk_slow"})
+        except AssertionError:
+            return f"{lost} are lost without a condition"
+    return ""
+
+
+@pytest.mark.parametrize("harm", HARMS)
+def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
+    machine, parity = machine
+    paths, faults = machine.files(), {}
+    assert {"conversations.db-wal", "deletions.journal"} <= {path.name for path in paths}
+    for path in paths:
+        name = path.relative_to(machine.folder)
+        machine.reset()
+        HARMS[harm](path)
+        is_protected = parity and name.parts[0] in ("nvme", "state")
+        if fault := fault_after(machine, path, is_protected=is_protected):
+            faults[str(name)] = fault
+    assert faults == {}
