@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from typing import NamedTuple
 
 Loop = Callable[[], Awaitable[object]]
@@ -73,3 +75,59 @@ class Supervisor:
         first, *others = failed
         also = f", and so have {', '.join(map(repr, others))}" if others else ""
         return {"loop_failed": failed[first].cause + also}
+
+
+class LoopThread:
+    """A loop that blocks, in a thread of its own. It starts at once, and ``watch`` supervises it.
+
+    ``work`` returns when its owner tells it to. It must bear a new start after any failure.
+    """
+
+    def __init__(self, name: str, work: Callable[[], None]) -> None:
+        self.name, self._work = name, work
+        self._lock = threading.Lock()
+        self._is_joined = self._is_failure_told = False
+        self._start()
+
+    async def watch(self) -> None:
+        """The ``Loop`` of this thread: raise its failure, and at the next call start it anew."""
+        with self._lock:
+            if self._is_failure_told and not self._is_joined:
+                self._start()
+        if failure := await asyncio.wrap_future(self._ended):
+            self._is_failure_told = True
+            raise failure
+
+    def join(self, timeout_s: float | None = None) -> bool:
+        """Wait for work that was told to return; False after the timeout.
+
+        Work that has failed starts once more, so that it can finish.
+        """
+        with self._lock:
+            self._is_joined = True
+        if self._await_end(timeout_s) and self._ended.result():
+            self._start()
+            self._await_end(timeout_s)
+        return self._ended.done()
+
+    def _await_end(self, timeout_s: float | None) -> bool:
+        self._thread.join(timeout_s)
+        if self._ended.done() and (failure := self._ended.result()) and not self._is_failure_told:
+            _log.error("the loop %r has failed", self.name, exc_info=failure)
+        return self._ended.done()
+
+    def _start(self) -> None:
+        ended: Future[Exception | None] = Future()
+        ended.set_running_or_notify_cancel()
+
+        def run() -> None:
+            failure = None
+            try:
+                self._work()
+            except Exception as error:
+                failure = error
+            ended.set_result(failure)
+
+        thread = threading.Thread(target=run, name=f"kvlane-{self.name}", daemon=True)
+        thread.start()
+        self._thread, self._ended, self._is_failure_told = thread, ended, False

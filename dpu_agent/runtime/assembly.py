@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 
 from dpu_agent.base import descriptors
 from dpu_agent.base.environment import Environment
-from dpu_agent.base.supervisor import Loop, Supervisor
+from dpu_agent.base.supervisor import Loop, LoopThread, Supervisor
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
 from dpu_agent.core.agent import Agent
@@ -63,6 +64,7 @@ class OpenedParts:
     offload: Offload
     guard: Guard
     reloader: Reloader
+    threads: Sequence[LoopThread] = ()
 
 
 async def assemble(
@@ -133,6 +135,8 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     agent.watch_entries(config)
     _record_isolation(config, agent, tiers)
     _begin_upkeep(config, agent, opened.learnt)
+    for thread in (*opened.threads, *(tiers.files.threads if tiers.files else ())):
+        agent.supervisor.start(thread.name, thread.watch)
     return AgentParts(
         agent=agent,
         tiers=tiers,
@@ -163,6 +167,7 @@ async def _equip_lanes(parts: AgentParts, undo: AsyncExitStack) -> None:
     if config.tracing.endpoint:
         spans = CommandSpans(SpanExport(config.tracing.endpoint, "kvlane-agent"), config)
         undo.push_async_callback(asyncio.to_thread, spans.close)
+        agent.supervisor.start(spans.thread.name, spans.thread.watch)
         await agent.trace_to(spans.take)
     if (key_directory := parts.offload.key_directory) is not None:
         from dpu_agent.offload.purge import FramePurge

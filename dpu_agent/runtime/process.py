@@ -122,8 +122,11 @@ def _run(
 
         tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
-        undo.callback(open_events(config.events, tiers.ports[0], tenants.sources))
-        opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader)
+        threads = [guard.audit.thread] if guard.audit.thread else []
+        if events := open_events(config.events, tiers.ports[0], tenants.sources):
+            undo.callback(events.close)
+            threads.append(events.thread)
+        opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads)
         _log.info("%d data workers", len(devices))
         try:
             return asyncio.run(_serve(opened, announce, signals, manager, stop_at_stdin_eof))

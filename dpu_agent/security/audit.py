@@ -6,8 +6,11 @@ import logging
 import threading
 import time
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.security.audit_config import AuditConfig
 
 if TYPE_CHECKING:
@@ -54,16 +57,13 @@ class AuditLog:
         self._unwritten = 0
         self._is_failing = False
         self._has_work, self._closing = threading.Event(), threading.Event()
-        self._thread: threading.Thread | None = None
+        self.thread: LoopThread | None = None
         if config.file:
             from dpu_agent.security.audit_file import AuditFile  # cryptography loads slowly
 
             config.validate()
             file = AuditFile(config, time.time_ns())
-            self._thread = threading.Thread(
-                target=self._run, args=(file,), name="kvlane-audit", daemon=True
-            )
-            self._thread.start()
+            self.thread = LoopThread("audit", partial(self._run, file))
 
     def record(self, identity: str, action: str, target: str, outcome: str, **numbers: int) -> None:
         """Record a control operation. Any outcome but ``OK`` is a refusal."""
@@ -86,13 +86,11 @@ class AuditLog:
         """Write the waiting records and sign the end. Later records are ignored."""
         self._closing.set()
         self._has_work.set()
-        if self._thread is not None:
-            self._thread.join(_CLOSE_TIMEOUT_S)
-            if self._thread.is_alive():
-                _log.error("the audit log is not closed, because its disk does not answer")
+        if self.thread is not None and not self.thread.join(_CLOSE_TIMEOUT_S):
+            _log.error("the audit log is not closed, because its disk does not answer")
 
     def _enqueue(self, kind: str, texts: tuple[str, ...], numbers: dict[str, int]) -> None:
-        if self._thread is None or self._closing.is_set():
+        if self.thread is None or self._closing.is_set():
             return
         with self._lock:
             if self._queued[kind] >= self._config.queue_records:
@@ -110,10 +108,9 @@ class AuditLog:
         self._counts["audit_lost_records"] += count
 
     def _run(self, file: AuditFile) -> None:
-        try:
+        with suppress(OSError):  # the next write tries again, and reports the error
             file.flush()
-        except OSError:
-            self._has_work.set()  # the next write tries again, and reports the error
+        self._has_work.set()  # a failed run may have left records in the queue
         while not self._closing.wait(self._config.interval_ms / 1000):
             if not self._is_failing:
                 self._has_work.wait()
@@ -131,7 +128,7 @@ class AuditLog:
         """Finish the last write, then write the queue. After an error the queue stays as it is."""
         try:
             self._flush(file)
-            if self._queue or ending == "close":
+            if self._queue or self._lost.total() or ending == "close":
                 file.rotate_if_due(time.time_ns())
                 self._chain_queue(file)
                 file.add(ending, time.time_ns(), {})
@@ -156,9 +153,18 @@ class AuditLog:
                 self._lose(_SAMPLED, self._queued[_SAMPLED])
             events, lost = self._queue, +self._lost
             self._queue, self._queued, self._lost = [], Counter(), Counter()
-        for event in events:
-            if not (is_short_of_room and event.kind == _SAMPLED):
+        events = [each for each in events if not (is_short_of_room and each.kind == _SAMPLED)]
+        chained = 0
+        try:
+            for event in events:
                 file.add(event.kind, event.time_ns, event.fields())
-                self._unwritten += 1
-        if lost:
-            file.add("gap", time.time_ns(), {"lost": dict(lost)})
+                chained += 1
+            if lost:
+                file.add("gap", time.time_ns(), {"lost": dict(lost)})
+                lost.clear()
+        finally:
+            self._unwritten += chained
+            with self._lock:  # the next gap tells of the records that a failure has cost
+                self._lost += lost
+                for event in events[chained:]:
+                    self._lose(event.kind, 1)

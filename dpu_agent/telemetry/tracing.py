@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import queue
 import struct
-import threading
 from contextlib import suppress
 from itertools import groupby, pairwise
 from typing import Any
 
+from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.config import AgentConfig
 from dpu_agent.data.command_states import CommandState
 from dpu_agent.data.counting import Depth
@@ -29,8 +29,8 @@ class CommandSpans:
         self._tiers = {Depth.HOT: top, Depth.WARM: "dram", Depth.COLD: "nvme"}
         self._batches: queue.Queue[Any] = queue.Queue(_MOST_WAITING_BATCHES)
         self._open: dict[tuple[int, int], list[Any]] = {}
-        self._thread = threading.Thread(target=self._run, name="kvlane-spans", daemon=True)
-        self._thread.start()
+        self._is_closing = False
+        self.thread = LoopThread("spans", self._run)
 
     def take(self, marks: Any) -> None:
         """Queue a lane's MARK records, or lose them if the thread is behind."""
@@ -39,12 +39,15 @@ class CommandSpans:
 
     def close(self) -> None:
         """Send the spans of the queued marks, and end the thread."""
-        self._batches.put(None)
-        self._thread.join()
+        self._is_closing = True
+        self.take(None)  # wakes the thread
+        self.thread.join()
         self._export.close()
 
     def _run(self) -> None:
-        while (marks := self._batches.get()) is not None:
+        while not (self._is_closing and self._batches.empty()):
+            if (marks := self._batches.get()) is None:
+                return
             for values in marks.tolist():
                 mark = dict(zip(marks.dtype.names, values, strict=True))
                 command = mark["session"], mark["number"]

@@ -12,6 +12,7 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache._demotion_kernels import (
     Victims,
     are_there,
@@ -26,7 +27,6 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Record
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers.eviction import TierPair, kept_bytes, keys_of, reserve_bytes, select
 from dpu_agent.tiers.lower_tier import Held, Mask, WrittenBlock, key_rows
-from dpu_agent.tiers.pacing import TokenBucket
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
@@ -73,7 +73,7 @@ class _Keeper:
 class Demotions:
     """Copies blocks to the lower tier. It does no I/O itself."""
 
-    def __init__(self, pair: TierPair, limit: TokenBucket) -> None:
+    def __init__(self, pair: TierPair, limit: RateLimiter) -> None:
         """``limit`` paces demotions; hosts wait for ``keep``, so that ignores it."""
         self._pair, self._limit = pair, limit
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.requests import Completion
 from dpu_agent.tiers.demotion import Demotions
 from dpu_agent.tiers.eviction import TierPair
 from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
 from dpu_agent.tiers.medium import Told
-from dpu_agent.tiers.pacing import UNLIMITED, TokenBucket
 from dpu_agent.tiers.prefetch import Prefetches, PrefetchMode
 from dpu_agent.tiers.promotion import Promotions, Wish
 from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
@@ -50,12 +50,12 @@ class TierMover:
         """``address`` is the upper tier's memory. ``has_spare`` turns ``WriteDown`` on."""
         self._pair = pair = TierPair(upper, lower, address)
         self.upper, self.lower, self.figures = upper, lower, pair.figures
-        self._demotions = Demotions(pair, limit := TokenBucket(pace.demote_bytes_per_s))
+        self._demotions = Demotions(pair, limit := RateLimiter.full(pace.demote_bytes_per_s))
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
         self.hurry_for(lambda: False)
         self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
-        budget = TokenBucket(pace.prefetch_bytes_per_s)
+        budget = RateLimiter.full(pace.prefetch_bytes_per_s)
         self._prefetches = Prefetches(
             upper, lower, self._promotions, pace.prefetch, budget, self.figures
         )

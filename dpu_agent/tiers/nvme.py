@@ -16,6 +16,8 @@ from pathlib import Path
 import numpy as np
 
 from dpu_agent.base.conditions import DiskHealth
+from dpu_agent.base.rate_limiter import RateLimiter
+from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
@@ -42,7 +44,7 @@ from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.capsule import KeyArray
-from kvlane.errors import ConfigError, StorageError
+from kvlane.errors import ConfigError
 from kvlane.key_names import key_names
 from kvlane.seams import Clock
 from kvlane.settings.agent_settings import NvmeConfig
@@ -123,20 +125,20 @@ class CompactionThread:
     """Reclaims the space of deleted blocks in small steps. The thread starts on construction."""
 
     def __init__(self, log: SegmentLog, told: Callable[[], None], bytes_per_s: int) -> None:
-        """``told()`` runs after blocks moved or space was freed. The rate is approximate."""
-        self._budget_bytes = max(1, int(bytes_per_s * _PAUSE_S))
+        """``told()`` runs after blocks moved or space was freed. A hurry ignores the rate."""
+        self._step_bytes = max(1, int(bytes_per_s * _PAUSE_S))
+        self._limiter = RateLimiter.full(bytes_per_s)
         self._segments = log
         self._told = told
         self._stopping = False
         self._hurry = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="kvlane-compaction", daemon=True)
-        self._thread.start()
+        self.thread = LoopThread("compaction", self._run)
 
     def stop(self) -> None:
         """Stop the thread after its current step."""
         self._stopping = True
         self._hurry.set()
-        self._thread.join()
+        self.thread.join()
 
     def hurry(self) -> None:
         """Start the next step at once. Thread-safe."""
@@ -144,24 +146,27 @@ class CompactionThread:
 
     def _run(self) -> None:
         revived_s = time.monotonic()
-        while True:
-            self._hurry.wait(_PAUSE_S)
+        while not self._stopping:
+            is_hurried = self._hurry.wait(_PAUSE_S)
             self._hurry.clear()
+            if not self._segments.troubles():
+                revived_s = time.monotonic()
+            elif time.monotonic() >= revived_s + _REVIVE_EVERY_S:
+                self._segments.revive()
+                revived_s = time.monotonic()
+                self._told()
             if self._stopping:
                 return
-            try:
-                if not self._segments.troubles():
-                    revived_s = time.monotonic()
-                elif time.monotonic() >= revived_s + _REVIVE_EVERY_S:
-                    self._segments.revive()
-                    revived_s = time.monotonic()
-                    self._told()
-                done = self._segments.compact_once(self._budget_bytes)
-            except StorageError as error:
-                _log.error("compaction has stopped: %s", error)
-                return
-            if done.moved_bytes or done.freed_segments:
-                self._told()
+            if is_hurried:
+                self._compact()
+            elif self._limiter.is_open(time.monotonic_ns()):
+                self._limiter.take(self._compact())
+
+    def _compact(self) -> int:
+        done = self._segments.compact_once(self._step_bytes)
+        if done.moved_bytes or done.freed_segments:
+            self._told()
+        return done.moved_bytes
 
 
 class NvmeTier:
@@ -239,6 +244,11 @@ class NvmeTier:
     def start(self, press: Callable[[], None]) -> None:
         """Start compaction, which calls ``press()`` to wake the tier thread."""
         self._compaction = CompactionThread(self._segments, press, self._compact_bytes_per_s)
+
+    @property
+    def threads(self) -> list[LoopThread]:
+        """The threads to supervise, once the tier has started."""
+        return [self._compaction.thread] if self._compaction else []
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while the mover has completions to handle."""

@@ -12,6 +12,7 @@ from enum import Enum
 
 import numpy as np
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers._next_turn_kernels import (
@@ -24,7 +25,6 @@ from dpu_agent.tiers._next_turn_kernels import (
 from dpu_agent.tiers.eviction import kept_bytes
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import LowerTier, present
-from dpu_agent.tiers.pacing import TokenBucket
 from dpu_agent.tiers.promotion import Promotions
 from kvlane.capsule import KeyArray
 
@@ -96,7 +96,7 @@ class Prefetches:
         lower: LowerTier,
         promotions: Promotions,
         mode: PrefetchMode,
-        budget: TokenBucket,
+        budget: RateLimiter,
         figures: TierFigures,
     ) -> None:
         self._upper = upper

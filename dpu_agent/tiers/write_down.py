@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import numpy as np
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.tiers.demotion import Demotions
 from dpu_agent.tiers.eviction import TierPair, reserve_bytes
 from dpu_agent.tiers.lower_tier import fitting_count
-from dpu_agent.tiers.pacing import TokenBucket
 
 IDLE_NS = 250_000_000
 """The device is idle after this long without other work. New blocks are looked for as often."""
@@ -29,7 +29,7 @@ class WriteDown:
         self,
         pair: TierPair,
         demotions: Demotions,
-        limit: TokenBucket,
+        limit: RateLimiter,
         has_spare: Callable[[], bool],
     ) -> None:
         """``has_spare()`` says whether the files take blocks without evicting others."""

@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import numpy as np
 
+from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.tiers._rule_kernels import most_open
 from dpu_agent.tiers.figures import TierFigures
-from dpu_agent.tiers.pacing import TokenBucket
 from dpu_agent.tiers.prefetch import NextTurns, Prefetches
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
@@ -35,7 +35,7 @@ class AgentGuesses:
         self._block_bytes, self._capacity = prefetch.block_bytes, tiers.tiers[0].capacity
         self._refused = 0
         self._figures = TierFigures()
-        self._budget = TokenBucket(prefetch.bytes_per_s)
+        self._budget = RateLimiter.full(prefetch.bytes_per_s)
         hot = _Hot(self, tiers.tiers[0].capacity)
         self._guesses = Prefetches(
             cast(Any, hot),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -17,11 +17,14 @@ from dpu_agent.tenants.sources import Sources
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES
 
+if TYPE_CHECKING:
+    from dpu_agent.telemetry.events.publisher import EventPublisher
 
-def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Callable[[], None]:
-    """Start publishing if an endpoint is set, or raise ``ConfigError``; return what ends it."""
+
+def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> EventPublisher | None:
+    """Start publishing if an endpoint is set, or raise ``ConfigError``."""
     if not config.endpoint:
-        return lambda: None
+        return None
     try:
         from dpu_agent.telemetry.events.publisher import EventPublisher
         from dpu_agent.telemetry.events.teller import EventTeller
@@ -39,7 +42,7 @@ def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Calla
         hashes=config.hashes,
         as_maps=config.batches == "maps",
     )
-    return EventPublisher(config, teller).close
+    return EventPublisher(config, teller)
 
 
 def _present_in(stores: list[BlockStore]) -> PresentBlocks:

@@ -8,6 +8,7 @@ import time
 
 import zmq
 
+from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.config import EventsConfig
 from dpu_agent.telemetry.events.teller import EventTeller
 from kvlane.errors import ConfigError
@@ -34,7 +35,7 @@ class EventPublisher:
         self._replays_have_topic = config.batches != "maps"
         self._interval_s = config.interval_ms / 1000
         self._context = zmq.Context()
-        self._ended = threading.Event()
+        self._ended, self._has_begun = threading.Event(), False
         try:
             self._news = _bound(self._context, zmq.PUB, config.endpoint, "endpoint")
             self._requests: zmq.Socket[bytes] | None = None
@@ -47,24 +48,18 @@ class EventPublisher:
         except ConfigError:
             self._context.destroy(linger=0)
             raise
-        self._thread = threading.Thread(target=self._run, name="kvlane-events", daemon=True)
-        self._thread.start()
+        self.thread = LoopThread("events", self._publish_until_ended)
 
     def close(self) -> None:
         """Publish that all blocks are gone, and stop the thread."""
         self._ended.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        try:
-            self._publish_until_ended()
-        except Exception:
-            # Routers lose hits without events, but the agent goes on serving blocks.
-            _log.exception("KV events are not published any more")
-        finally:
-            self._context.destroy(linger=_LINGER_MS)
+        self.thread.join()
+        self._context.destroy(linger=_LINGER_MS)
 
     def _publish_until_ended(self) -> None:
+        if self._has_begun:  # the failure may have lost changes
+            self._publish(*self._teller.everything())
+        self._has_begun = True
         told_at = time.monotonic()
         while not self._ended.is_set():
             began = time.monotonic()

@@ -54,6 +54,10 @@ class EventTeller:
         """Return an empty batch, whose number shows subscribers whether they missed one."""
         return self._number([])
 
+    def everything(self) -> Numbered:
+        """Return a batch that replaces all earlier ones."""
+        return self._number([cleared_event(), *self._events_of(self._blocks.everything())])
+
     def farewell(self) -> Numbered:
         """Return the last batch, which clears all blocks."""
         return self._number([cleared_event()])

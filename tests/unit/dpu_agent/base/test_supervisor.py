@@ -3,7 +3,7 @@
 import asyncio
 
 from dpu_agent.base.conditions import Conditions
-from dpu_agent.base.supervisor import STEADY_S, Supervisor
+from dpu_agent.base.supervisor import STEADY_S, LoopThread, Supervisor
 
 
 class VirtualTime:
@@ -63,3 +63,29 @@ async def test_a_cancelled_loop_is_no_failure():
     supervisor.cancel()
     await ended.wait()
     assert supervisor.causes() == {}
+
+
+def thread_that_fails(times):
+    runs = []
+
+    def work():
+        runs.append(None)
+        if len(runs) <= times:
+            raise RuntimeError("planted")
+
+    return LoopThread("events", work), runs
+
+
+async def test_a_failed_thread_is_logged_once_and_restarts(caplog):
+    time, (thread, runs) = VirtualTime(), thread_that_fails(2)
+    await time.supervisor.keep(thread.name, thread.watch)
+    assert thread.join()
+    assert (len(runs), time.pauses_s) == (3, [1, 2])
+    assert caplog.text.count("RuntimeError: planted") == 2
+    assert "'events'" in time.supervisor.causes()["loop_failed"]
+
+
+def test_a_thread_that_is_dead_at_the_stop_is_logged_and_finishes_its_work(caplog):
+    thread, runs = thread_that_fails(1)
+    assert thread.join()
+    assert (len(runs), caplog.text.count("RuntimeError: planted")) == (2, 1)

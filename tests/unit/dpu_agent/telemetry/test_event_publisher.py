@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -56,6 +57,21 @@ def test_who_comes_late_is_right_at_once_and_stays_so(config: EventsConfig, rig:
             for reader in (early, late):
                 follow(reader, lambda blocks=reader.blocks: blocks.match(NAMES[1:]) == 5)
                 assert NAMES[0] not in reader.blocks
+
+
+async def test_changes_that_a_failure_has_lost_follow_the_restart(config, monkeypatch) -> None:
+    rig = Rig()
+    rig.put(0, 4)
+    with monkeypatch.context() as patches:
+        patches.setattr(rig.teller, "_events_of", None)
+        publisher = EventPublisher(config, rig.teller)
+        with pytest.raises(TypeError):
+            await publisher.thread.watch()
+    watching = asyncio.create_task(publisher.thread.watch())
+    with EventReader(config.endpoint, config.replay_endpoint) as reader:
+        await asyncio.to_thread(follow, reader, lambda: reader.blocks.match(NAMES) == 4)
+    publisher.close()
+    await watching
 
 
 def test_a_reader_that_cannot_ask_learns_what_is_new(config: EventsConfig, rig: Rig) -> None:

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.tiers.pacing import UNLIMITED, TokenBucket
+from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
+from dpu_agent.tiers import _pacing_kernels as kernels
 from kvlane.errors import ConfigError
 
 NS_PER_S = 1_000_000_000
@@ -17,7 +18,7 @@ NS_PER_S = 1_000_000_000
     steps=st.lists(st.tuples(st.integers(0, NS_PER_S), st.integers(1, 20_000)), max_size=50),
 )
 def test_no_more_is_given_than_rate_and_burst(rate: int, steps: list[tuple[int, int]]) -> None:
-    bucket = TokenBucket(rate)
+    bucket = RateLimiter.full(rate)
     now = given_bytes = last = 0
     for pause_ns, nbytes in steps:
         now += pause_ns
@@ -29,7 +30,7 @@ def test_no_more_is_given_than_rate_and_burst(rate: int, steps: list[tuple[int, 
 
 
 def test_it_opens_when_it_says() -> None:
-    bucket = TokenBucket(1000)
+    bucket = RateLimiter.full(1000)
     assert bucket.is_open(5)
     assert bucket.opens_in_ns() == 0
     bucket.take(1500)
@@ -40,7 +41,7 @@ def test_it_opens_when_it_says() -> None:
 
 
 def test_without_a_limit_it_is_always_open() -> None:
-    bucket = TokenBucket(UNLIMITED)
+    bucket = RateLimiter.full(UNLIMITED)
     bucket.take(1 << 60)
     assert bucket.is_open(0)
     assert bucket.opens_in_ns() == 0
@@ -48,4 +49,20 @@ def test_without_a_limit_it_is_always_open() -> None:
 
 def test_a_rate_below_zero_is_none() -> None:
     with pytest.raises(ConfigError, match="no limit"):
-        TokenBucket(-1)
+        RateLimiter.full(-1)
+
+
+@given(
+    rate=st.integers(0, 1 << 34),
+    steps=st.lists(st.tuples(st.integers(0, NS_PER_S), st.integers(1, 1 << 34)), max_size=50),
+)
+def test_the_bucket_of_replays_is_the_agents(rate: int, steps: list[tuple[int, int]]) -> None:
+    limiter, bucket, now = RateLimiter.full(rate), kernels.new_bucket(rate), 0
+    for pause_ns, nbytes in steps:
+        now += pause_ns
+        is_open = limiter.is_open(now)
+        assert is_open == kernels.is_open(bucket, now)
+        if is_open:
+            limiter.take(nbytes)
+            kernels.take(bucket, nbytes)
+        assert limiter.opens_in_ns() == kernels.opens_in_ns(bucket)
