@@ -149,8 +149,9 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
     contents = None
     if superblock is not None and superblock.state is not SegmentState.FREE:
         contents = scanned(reader, file, superblock)
-        for batch in contents.batches if isinstance(file, StripedFile) else ():
-            if batch.offset >= contents.stable:  # its data is whole, but its parity may be torn
+        for batch in contents.batches:
+            if isinstance(file, StripedFile) and batch.offset >= contents.stable:
+                file.record_losses()  # its data is whole, but its parity may be torn
                 mend_batch(file, batch)
     return _FoundFile(directory, number, file, superblock, contents, len(reader.unreadable))
 

@@ -1,7 +1,8 @@
 """The directories of a log with parity: their positions, and which of them are lost.
 
 Each manifest has a generation and the lost positions. A loss is recorded on all other directories
-before the next write counts, so a directory that returns is known as stale.
+before the next write counts, so a directory that returns is known as stale. One that a start
+misses stays sound until a stripe changes, because each opening levels the superblocks.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import STRIPED_VERSION
+from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.segments.volume import MANIFEST_FILE, MOVE_BY_BACKUP, Manifest, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError, StorageFormatError
 
@@ -93,6 +95,8 @@ class StripeSet:
         self.parity, self.data = config.parity, len(config.directories) - config.parity
         self._open_volume, self._direct = open_volume, config.direct
         self._lock, self._is_recorded = threading.RLock(), False
+        self._is_overdue = False
+        """Whether a full disk has kept the generations from advancing."""
         self.filling: frozenset[int] = frozenset()
         """The lost positions that a rebuild is filling. They are written, and not read."""
         self.gone: dict[int, str] = {}
@@ -119,6 +123,9 @@ class StripeSet:
             raise
         self.volumes = {at: volumes[path] for at, path in enumerate(self.paths) if path in volumes}
         self._written = {at: manifests.get(path) for at, path in enumerate(self.paths)}
+        # Every later opening must find one of the directories that get the new superblocks.
+        self._may_return = 0 < len(self.lost) < self.data
+        """Whether the lost directories have missed nothing but superblocks in this run."""
         for at, cause in self.lost.items():
             _log.error("%s %s; parity stands in until a rebuild", self.paths[at], cause)
 
@@ -144,6 +151,7 @@ class StripeSet:
                 at, error = next(iter(new.items()))
                 raise OSError(error.errno, error.strerror, str(self.paths[at]))
             self._is_recorded &= not new
+            self._may_return &= not new
             for at, error in new.items():
                 self.lost = {**self.lost, at: f"has failed ({error.strerror})"}
                 _log.error("%s %s; parity stands in until a rebuild", self.paths[at], self.lost[at])
@@ -153,14 +161,24 @@ class StripeSet:
         """Write the losses into the sound directories' manifests, or raise ``OSError``."""
         with self._lock:
             self._is_recorded &= not anew
+            self._may_return = False
             while not self._is_recorded:
                 lost = self.lost
                 for step in range(_STEPS + 1):  # the first one helps those that lag behind
                     self._generation += bool(step)
-                    self._write_manifests(self.sound, is_step=bool(step))
+                    self._is_overdue = not self._write_manifests(self.sound, is_step=bool(step))
+                    if self._is_overdue:
+                        break  # a further step would make the full directory stale
                 self._is_recorded = lost == self.lost
 
-    def _write_manifests(self, positions: Sequence[int], *, is_step: bool) -> None:
+    def record_for_superblocks(self) -> None:
+        """Call ``record`` for a change that touches no stripe, unless that can wait."""
+        if not self._may_return:
+            self.record()
+
+    def _write_manifests(self, positions: Sequence[int], *, is_step: bool) -> bool:
+        """Return False if a full disk keeps its former manifest, which has the same losses."""
+        has_room = True
         failures, shape = {}, {"format": STRIPED_VERSION, "parity": self.parity}
         for at in positions:
             written = self._written[at]
@@ -169,11 +187,15 @@ class StripeSet:
                 manifest = Manifest(self.log_id, len(self.paths), **shape, **facts)  # type: ignore[arg-type]
                 # A manifest would make a directory that was replaced meanwhile look sound.
                 error = self._absence(at) if written else None
-                if error := error or failure_of(self.volumes[at].write_manifest, manifest):
-                    failures[at] = error
-                else:
+                error = error or failure_of(self.volumes[at].write_manifest, manifest)
+                if error is None:
                     self._written[at] = manifest
+                elif error.errno in FULL_DISK and written and set(written.lost) == set(self.lost):
+                    has_room = False
+                else:
+                    failures[at] = error
         self.lose(failures)
+        return has_room
 
     def _absence(self, position: int) -> OSError | None:
         return failure_of(os.stat, self.paths[position] / MANIFEST_FILE)
@@ -193,9 +215,9 @@ class StripeSet:
                     if error := self._absence(at):
                         gone[at] = f"has failed ({error.strerror}), and no parity stands in"
                         self.lose({at: error})
-        if gone.keys() & self.lost.keys():
+        if self._is_overdue or gone.keys() & self.lost.keys():
             with suppress(OSError):
-                self.record()
+                self.record(anew=self._is_overdue)
         self.gone = {at: cause for at, cause in gone.items() if at not in self.lost}
 
     def release(self, position: int) -> None:

@@ -129,7 +129,10 @@ class StripedFile:
 
     def write(self, buffers: Sequence[memoryview], offset: int) -> None:
         """Write one superblock, or whole stripes."""
-        self._set.record()
+        if offset < FIRST_BATCH:
+            self._set.record_for_superblocks()
+        else:
+            self._set.record()
         with self._admission.shared():
             if offset < FIRST_BATCH:
                 page = _aligned(layout.with_stripes(bytes(buffers[0]), self._geometry))
@@ -148,6 +151,10 @@ class StripedFile:
         """Sync all files, and record the directories that are lost."""
         with self._admission.shared():
             self._change(lambda _, file: file.sync(), range(self._code.width), is_sync=True)
+        self._set.record_for_superblocks()
+
+    def record_losses(self) -> None:
+        """Make the lost directories stale, because their pages of this file may be torn."""
         self._set.record()
 
     def close(self) -> None:
@@ -218,7 +225,7 @@ class StripedFile:
             pages, found = self._superblocks()
             both = _aligned(b"".join(pages))
             if behind := [c for c in self._written() if found.get(c) != bytes(both)]:
-                self._set.record()
+                self._set.record_for_superblocks()
                 self._change(lambda _, file: file.write([both], 0), behind)
                 self._change(lambda _, file: file.sync(), behind, is_sync=True)
                 had = np.frombuffer(b"".join(found.values()), np.uint8).reshape(-1, 2, PAGE_BYTES)

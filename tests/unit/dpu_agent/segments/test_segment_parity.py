@@ -1,6 +1,7 @@
 """A log with parity keeps what it has acknowledged while directories are lost or damaged."""
 
 import errno
+import json
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ import pytest
 from dpu_agent.segments.erasure import StripeCode
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.volume import MANIFEST_FILE, DirectoryVolume
 from kvlane.errors import ConfigError, StorageError
 from tests.support.segment_blocks import Memory, append, contents, fetch, payload_of
 from tests.support.striped_logs import (
@@ -150,6 +152,52 @@ def test_a_directory_that_has_failed_returns_as_stale(tmp_path, fault):
     log.close()
     with closing(SegmentLog.open(replace(config, directories=config.directories[::-1]))) as log:
         assert (lost_of(log), contents(log, BLOCK_BYTES)) == ({2: "is stale"}, kept)
+
+
+@pytest.mark.parametrize("full", [{1}, {0, 1, 2}])
+def test_disks_that_are_full_at_a_start_stay_sound(tmp_path, monkeypatch, full):
+    config, kept = filled(tmp_path, 20, count=3, parity=1, segments=24)
+    write_manifest = DirectoryVolume.write_manifest
+
+    def write_unless_full(volume, manifest):
+        if manifest.position in full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_manifest(volume, manifest)
+
+    monkeypatch.setattr(DirectoryVolume, "write_manifest", write_unless_full)
+    for seed in range(3):
+        with closing(SegmentLog.open(config)) as log:
+            assert (lost_of(log), contents(log, BLOCK_BYTES)) == ({}, kept)
+            churn(log, Random(seed), 5, kept)
+    shutil.copytree(config.directories[1], tmp_path / "old")
+    with closing(SegmentLog.open(config)) as log:
+        monkeypatch.undo()
+        log.stripes.look()
+        manifests = [each.manifest() for each in log.stripes.directories.volumes.values()]
+    old = json.loads((tmp_path / "old" / MANIFEST_FILE).read_text())
+    assert min(each.generation for each in manifests) >= old["generation"] + 2
+
+
+@pytest.mark.parametrize("history", ["idle", "writes", "crash"])
+def test_an_absent_directory_is_stale_only_if_it_has_missed_a_stripe(tmp_path, history):
+    config = striped(tmp_path / "log", 4, 2 if history == "writes" else 1, 24)
+    log, faults = with_faults(config)
+    kept, away = churn(log, Random(7), 30), config.directories[1]
+    for each in faults:
+        each.crashed = history == "crash"
+    log.close()
+    away.rename(tmp_path / "away")
+    for _ in range(3):
+        with closing(SegmentLog.open(config)) as log:
+            assert list(lost_of(log)) == [1]
+            log.stripes.look()
+            churn(log, Random(8), 5 if history == "writes" else 0, kept)
+    (tmp_path / "away").rename(away)
+    if history == "idle":
+        shutil.rmtree(config.directories[2])
+    with closing(SegmentLog.open(config)) as log:
+        assert list(lost_of(log)) == [2 if history == "idle" else 1]
+        assert contents(log, BLOCK_BYTES) == kept
 
 
 def test_an_older_copy_of_a_directory_is_stale(tmp_path):
