@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -12,6 +10,7 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache.index import hashes_of, key_words
 from dpu_agent.cache.records import KernelState
 from kvlane.capsule import KeyArray
+from kvlane.native._ticket_kernels import enter, leave
 
 _LEAST_ENTRIES, _AT_ONCE = 64, 1024
 
@@ -21,7 +20,8 @@ class HeldKeys(KernelState):
 
     def __init__(self) -> None:
         self._entries = np.zeros(_LEAST_ENTRIES, kernels.ENTRY)
-        self._lock = threading.Lock()
+        self._next_entries = self._entries
+        """The table's memory from the moment of a move, before ``_entries`` follows."""
         super().__init__(kernels.TABLE, entries=self._entries, mask=_LEAST_ENTRIES - 1)
 
     def __len__(self) -> int:
@@ -43,21 +43,28 @@ class HeldKeys(KernelState):
         words, nbytes = key_words(keys), 0
         for first in range(0, len(keys), _AT_ONCE):  # each piece takes the store's lock
             piece = slice(first, first + _AT_ONCE)
-            with self._lock:
-                nbytes += kernels.change(self.address, words[piece], rooms[piece], account, sign)
+            nbytes += kernels.change(self.address, words[piece], rooms[piece], account, sign)
         self._fit(len(self))
         return sign * nbytes
 
     def protects(self, keys: KeyArray, lengths: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return which blocks are held, whether or not the store has them."""
+        if not len(self):
+            return np.zeros(len(keys), np.bool_)
         hashes = hashes_of(self._arrays.by_key, keys).tolist()
-        with self._lock:
+        enter(self._arrays.gate)
+        try:
             return np.array(list(map(self._has_entry, hashes, lengths.tolist())), np.bool_)
+        finally:
+            leave(self._arrays.gate)
 
     def _has_entry(self, hashed: int, length: int) -> bool:
-        mask = len(self._entries) - 1
+        entries = self._next_entries
+        if entries.ctypes.data != self._state["entries"][0]:
+            entries = self._entries
+        mask = len(entries) - 1
         at = hashed & mask
-        while (entry := self._entries[at])["holds"]:
+        while (entry := entries[at])["holds"]:
             if entry["hashed"] == hashed and entry["room"] >= length:
                 return True
             at = (at + 1) & mask
@@ -67,7 +74,6 @@ class HeldKeys(KernelState):
         """Keep the table between a sixteenth and a half full."""
         size = max(1 << (2 * count).bit_length(), _LEAST_ENTRIES)
         if not size <= len(self._entries) <= 4 * size:
-            entries = np.zeros(size, kernels.ENTRY)
-            with self._lock:
-                kernels.move_to(self.address, int(entries.ctypes.data), size)
-                self._entries = entries
+            self._next_entries = entries = np.zeros(size, kernels.ENTRY)
+            kernels.move_to(self.address, int(entries.ctypes.data), size)
+            self._entries = entries

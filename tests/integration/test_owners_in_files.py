@@ -84,3 +84,17 @@ def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) ->
         assert dpu.exist([*at_once, *later]).all()
         assert policy != "lru" or not dpu.exist(never).any()
         assert dpu.stats().device_counters["nvme_evicted_persistent"] == 0
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_files_full_of_persistent_blocks_drop_new_cache(tmp_path: Path, compression: str) -> None:
+    options = *options_in(tmp_path), f"--set=nvme.compression={compression}"
+    keys = list(map(bytes, keys_of(7, 600)))
+    with AgentProcess(*options) as agent, host(agent, "a") as dpu:
+        for first in range(0, len(keys), 8):
+            assert dpu.store(keys[first : first + 8], [BLOCK] * 8, persistent=True).ok.all()
+        evicted = dpu.stats().device_counters["nvme_evicted_persistent"]
+        assert evicted
+        assert dpu.store(keys_of(8, 1500), [BLOCK] * 1500).ok.all()
+        assert dpu.stats().device_counters["nvme_evicted_persistent"] == evicted
+        assert dpu.store(keys_of(9, 8), [BLOCK] * 8, persistent=True).ok.all()

@@ -148,3 +148,12 @@ def test_held_keys_are_found_by_the_hash_of_the_kernels():
     index, keys = new_index(8, 5), np.random.default_rng(0).integers(256, size=(999, 32))
     keys = np.vstack((keys, np.full(32, 255))).astype(np.uint8)
     assert (hashes_of(index, keys) == hash_all(index.secrets, key_words(keys))).all()
+
+
+def test_a_hold_covers_its_keys_up_to_their_room():
+    held, keys = lowest_store(8, None, has_shares=False).held, key_rows([*map(key_of, range(600))])
+    rooms = np.full(600, BLOCK_BYTES)
+    held.change(keys[:400], rooms[:400], 1, 1)
+    held.change(keys[:100], rooms[:100], 1, -1)
+    assert np.flatnonzero(held.protects(keys, rooms)).tolist() == list(range(100, 400))
+    assert not held.protects(keys, rooms + 1).any()
