@@ -394,9 +394,7 @@ class Appender:
         segment: Segment | None = None
         directory = self._directory
         try:
-            file = free.file or directory.volume.create_segment(
-                free.number, self._log.config.segment_bytes
-            )
+            file = free.file or self._log.create_segment(directory, free.number)
             segment = Segment(directory.number, free.number, incarnation, free.revision, file)
             write_superblock(self._log, segment, SegmentState.OPEN)
         except OSError as error:

@@ -24,7 +24,7 @@ def revive(log: LogState, directory: LogFolder) -> None:
         settled = [each for each in _uncut(log, directory) if each.is_settled]
     for segment in settled:
         failure_of(_cut, log, segment)
-    has_room = directory.volume.room_bytes() >= log.config.segment_bytes
+    has_room = log.room_bytes(directory) >= log.config.segment_bytes
     with log.lock:
         if directory.failed and not _uncut(log, directory):
             directory.failed = False
