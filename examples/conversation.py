@@ -9,18 +9,18 @@ process that keeps its cache in its own memory.
 from __future__ import annotations
 
 import argparse
-import json
 import multiprocessing
-import subprocess
 import sys
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
 
 import numpy as np
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, DynamicCache
 
 import host_driver
+from host_driver.emulated import EmulatedAgent, EmulatedOptions
 
 QUESTIONS = (
     "My name is Ada, and I keep bees in Lisbon.",
@@ -107,12 +107,10 @@ def main() -> None:
     parser.add_argument("model", nargs="?", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     name = parser.parse_args().model
     with tempfile.TemporaryDirectory() as files:
-        command = [sys.executable, "-m", "emulator", "--listen=127.0.0.1:0", "--ready-json"]
-        command += ["--exit-on-stdin-eof", f"--nvme={files}", "--nvme-capacity=256MiB"]
+        options = EmulatedOptions(capacity=1 << 30, nvme=files, nvme_capacity=256 << 20)
         for questions in QUESTIONS[:5], QUESTIONS[5:]:
-            with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
-                target = json.loads(agent.stdout.readline())["control"]
-                tokens = in_new_process(name, questions, target)
+            with closing(EmulatedAgent(options)) as agent:
+                tokens = in_new_process(name, questions, agent.control)
                 agent.kill()
             print("The agent is killed.", flush=True)
     if tokens != in_new_process(name, QUESTIONS):

@@ -9,15 +9,13 @@ emulated NIC, with room for 256 blocks of 4 MiB.
 from __future__ import annotations
 
 import argparse
-import json
 import multiprocessing
-import subprocess
-import sys
 import time
 
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from host_driver.integrations.transformers import PromptCache
 
 STORY = "".join(f"On day {day} the river rose by {day * 7 % 13} feet. " for day in range(1, 41))
@@ -58,13 +56,8 @@ def main() -> None:
     options = parser.parse_args()
     agent, target = None, options.target
     if target is None:
-        command = ["-m", "emulator", "--listen=127.0.0.1:0", "--ready-json", "--exit-on-stdin-eof"]
-        agent = subprocess.Popen(
-            [sys.executable, *command, "--capacity=1GiB"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        target = json.loads(agent.stdout.readline())["control"]
+        agent = EmulatedAgent(EmulatedOptions(capacity=1 << 30))
+        target = agent.control
     for question in QUESTIONS:
         process = multiprocessing.get_context("spawn").Process(
             target=answer, args=(question, options.model, target)
@@ -72,7 +65,7 @@ def main() -> None:
         process.start()
         process.join()
     if agent is not None:
-        agent.communicate()
+        agent.close()
 
 
 if __name__ == "__main__":

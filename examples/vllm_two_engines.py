@@ -10,13 +10,12 @@ On a processor set VLLM_CPU_KVCACHE_SPACE=1 (GiB). docs/engines.md has the same 
 from __future__ import annotations
 
 import argparse
-import json
 import multiprocessing
-import subprocess
-import sys
 import time
 
 from vllm import LLM, SamplingParams
+
+from host_driver.emulated import EmulatedAgent, EmulatedOptions
 
 STORY = "".join(f"On day {day} the river rose by {day * 7 % 13} feet. " for day in range(1, 41))
 
@@ -57,13 +56,8 @@ def main() -> None:
     agent = None
     target = options.target
     if target is None:
-        command = ["-m", "emulator", "--listen=127.0.0.1:0", "--ready-json", "--exit-on-stdin-eof"]
-        agent = subprocess.Popen(
-            [sys.executable, *command, "--capacity=1GiB"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        target = json.loads(agent.stdout.readline())["control"]
+        agent = EmulatedAgent(EmulatedOptions(capacity=1 << 30))
+        target = agent.control
     for name in ("first engine", "second engine"):
         process = multiprocessing.get_context("spawn").Process(
             target=run_engine, args=(name, options.model, target)
@@ -71,7 +65,7 @@ def main() -> None:
         process.start()
         process.join()
     if agent is not None:
-        agent.communicate()
+        agent.close()
 
 
 if __name__ == "__main__":

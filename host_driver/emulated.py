@@ -1,4 +1,4 @@
-"""Targets ``emulated:``: a private emulated agent in a process of its own."""
+"""Targets ``emulated:``: a private emulated agent in a process of its own, and its launcher."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import selectors
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import IO, Protocol
 from urllib.parse import parse_qsl
 
@@ -120,54 +121,74 @@ class AgentHandle(Protocol):
         """Send SIGKILL."""
 
 
-class EmulatedAgent:
-    """A child process that runs an emulated agent until ``close`` or until this process ends.
+Spawn = Callable[[list[str], IO[bytes]], AgentHandle]
+"""Starts an agent with some arguments, and with its standard error in a file."""
+
+
+def spawn_program(
+    arguments: list[str],
+    log: IO[bytes],
+    *,
+    program: Sequence[str] = (),
+    prefix: Sequence[str] = (),
+) -> AgentHandle:
+    """Start a new interpreter with ``program`` or ``PROGRAM``, behind a command such as nsenter.
 
     The agent exits when its standard input is closed. It also watches this process, because forked
     children may keep that pipe open. It runs in its own process session, so Ctrl-C reaches only the
     program.
     """
+    # A command in between may close the descriptors that it inherits.
+    with contextlib.nullcontext(()) if prefix else _this_process() as owner:
+        ends_with = f"--owner-fd={owner[0]}" if owner else "--exit-on-stdin-eof"
+        return subprocess.Popen(
+            [*prefix, sys.executable, *(program or PROGRAM), ends_with, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            env=agent_environment(),
+            pass_fds=owner,
+            start_new_session=True,
+        )
+
+
+class LaunchedAgent:
+    """A child process that runs an agent until ``close`` or until this process ends."""
 
     def __init__(
-        self, options: EmulatedOptions, start_timeout_ms: int = EMULATED_START_TIMEOUT_MS
+        self, arguments: Iterable[str], spawn: Spawn = spawn_program, log: Path | None = None
     ) -> None:
-        """Start the agent and wait until it serves; raise ``AgentUnreachableError`` on failure.
+        """Start the agent without waiting for it. ``arguments`` must have ``--ready-json``."""
+        with contextlib.ExitStack() as undo:
+            opened = tempfile.TemporaryFile() if log is None else log.open("w+b")  # noqa: SIM115
+            self._stderr: IO[bytes] = undo.enter_context(opened)
+            self.process = spawn([*arguments], self._stderr)
+            undo.pop_all()
+        self.control = ""
+        """``host:port`` of the agent's control plane. ``wait_ready`` sets it and the following."""
+        self.metrics = ""
+        """``host:port`` of the agent's metrics; empty if they are off."""
+        self.nvmeof: list[str] = []
+        """The addresses of the agent's NVMe over Fabrics target."""
+        self.cluster = ""
+        """The agent's name in its cluster; empty without one."""
+        self.device = ""
+        self.boot_id = b""
 
-        Compiling does not count towards the timeout, and shows its progress on standard error.
-        """
-        compile_ahead(options)
-        self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by close()
-        self._process = self._spawn([*emulate_arguments(options)], self._stderr)
-        belongs_to_this_process(self)
-        try:
-            ready = self._read_ready(start_timeout_ms)
-            self.control = ready["control"]
-            """``host:port`` of the agent's control plane."""
-            self.metrics = ready.get("metrics", "")
-            """``host:port`` of the agent's metrics; empty if they are off."""
-            self.nvmeof = ready.get("nvmeof", "").replace(",", " ").split()
-            """The addresses of the agent's NVMe over Fabrics target."""
-        except BaseException:
-            self.close()
-            raise
-
-    def _spawn(self, arguments: list[str], log: IO[bytes]) -> AgentHandle:
-        with _this_process() as owner:
-            ends_with = f"--owner-fd={owner[0]}" if owner else "--exit-on-stdin-eof"
-            return subprocess.Popen(
-                [sys.executable, *PROGRAM, ends_with, *arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                env=agent_environment(),
-                pass_fds=owner,
-                start_new_session=True,
-            )
+    def wait_ready(self, timeout_ms: int = EMULATED_START_TIMEOUT_MS) -> None:
+        """Wait until it serves, or raise ``AgentUnreachableError``; compiling does not count."""
+        ready = self._read_ready(timeout_ms)
+        self.control = ready["control"]
+        self.metrics = ready.get("metrics", "")
+        self.nvmeof = ready.get("nvmeof", "").replace(",", " ").split()
+        self.cluster = ready.get("cluster", "")
+        self.device = ready.get("device", "")
+        self.boot_id = bytes.fromhex(ready.get("boot_id", ""))
 
     @property
     def pid(self) -> int:
         """The agent's process id."""
-        return self._process.pid
+        return self.process.pid
 
     def log(self, last_bytes: int = 1 << 20) -> str:
         """Return the end of the agent's standard error; it is empty after ``close``."""
@@ -175,28 +196,28 @@ class EmulatedAgent:
 
     def kill(self) -> None:
         """End the agent as a crash would; ``close`` must still follow."""
-        self._process.kill()
-        self._process.wait()
+        self.process.kill()
+        self.process.wait()
 
     def close(self) -> None:
         """Stop the agent: close its standard input, then try SIGTERM, then SIGKILL."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.close()
-        for insist in (self._process.terminate, self._process.kill):
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        self.process.stdin.close()
+        for insist in (self.process.terminate, self.process.kill):
             try:
-                self._process.wait(STOP_TIMEOUT_S)
+                self.process.wait(STOP_TIMEOUT_S)
                 break
             except subprocess.TimeoutExpired:
                 insist()
-        self._process.wait()
-        self._process.stdout.close()
+        self.process.wait()
+        self.process.stdout.close()
         self._stderr.close()
 
     def leave_to_parent(self) -> None:
         """Close a forked child's copies of the pipes, so that its ``close`` stops nothing."""
-        self._process.returncode = 0
-        for held in (self._process.stdin, self._process.stdout, self._stderr):
+        self.process.returncode = 0
+        for held in (self.process.stdin, self.process.stdout, self._stderr):
             assert held is not None
             held.close()
 
@@ -210,8 +231,8 @@ class EmulatedAgent:
         return said
 
     def _read_line(self, patience: Patience) -> bytes:
-        assert self._process.stdout is not None
-        descriptor = self._process.stdout.fileno()
+        assert self.process.stdout is not None
+        descriptor = self.process.stdout.fileno()
         line = b""
         with selectors.DefaultSelector() as selector:
             selector.register(descriptor, selectors.EVENT_READ)
@@ -223,7 +244,7 @@ class EmulatedAgent:
                 part = os.read(descriptor, 4096)
                 if not part:
                     with contextlib.suppress(subprocess.TimeoutExpired):
-                        self._process.wait(STOP_TIMEOUT_S)
+                        self.process.wait(STOP_TIMEOUT_S)
                     raise self._failure("ended before it was ready")
                 line += part
         return line
@@ -231,9 +252,33 @@ class EmulatedAgent:
     def _failure(self, what: str) -> AgentUnreachableError:
         tail = self.log(_STDERR_TAIL_BYTES)
         said = f"; its last output:\n{tail}" if tail else ""
-        refused = self._process.returncode == _EXIT_CANNOT_START
+        refused = self.process.returncode == _EXIT_CANNOT_START
         kind = RefusedSettingsError if refused else AgentUnreachableError
         return kind(f"the emulated agent (`{sys.executable} -m emulator`) {what}{said}")
+
+
+class EmulatedAgent(LaunchedAgent):
+    """An emulated agent on a free port, which serves once it is constructed."""
+
+    def __init__(
+        self,
+        options: EmulatedOptions,
+        start_timeout_ms: int = EMULATED_START_TIMEOUT_MS,
+        *,
+        spawn: Spawn = spawn_program,
+    ) -> None:
+        """Start the agent and wait until it serves; raise ``AgentUnreachableError`` on failure.
+
+        Compiling does not count towards the timeout, and shows its progress on standard error.
+        """
+        compile_ahead(options)
+        super().__init__(emulate_arguments(options), spawn)
+        belongs_to_this_process(self)
+        try:
+            self.wait_ready(start_timeout_ms)
+        except BaseException:
+            self.close()
+            raise
 
 
 def tail_of(file: IO[bytes], last_bytes: int) -> str:

@@ -5,10 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
-import re
 import signal
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -25,10 +22,11 @@ from numpy.typing import NDArray
 import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.conversations.calls import ConversationCalls
-from host_driver.emulated import EmulatedAgent, parse_emulated
+from host_driver.emulated import EmulatedAgent, LaunchedAgent, parse_emulated, spawn_program
 from kvlane.capsule import command_nbytes
 from kvlane.control.conversations import ListedBlock
 from kvlane.errors import KvlaneError
+from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench import agent_sessions
 from kvlane_tools.bench.agent_sessions import AgentTurn
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
@@ -36,6 +34,7 @@ from kvlane_tools.bench.rounds import Progress, alternate, median_us, rate_gbps
 from kvlane_tools.bench.workload import MIB, PCIE, bench_keys, driver_config, require_moved
 
 NAME = "conversations"
+_AGENT_PROGRAM = (*module_arguments("kvlane_tools.command_line.main"), "agent")
 _BLOCK_TOKENS, _SNAPSHOT_TOKENS = 16, 256
 _SHORT_ROW_BYTES, _TINY_ROW_BYTES = 2048, 16
 _MODELS = {"135m": 23_040, "8b": 131_072}
@@ -204,20 +203,18 @@ def _ageing_agent(capacity_bytes: int) -> Iterator[tuple[SyncDpu, int, Callable[
     settings |= {"store": {"capacity_bytes": capacity_bytes}, "control": {"listen": "127.0.0.1:0"}}
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-") as folder:
         (path := Path(folder, "agent.yaml")).write_text(json.dumps(settings))
-        words = sys.executable, "-m", "kvlane_tools.command_line.main", "agent", f"--config={path}"
-        with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as agent:
+        spawn = partial(spawn_program, program=_AGENT_PROGRAM)
+        with closing(LaunchedAgent(["--ready-json", f"--config={path}"], spawn)) as agent:
 
             def expire_after(age_s: int) -> None:
                 path.write_text(json.dumps(settings | {"conversations": {"max_age_s": age_s}}))
-                agent.send_signal(signal.SIGHUP)
+                agent.process.send_signal(signal.SIGHUP)
 
             try:
-                found = (re.search(r"serving at (\S+)", line) for line in agent.stderr or ())
-                if (serving := next(filter(None, found), None)) is None:
-                    raise KvlaneError("the agent has not started; run `kvlane doctor`")
+                agent.wait_ready()
                 namespace, config = Namespace(block_tokens=_BLOCK_TOKENS), driver_config(PCIE, 32)
                 with host_driver.connect_sync(
-                    serving[1], namespace=namespace, config=config
+                    agent.control, namespace=namespace, config=config
                 ) as dpu:
                     yield dpu, agent.pid, expire_after
             finally:

@@ -5,25 +5,19 @@ All processes of a host share one monotonic clock, so the stamps of both ends ar
 
 from __future__ import annotations
 
-import multiprocessing
-import os
-import signal
-import threading
+import json
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from multiprocessing.connection import Connection
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from dpu_agent.config import AgentConfig
-from dpu_agent.runtime.process import Ready, run_agent
 from emulator import backend
 from emulator.nic.options import NicOptions
-from host_driver.config import EMULATED_START_TIMEOUT_MS
-from kvlane.errors import AgentUnreachableError
-from kvlane.settings.config import load_mapping
+from host_driver.emulated import LaunchedAgent, spawn_program
+from kvlane.system.interpreter import module_arguments
 from kvlane.verbs.backends import BACKENDS
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import WcOpcode, WrOpcode
@@ -38,7 +32,6 @@ LOG_OPTION = "stamps"
 
 options_type = NicOptions
 """The options of ``open_device`` other than ``stamps``."""
-_STOP_TIMEOUT_S = 10.0
 CAPACITY = 1 << 16
 
 
@@ -135,41 +128,15 @@ def start_stamped_agent(
     link: str, log: Path, capacity_blocks: int, block_bytes: int, undo: ExitStack
 ) -> str:
     """Start an agent process that writes stamps to ``log``; return its control address."""
-    mapping = {
-        "control": {"listen": "127.0.0.1:0"},
-        "device": {"verbs": NAME, "options": {"link": link, LOG_OPTION: str(log)}},
-        "store": {"capacity_bytes": capacity_blocks * block_bytes, "block_bytes": block_bytes},
+    settings = {
+        "control.listen": "127.0.0.1:0",
+        "device.verbs": NAME,
+        "device.options": {"link": link, LOG_OPTION: str(log)},
+        "store.capacity_bytes": capacity_blocks * block_bytes,
+        "store.block_bytes": block_bytes,
     }
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    process = context.Process(target=_serve, args=(there, mapping), daemon=True)
-    process.start()
-    there.close()
-    undo.callback(process.join, _STOP_TIMEOUT_S)
-    undo.callback(here.close)
-    try:
-        if here.poll(EMULATED_START_TIMEOUT_MS / 1000):
-            return str(here.recv())
-    except EOFError:
-        pass
-    raise AgentUnreachableError("the stamped agent did not start; see its output above")
-
-
-def _serve(pipe: Connection, mapping: dict[str, object]) -> None:
-    """Run the agent until the other end of the pipe is closed."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-    def end_with_pipe() -> None:
-        try:
-            pipe.recv()
-        except EOFError:
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    with stamped_backend():
-        config = load_mapping(AgentConfig, mapping, "stamped agent")
-
-        def announce(ready: Ready) -> None:
-            pipe.send(ready.control)
-            threading.Thread(target=end_with_pipe, daemon=True).start()
-
-        run_agent(config, announce=announce)
+    arguments = [f"--set={name}={json.dumps(value)}" for name, value in settings.items()]
+    spawn = partial(spawn_program, program=module_arguments("kvlane_tools.bench.stamped_agent"))
+    agent = undo.enter_context(closing(LaunchedAgent(["--ready-json", *arguments], spawn)))
+    agent.wait_ready()
+    return agent.control

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import IO
 
 from host_driver.cluster import ClusterClient
-from host_driver.emulated import AgentHandle, agent_environment, compile_ahead
-from kvlane.errors import AgentUnreachableError, DeadlineError
+from host_driver.emulated import LaunchedAgent, Spawn, compile_ahead, spawn_program
+from kvlane.errors import DeadlineError
 from kvlane.settings.key_file import add_key
-from kvlane.system.interpreter import module_arguments
 from kvlane.system.ports import reserved_port
 from kvlane.warm_ups import CLUSTER, DRIVER, agent_sets, device_sets
 
@@ -26,17 +22,24 @@ _LOOK_EVERY_S = 0.05
 _SEEDS = 2
 
 
-@dataclass(eq=False)
 class LocalAgent:
-    """One agent's process and addresses."""
+    """One member's process and addresses."""
 
-    process: AgentHandle
-    log: Path
-    control: str = ""
-    address: str = ""
-    """Its name in the cluster."""
-    metrics: str = ""
-    nvmeof: Sequence[str] = ()
+    def __init__(self, arguments: Iterable[str], spawn: Spawn, log: Path) -> None:
+        self._launched = LaunchedAgent(arguments, spawn, log)
+        self.process = self._launched.process
+        self.log = log
+        self.control = ""
+        self.address = ""
+        """Its name in the cluster."""
+        self.metrics = ""
+        self.nvmeof: Sequence[str] = ()
+
+    def wait_ready(self) -> None:
+        """Wait until it serves, and note its addresses."""
+        (launched := self._launched).wait_ready()
+        self.control, self.address = launched.control, launched.cluster
+        self.metrics, self.nvmeof = launched.metrics, launched.nvmeof
 
     def figures(self) -> dict[str, float]:
         """The figures of ``kvlane cluster status``."""
@@ -44,31 +47,22 @@ class LocalAgent:
 
     def kill(self) -> None:
         """End it as a crash would."""
-        self.process.kill()
-        self.process.wait()
-        for pipe in filter(None, (self.process.stdin, self.process.stdout)):
-            pipe.close()
-
-
-def _read_addresses(agent: LocalAgent) -> None:
-    assert agent.process.stdout is not None
-    if not (line := agent.process.stdout.readline()):
-        raise AgentUnreachableError(f"an agent has not started: {agent.log.read_text()[-2000:]}")
-    ready = json.loads(line)
-    agent.control, agent.address = ready["control"], ready["cluster"]
-    agent.metrics = ready.get("metrics", "")
-    agent.nvmeof = ready.get("nvmeof", "").replace(",", " ").split()
+        self._launched.kill()
+        self._launched.close()
 
 
 class LocalCluster:
     """``options`` are those of ``kvlane emulate``. The agents end with ``close``, or with us."""
 
-    def __init__(self, *options: str, parent_folder: Path | None = None) -> None:
+    def __init__(
+        self, *options: str, parent_folder: Path | None = None, spawn: Spawn = spawn_program
+    ) -> None:
         compile_ahead(
             None,
             [CLUSTER, DRIVER, *agent_sets(["lru"], colder=False), *device_sets("emulator", {})],
         )
         self._options = options
+        self._spawn = spawn
         self._ports = ExitStack()
         self._folder = tempfile.TemporaryDirectory(prefix="kvlane-cluster-", dir=parent_folder)
         self.key_file = Path(self._folder.name, "keys")
@@ -82,14 +76,14 @@ class LocalCluster:
     def add(self, *options: str, host: str = "127.0.0.1", prefix: Sequence[str] = ()) -> LocalAgent:
         """Start an agent on an address of this machine, behind a command such as ``nsenter``."""
         agent = self._launch(options, host, prefix)
-        _read_addresses(agent)
+        agent.wait_ready()
         return agent
 
     def add_together(self, options_of_each: Iterable[Sequence[str]]) -> list[LocalAgent]:
         """Start several agents at the same time, and introduce them to each other."""
         agents = [self._launch(options, "127.0.0.1", ()) for options in options_of_each]
         for agent in agents:
-            _read_addresses(agent)
+            agent.wait_ready()
         for index, agent in enumerate(agents[1:], 1):
             ClusterClient(agent.control).join(each.address for each in agents[:index])
         return agents
@@ -101,20 +95,10 @@ class LocalCluster:
         command = [f"--listen={host}:0", f"--data-listen={host}:0", "--workers=1"]
         command += [f"--set=cluster.{name}={json.dumps(value)}" for name, value in cluster.items()]
         log = self.key_file.with_name(f"agent-{len(self.agents)}.log")
-        with log.open("wb") as errors:
-            command += ["--ready-json", "--exit-on-stdin-eof", *self._options, *options]
-            process = self._spawn(command, errors, prefix)
-        self.agents.append(agent := LocalAgent(process, log))
+        spawn = partial(spawn_program, prefix=prefix) if prefix else self._spawn
+        agent = LocalAgent([*command, "--ready-json", *self._options, *options], spawn, log)
+        self.agents.append(agent)
         return agent
-
-    def _spawn(self, arguments: list[str], log: IO[bytes], prefix: Sequence[str]) -> AgentHandle:
-        return subprocess.Popen(
-            [*prefix, sys.executable, *module_arguments("emulator"), *arguments],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=log,
-            env=agent_environment(),
-        )
 
     def wait_for(self, holds: Callable[[list[dict[str, float]]], bool]) -> None:
         """Wait until a condition holds for the figures of all running agents."""

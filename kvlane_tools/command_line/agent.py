@@ -19,6 +19,7 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
 from kvlane.jit import folder, shipped
 from kvlane.settings.config import load_mapping, read_mapping
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings
 
 
@@ -69,16 +70,6 @@ def warm_command(config: Callable[[], AgentConfig]) -> NoReturn:
     sys.exit(0 if compiled else 1)
 
 
-def log_ready(ready: Ready) -> None:
-    """Log the addresses at which an agent has begun to serve."""
-    log = logging.getLogger(__name__)
-    log.info("serving at %s on %s, boot id %s", ready.control, ready.device, ready.boot_id.hex())
-    if ready.nvmeof:
-        log.info("NVMe over Fabrics at %s", ", ".join(ready.nvmeof))
-    if ready.metrics:
-        log.info("metrics at http://%s/metrics", ready.metrics)
-
-
 def _log_to_stderr() -> None:
     layout = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format=layout)
@@ -97,7 +88,9 @@ def _log_to_stderr() -> None:
 @click.option("--warm", is_flag=True, help="Compile the agent's kernels and exit.")
 @click.option("--notify-socket", envvar="NOTIFY_SOCKET", default="", hidden=True)
 @click.option("--started-pid", envvar="SYSTEMD_EXEC_PID", type=int, hidden=True)
+@launch_options
 def agent(
+    launch: Launch,
     path: Path | None,
     listen: str | None,
     settings: tuple[str, ...],
@@ -123,4 +116,10 @@ def agent(
     if warm:
         warm_command(config)
     manager = ServiceManager(notify_socket, started_pid)
-    run_command(config, announce=log_ready, manager=manager, reloads=bool(path and path.is_file()))
+    run_command(
+        config,
+        announce=launch.announce,
+        stop_at_stdin_eof=launch.ends_with_stdin,
+        manager=manager,
+        reloads=bool(path and path.is_file()),
+    )

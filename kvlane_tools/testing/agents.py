@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -96,13 +96,10 @@ class AgentUnderTest(EmulatedAgent):
         chosen, self.capture = self._setup.with_capture("agent")
         compile_ahead(chosen, [DRIVER])
         with _loading_driver(chosen.link):
-            super().__init__(chosen)
+            super().__init__(chosen, spawn=self._setup.launch)
         workspace.undo.enter_context(closing(self))
         workspace.undo.callback(self.kill)
         workspace.logs.append(lambda: {f"log of the agent {self.control}": self.log(SHOWN_BYTES)})
-
-    def _spawn(self, arguments: list[str], log: IO[bytes]) -> AgentHandle:
-        return self._setup.launch(arguments, log)
 
     def connect(self, **arguments: Any) -> SyncDpu:
         """Open a connection that ends with the test; arguments are those of ``connect_sync``."""
@@ -135,7 +132,9 @@ class ClusterUnderTest(LocalCluster):
         require_count("kvlane_cluster", n, 1)
         self._setup = setup = _AgentSetup(workspace, {"cluster.network": "local", **options})
         compile_ahead(setup.options, [CLUSTER, DRIVER])
-        super().__init__(*emulate_arguments(setup.options), parent_folder=workspace.folder)
+        super().__init__(
+            *emulate_arguments(setup.options), parent_folder=workspace.folder, spawn=setup.launch
+        )
         workspace.undo.callback(self.close)
         workspace.logs.append(self._logs)
         members = [setup.with_capture(f"agent{index}") for index in range(n)]
@@ -146,11 +145,6 @@ class ClusterUnderTest(LocalCluster):
     def connect(self, index: int = 0, **arguments: Any) -> SyncDpu:
         """Open a connection to ``agents[index]`` that ends with the test."""
         return self._setup.connect(self.agents[index].control, **arguments)
-
-    def _spawn(self, arguments: list[str], log: IO[bytes], prefix: Sequence[str]) -> AgentHandle:
-        if prefix:
-            return super()._spawn(arguments, log, prefix)
-        return self._setup.launch(arguments, log)
 
     def _logs(self) -> dict[str, str]:
         return {f"log of agent {n}": end_of(agent.log) for n, agent in enumerate(self.agents)}

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping
+from contextlib import closing
 
+from host_driver.emulated import LaunchedAgent
+from kvlane.errors import AgentUnreachableError
 from tests.support.forks import fork_agent
 from tests.support.repository import SOURCE_ROOTS
 
@@ -47,30 +48,31 @@ class AgentProcess:
         self._environment = environment
 
     def __enter__(self) -> AgentProcess:
-        if self._environment is None:
-            self._log = tempfile.TemporaryFile()
-            self.process = fork_agent(self._arguments, self._log)
-        else:
-            self.process = spawn(*self._arguments, environment=self._environment)
-        if not (line := self.process.stdout.readline()):
-            raise AssertionError(f"the agent did not start: {self.end()[2]}")
-        ready = json.loads(line)
-        self.control: str = ready["control"]
-        self.boot_id = bytes.fromhex(ready["boot_id"])
-        self.device: str = ready["device"]
-        self.cluster: str = ready.get("cluster", "")
-        self.metrics: str = ready.get("metrics", "")
-        self.nvmeof: list[str] = ready.get("nvmeof", "").split(",")
+        self._agent = agent = LaunchedAgent(self._arguments, self._spawn)
+        self.process = agent.process
+        try:
+            agent.wait_ready()
+        except AgentUnreachableError:
+            self.process.kill()
+            raise AssertionError(f"the agent did not start: {self.end()[2]}") from None
+        self.control, self.boot_id, self.device = agent.control, agent.boot_id, agent.device
+        self.cluster, self.metrics, self.nvmeof = agent.cluster, agent.metrics, agent.nvmeof
         return self
+
+    def _spawn(self, arguments, log):
+        self._log = log
+        if self._environment is None:
+            return fork_agent(arguments, log)
+        return spawn(*arguments, environment=self._environment)
 
     def end(self) -> tuple[int, str, str]:
         """Close its standard input; return exit code and what was left of its output."""
-        if self._environment is not None:
-            out, errors = self.process.communicate(timeout=LIMIT_S)
-            return self.process.returncode, out, errors
-        self.process.stdin.close()
-        status = self.process.wait(LIMIT_S)
-        with self.process.stdout, self._log:
+        with closing(self._agent):
+            if self._environment is not None:
+                out, errors = self.process.communicate(timeout=LIMIT_S)
+                return self.process.returncode, out, errors
+            self.process.stdin.close()
+            status = self.process.wait(LIMIT_S)
             self._log.seek(0)
             return status, self.process.stdout.read().decode(), self._log.read().decode()
 
@@ -78,3 +80,4 @@ class AgentProcess:
         self.process.kill()
         if not self.process.stdout.closed:
             self.end()
+        self._log.close()

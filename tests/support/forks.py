@@ -2,6 +2,7 @@
 
 import atexit
 import threading
+from functools import partial
 
 from host_driver.emulated import EmulatedAgent
 from kvlane.jit.folder import child_environment
@@ -18,11 +19,5 @@ def fork_agent(arguments, log):
         return _LAUNCHER.launch(arguments, log, child_environment())
 
 
-class QuickAgent(EmulatedAgent):
-    def _spawn(self, arguments, log):
-        return fork_agent(arguments, log)
-
-
-class QuickCluster(LocalCluster):
-    def _spawn(self, arguments, log, prefix):
-        return super()._spawn(arguments, log, prefix) if prefix else fork_agent(arguments, log)
+QuickAgent = partial(EmulatedAgent, spawn=fork_agent)
+QuickCluster = partial(LocalCluster, spawn=fork_agent)
