@@ -7,7 +7,6 @@ second sends only those changes, while no block is collected or recoded, and mak
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
@@ -24,6 +23,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import BACKUPS, Repository
 from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.features.conversations.database import Database
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
@@ -132,9 +132,7 @@ def _spared(parts: BackupParts) -> Iterator[None]:
         yield
 
 
-def _wanted(
-    parts: BackupParts, origin: Origin, reader: TierReader, db: sqlite3.Connection | None
-) -> Entries:
+def _wanted(parts: BackupParts, origin: Origin, reader: TierReader, db: Database | None) -> Entries:
     entries, statement = reader.entries(), "SELECT stored_key FROM nodes"
     origin.stamp(entries)
     restored = np.array([*parts.once_persistent], keys_in(entries).dtype)
@@ -143,14 +141,14 @@ def _wanted(
         return entries
     rows = (
         db.execute(statement)
-        if db
+        if db is not None
         else parts.in_ledger(parts.keeper.ledger.catalogue.run, statement)
     )
     listed = np.array([key for (key,) in rows], keys_in(entries).dtype)
     return entries[(entries["flags"] != 0) | np.isin(keys_in(entries), listed)]
 
 
-def _contents(parts: BackupParts, db: sqlite3.Connection) -> BackupContents:
+def _contents(parts: BackupParts, db: Database) -> BackupContents:
     config, needed = parts.config(), parts.offload.needed_keys.ids
     contents = BackupContents(
         learnt=parts.learnt.states(),

@@ -52,13 +52,15 @@ def mark_if_new(config: AgentConfig) -> None:
 
 
 def _opened_duty(parts: BackupParts) -> SparingDuty:
-    """Return the duty, which has the losses of the start, and is told of later damaged blocks."""
+    """Return the duty, which has the losses of the start, and is told of later ones."""
     if (files := parts.files) is None:
         return SparingDuty((), 0)
     duty = SparingDuty(map(str, _directories(parts.config())), files.discarded_ever)
     parts.agent.mirrored.each.append(duty.file)
     files.log.call_on_loss(duty.note_loss)
-    if files.log.losses:
+    catalogue = parts.keeper.ledger.catalogue
+    catalogue.on_loss = duty.note_loss
+    if files.log.losses or catalogue.losses:
         duty.note_loss()
     return duty
 
@@ -87,8 +89,6 @@ class Warden:
             )
         self._looking = threading.Lock()
         self._duty = _opened_duty(parts)
-        self._catalogue_losses = 0
-        self._follow_catalogue()
         config = parts.config()
         own = f"{environment.host_name()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
@@ -178,7 +178,6 @@ class Warden:
 
     def _look(self) -> None:
         """List the target for this agent's newest backups; spare one after a loss."""
-        self._follow_catalogue()
         try:
             if self.parts.config().backup.target:
                 repository = self.repository()
@@ -212,11 +211,6 @@ class Warden:
 
     # Losses
 
-    def _follow_catalogue(self) -> None:
-        if self._catalogue_losses < (losses := self.parts.keeper.ledger.catalogue.losses):
-            self._duty.note_loss()
-            self._catalogue_losses = losses
-
     def _spare_backup(self, repository: Repository) -> None:
         """Spare the newest own backup after a loss, because the next ones lack what is lost."""
 
@@ -224,12 +218,10 @@ class Warden:
             for newest in self._own.among(repository.log_ids(self._log_ids))[-1:]:
                 repository.target.put(SPARED, newest, b"")
 
-        self._follow_catalogue()
         self._duty.fulfil(spare_newest)
 
     def name_spared(self) -> list[str]:
         """Spare a backup after a loss, and tell of the spared ones. This may block."""
-        self._follow_catalogue()
         with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
             self._spare_backup(repository := self.repository())
             return [
