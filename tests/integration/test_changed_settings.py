@@ -1,5 +1,6 @@
 """A restart with other settings keeps the blocks of most worth, and reports those that it hides."""
 
+import shutil
 from contextlib import closing
 
 import pytest
@@ -51,3 +52,22 @@ def test_a_quota_that_hides_blocks_is_reported_and_can_be_taken_back(tmp_path):
             wait_until(lambda: "isolation_changed" in conditions_of(agent))
             assert "tenants.team-a.stored_bytes" in conditions_of(agent)["isolation_changed"]
             assert found(agent, range(5)) == left
+
+
+def test_a_directory_that_an_idle_run_has_missed_stands_in_for_another(tmp_path):
+    files = disks(tmp_path / "files", 3, 1)
+    with running(*files) as agent, host(agent) as dpu:
+        store(agent, range(5))
+        (chat := dpu.conversation("a")).hold(3600)
+        said = say(chat, 0, 100)
+        dpu.close()
+        agent.process.terminate()  # after a kill, the absent directory may have torn pages
+        agent.process.wait()
+    absent, dead, _ = sorted((tmp_path / "files").iterdir())
+    absent.rename(tmp_path / "away")
+    with running(*files) as agent:
+        assert found(agent, range(5)) == list(range(5))
+    (tmp_path / "away").rename(absent)
+    shutil.rmtree(dead)
+    with running(*files) as agent, host(agent) as dpu:
+        assert (found(agent, range(5)), heard(dpu.conversation("a"))) == (list(range(5)), said)

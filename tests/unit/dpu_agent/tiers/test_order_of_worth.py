@@ -80,6 +80,14 @@ class Files:
             self._hot.delete(some)
         return keys, taken
 
+    def delete(self, key):
+        """Return whether the deletion is durable."""
+        told = []
+        self._mover.delete(key[None], told.append, self._now)
+        while not told:
+            self._turn()
+        return told[0]
+
     def count(self, keys):
         return int(present(self.store, keys).sum())
 
@@ -126,6 +134,19 @@ def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, 
         assert (taken, files.count(cache[:100]), files.count(kept)) == (200, 0, len(kept))
         if not has_shares:
             assert (files.put(PERSISTENT, 8)[1], files.count(kept)) == (8, len(kept))
+
+
+@pytest.mark.parametrize("blocks", [64, 76, 84])
+def test_deletes_of_cache_cost_no_persistent_block(tmp_path, blocks):
+    with closing(Files(tmp_path, "bytes")) as files:
+        kept, cache = [], []
+        for _ in range(blocks // BATCH):
+            kept += list(files.put(PERSISTENT, BATCH)[0])
+            cache += list(files.put(CACHE, BATCH)[0])
+        cache += list(files.put(CACHE, 100)[0])
+        before = files.count(np.array(kept))
+        durable = list(map(files.delete, cache))
+        assert (before, files.count(np.array(kept)), sum(durable)) == (blocks, blocks, len(cache))
 
 
 def test_cache_beyond_a_share_takes_no_cache_from_within_another(tmp_path):
