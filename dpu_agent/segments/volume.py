@@ -124,8 +124,9 @@ def count_segments(path: Path) -> None:
 
 def require_segments(path: Path) -> None:
     """Raise ``StorageError`` if some of the counted files are gone. Without any, a log is new."""
+    counted = witness_file.noted(path / COUNT_FILE)  # first, because an open log adds files
     present = _count_names(path, _SEGMENT_NAME) + _count_names(path, _NAME_ASIDE)
-    if present and (missing := witness_file.noted(path / COUNT_FILE) - present) > 0:
+    if present and (missing := counted - present) > 0:
         raise StorageError(
             f"{path} lacks {missing} of its segment files; put them back, or remove {COUNT_FILE} "
             f"to start without their blocks and their deletions"

@@ -138,3 +138,31 @@ def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
         if fault := fault_after(machine, path, is_protected=is_protected):
             faults[str(name)] = fault
     assert faults == {}
+
+
+def test_a_member_without_its_journal_withholds_until_the_operator_keeps_its_blocks(machine):
+    machine, _ = machine
+    machine.reset()
+    for path in list(machine.folder.rglob("deletions.journal")):
+        path.unlink()
+    with running(*machine.options) as agent:
+        wait_until(
+            lambda: "deletions.journal" in stats(agent).conditions.get("blocks_withheld", "")
+        )
+        run(agent, "cluster keep")
+        assert machine.losses(agent) == []
+
+
+def test_a_scrub_fails_for_damage_that_no_mirror_repairs(machine):
+    machine, parity = machine
+    machine.reset()
+    with running(*machine.options) as agent:
+        run(agent, "storage scrub")
+        for path in machine.folder.rglob("conversations.db"):
+            raw = path.read_bytes()
+            path.write_bytes(raw[:-9] + bytes([raw[-9] ^ 1]) + raw[-8:])
+        assert "conversations.db is damaged" in run(agent, "storage scrub", 1)["notes"][0]
+        wait_until(lambda: "conversations_damaged" in stats(agent).conditions)
+        if not parity:
+            next(machine.folder.rglob("segment-*")).unlink()
+            assert "lacks 1 of its segment" in run(agent, "storage scrub", 1)["notes"][0]

@@ -112,8 +112,13 @@ class Catalogue:
         return causes
 
     def _check_serial(self) -> None:
-        noted = (witness_file.noted(each / SERIAL_FILE) for each in self._directories)
-        if (lost := max(noted, default=0) - self._db.serial) > 0:
+        """Compare the catalogue with its witnesses, and repair those."""
+        paths = [each / SERIAL_FILE for each in self._directories]
+        noted = max(map(witness_file.noted, paths), default=0)
+        for path in paths:
+            if witness_file.noted(path) < noted:
+                witness_file.note(path, noted)
+        if (lost := noted - self._db.serial) > 0:
             self.lost_changes = lost
             self._count_loss()
 

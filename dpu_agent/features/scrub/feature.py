@@ -18,7 +18,7 @@ from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.segments.volume import count_segments, require_segments
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, StorageError
 
 TASKS = ("scrub", "rebuild")
 _STATES = {"is stale": "stale", "has failed": "failed", "is unreadable": "failed"}
@@ -86,6 +86,11 @@ class Scrubbing(Feature):
         lost = _lost_paths(log)
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)
+        for path in _without_parity(parts.config()):
+            try:
+                require_segments(path)
+            except StorageError as error:
+                notes.append(f"{error}. They serve until the agent stops, so make a backup.")
         blocks, pages = counts["damaged_blocks"], counts["damaged_pages"]
         self._damage = ""
         if blocks or pages:
