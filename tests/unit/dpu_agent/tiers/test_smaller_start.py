@@ -86,7 +86,7 @@ def test_discarded_cache_is_no_loss(folder):
 
 
 def test_a_loss_that_cannot_be_recorded_stops_the_start_and_costs_nothing(folder, monkeypatch):
-    def refuse(*_):
+    def refuse(*_, **__):
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(mirrored_file, "write_durably", refuse)
