@@ -94,6 +94,8 @@ class _Draft:
     """A commit has failed, and may have made a version all the same."""
     base: bytes = b""
     """The stamp of that version, once the draft relies on its blocks."""
+    follows_discarded: bool = False
+    """The appends before it were discarded as stale, and the writer has not read since."""
 
 
 class SyncConversation:
@@ -154,6 +156,11 @@ class SyncConversation:
         other error, call it again: the appends count once.
         """
         with self._lock:
+            if self._draft.follows_discarded and not self._has_changes():
+                raise StaleVersionError(
+                    "the appends were discarded by the last error; read the conversation, and "
+                    "append again"
+                )
             terms = messages.ConversationTerms()
             terms.CopyFrom(self._facts.terms)
             terms.MergeFrom(self._terms)
@@ -233,12 +240,14 @@ class SyncConversation:
     def fork(self, name: str, version: int | None = None) -> SyncConversation:
         """Return a new conversation with a committed version, by default this writer's.
 
-        It shares the blocks, has the same options, and is not held.
+        It shares the blocks, has the same options, and is not held. ``StaleVersionError``: the
+        conversation was dropped and begun anew, and this writer has not read since.
         """
         with self._lock:
-            self._calls.change(
-                fork=fork_message(name, self.version or None if version is None else version)
-            )
+            asked = fork_message(name, self.version or None if version is None else version)
+            seen = {each.number: each.stamp for each in self._facts.versions}
+            asked.stamp = seen.get(asked.version, b"")
+            self._calls.change(fork=asked)
         switch, root_key = self._calls.switch, self._calls.root_key
         return SyncConversation(switch, root_key, name, increment_tokens=self._increment_tokens)
 
@@ -321,6 +330,7 @@ class SyncConversation:
                 self._write(plan, row_bytes, commits)
                 return
             self._begin(self._facts, self._committed)
+            self._draft.follows_discarded = True
             if draft.is_in_doubt:
                 cause = str(error).partition("; ")[0]
                 raise StaleVersionError(
@@ -333,10 +343,14 @@ class SyncConversation:
         draft, position = self._draft, self._draft.position.after(plan.blocks)
         fields = {"draft": self._draft_number, "terms": self._terms}
         fields["base"] = draft.base or self._stamp
-        fields |= {"row_bytes": row_bytes, "kept_tokens": draft.kept_tokens}
+        kept_tokens, tokens = draft.kept_tokens, position.tokens
+        if self.version and not (plan.blocks or self._has_changes()):
+            # Only the options change, so the tokens of lost rows stay too.
+            kept_tokens = tokens = self._facts.versions[-1].tokens
+        fields |= {"row_bytes": row_bytes, "kept_tokens": kept_tokens}
         fields["commit_id"] = draft.commit_id
         if draft.is_in_doubt:
-            fields["repeated_tokens"] = position.tokens
+            fields["repeated_tokens"] = tokens
         self._calls.tie.has_draft = True
         try:
             for piece in pieces_of(plan.blocks):

@@ -433,3 +433,55 @@ def test_a_commit_without_appends_keeps_the_tokens_of_lost_rows(dpu):
     dpu.delete(chain(dpu, said)[1:])
     assert (heard(chat), chat.commit()) == (said[:16], 1)
     assert chat.read().lost_tokens.tolist() == said[16:]
+
+
+def test_a_commit_of_options_keeps_the_tokens_of_lost_rows(dpu):
+    said = say(dpu.conversation("a"), 0, 40)
+    dpu.delete(chain(dpu, said)[1:])
+    chat = dpu.conversation("a", idle_s=600)
+    assert (heard(chat), chat.commit()) == (said[:16], 2)
+    assert chat.versions() == {1: 40, 2: 40}
+    assert said[:16] + say(chat, 1, 5) == heard(chat)
+
+
+@pytest.mark.parametrize("count", [2, 300])
+def test_a_commit_that_was_stale_fails_again_until_the_writer_has_read(dpu, count):
+    say(first := dpu.conversation("a"), 0, 20)
+    second = dpu.conversation("a")
+    say(first, 1, 20)
+    with pytest.raises(errors.StaleVersionError, match="committed version 2"):
+        say(second, 2, count)
+    with pytest.raises(errors.StaleVersionError, match="discarded"):
+        second.commit()
+    assert second.read().version == second.commit() == 2
+
+
+@pytest.mark.parametrize("version", [None, 1])
+def test_a_writer_from_before_a_drop_cannot_fork_the_new_conversation(dpu, version):
+    say(old := dpu.conversation("a"), 0, 20)
+    (new := dpu.conversation("a")).drop()
+    said = say(new, 1, 20)
+    with pytest.raises(errors.StaleVersionError, match="begun anew"):
+        old.fork("b", version)
+    assert heard(old) == heard(old.fork("b", version)) == said
+
+
+def rewind_and_append(chat, _other):
+    chat.rewind(16)
+    say(chat, 3, 16)
+
+
+def lose_to_another_writer(chat, other):
+    say(other, 3, 16)
+    with pytest.raises(errors.StaleVersionError):
+        chat.commit()
+
+
+@pytest.mark.parametrize("discard", [rewind_and_append, lose_to_another_writer])
+def test_a_drop_frees_the_blocks_of_discarded_appends(dpu, discard):
+    said = say(chat := dpu.conversation("a"), 0, 16)
+    keys = chain(dpu, said + say(chat, 1, 512, commits=False))
+    discard(chat, dpu.conversation("a"))
+    assert dpu.exist(keys).all()
+    chat.drop()
+    assert not dpu.exist(keys).any()

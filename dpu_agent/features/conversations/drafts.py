@@ -15,6 +15,7 @@ NO_SESSION = 0
 """The session of the drafts with which a conversation comes from another member."""
 _BLOCK_BYTES = 512
 """The memory of a draft, and of each of its blocks without the tokens."""
+_MOST_DISCARDED_KEYS = 1 << 18
 
 
 @dataclass(eq=False, slots=True)
@@ -41,6 +42,9 @@ class Drafts:
         self._of_conversation: dict[bytes, set[Draft]] = {}
         self._nbytes: Counter[int] = Counter()
         self.keys: Counter[bytes] = Counter()
+        self._discarded: dict[bytes, set[bytes]] = {}
+        """The keys of each conversation's discarded drafts, which its drop frees too."""
+        self._discarded_keys = 0
 
     def __len__(self) -> int:
         return len(self._drafts)
@@ -49,7 +53,7 @@ class Drafts:
         """Replace the blocks from ``offset`` on. ``new`` stands for a draft that is not open."""
         name = new.session, new.number
         if (draft := self._drafts.get(name, new)).is_held != new.is_held and not offset:
-            self.end(draft)
+            self.discard(draft)
             draft = new
         if offset > len(draft.blocks) or draft.conversation != new.conversation:
             raise StaleVersionError(
@@ -67,6 +71,7 @@ class Drafts:
             self._nbytes[draft.session] += _BLOCK_BYTES
         self._drafts[name] = draft
         self._count(draft, blocks, 1)
+        self._note_discarded(draft, offset)
         self._release(draft, offset)
         draft.blocks += blocks
         return draft
@@ -77,7 +82,7 @@ class Drafts:
             own = (each for each in self._drafts.values() if each.session == draft.session)
             if (oldest := next((each for each in own if each is not draft), None)) is None:
                 raise CapacityError("the list of uncommitted blocks is too long; commit more often")
-            self.end(oldest)
+            self.discard(oldest)
         if self._nbytes.total() + nbytes > MAX_DRAFT_BYTES:
             raise CapacityError("the agent lists too many uncommitted blocks; commit more often")
 
@@ -112,6 +117,27 @@ class Drafts:
                 del self._of_conversation[draft.conversation]
             self._nbytes -= Counter({draft.session: _BLOCK_BYTES})
 
+    def discard(self, draft: Draft) -> None:
+        """End a draft that was not committed."""
+        self._note_discarded(draft, 0)
+        self.end(draft)
+
+    def _note_discarded(self, draft: Draft, offset: int) -> None:
+        """Note the blocks from ``offset`` on. Beyond the limit, the oldest notes are forgotten."""
+        if not (blocks := draft.blocks[offset:]):
+            return
+        keys = self._take_discarded(draft.conversation)
+        keys.update(block.stored_key for block in blocks)
+        self._discarded[draft.conversation] = keys
+        self._discarded_keys += len(keys)
+        while self._discarded_keys > _MOST_DISCARDED_KEYS:
+            self._take_discarded(next(iter(self._discarded)))
+
+    def _take_discarded(self, conversation: bytes) -> set[bytes]:
+        keys = self._discarded.pop(conversation, set())
+        self._discarded_keys -= len(keys)
+        return keys
+
     def outdate(self, conversation: bytes) -> None:
         """End the holds of a conversation's drafts, which a new version has made stale."""
         for draft in self.of(conversation):
@@ -124,18 +150,20 @@ class Drafts:
         return list(self._of_conversation.get(conversation, ()))
 
     def end_all(self, conversations: Iterable[bytes]) -> list[bytes]:
-        """End the drafts of some conversations, and return their keys."""
-        drafts = [draft for conversation in conversations for draft in self.of(conversation)]
-        keys = [block.stored_key for draft in drafts for block in draft.blocks]
-        for draft in drafts:
-            self.end(draft)
+        """End the drafts of some conversations; return their keys, with the discarded ones."""
+        keys: list[bytes] = []
+        for conversation in conversations:
+            for draft in self.of(conversation):
+                keys += [block.stored_key for block in draft.blocks]
+                self.end(draft)
+            keys += self._take_discarded(conversation)
         return keys
 
     def end_orphans(self, is_open: Callable[[int], bool]) -> None:
         """End the drafts of the sessions that are not open."""
         if ended := {session for session in self._nbytes if session and not is_open(session)}:
             for draft in [each for each in self._drafts.values() if each.session in ended]:
-                self.end(draft)
+                self.discard(draft)
 
 
 def _bytes_of(blocks: Sequence[StoredBlock]) -> int:

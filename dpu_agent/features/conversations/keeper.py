@@ -191,7 +191,7 @@ class Keeper:
             record = await self._commit(draft, request)
         except StaleVersionError:
             self.ledger.counts["stale_commits_total"] += 1
-            await self.run(self.ledger.drafts.end, draft)
+            await self.run(self.ledger.drafts.discard, draft)
             raise
         if record.facts.terms.window_tokens:
             await self._follow_window(record.facts)
@@ -347,6 +347,10 @@ class Keeper:
         self, source: ConversationRecord, asked: messages.ConversationFork
     ) -> ConversationRecord:
         tip, facts = tip_of(source, asked.version), source.facts
+        if asked.stamp and all(each.stamp != asked.stamp for each in facts.versions):
+            raise StaleVersionError(
+                "the conversation was dropped and begun anew; read it, and fork again"
+            )
         fork = new_record(facts.namespace, source.scope, asked.name, self.now_ms())
         fork.facts.row_bytes = facts.row_bytes
         fork.facts.terms.CopyFrom(facts.terms)

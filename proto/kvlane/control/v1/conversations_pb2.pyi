@@ -210,12 +210,14 @@ class ConversationHold(_message.Message):
     def __init__(self, ttl_ms: _Optional[int] = ..., lease: _Optional[str] = ...) -> None: ...
 
 class ConversationFork(_message.Message):
-    __slots__ = ("name", "version")
+    __slots__ = ("name", "version", "stamp")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     name: str
     version: int
-    def __init__(self, name: _Optional[str] = ..., version: _Optional[int] = ...) -> None: ...
+    stamp: bytes
+    def __init__(self, name: _Optional[str] = ..., version: _Optional[int] = ..., stamp: _Optional[bytes] = ...) -> None: ...
 
 class ConversationRevert(_message.Message):
     __slots__ = ("version", "base")
