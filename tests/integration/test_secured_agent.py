@@ -383,7 +383,7 @@ def test_a_list_of_ciphers_turns_the_older_tls_off(
 ) -> None:
     with handshake(agent.control, agent.folder / "ann", ssl.TLSVersion.TLSv1_2) as connection:
         assert connection.version() == "TLSv1.2"
-    manual = (ROOT / "docs/security.md").read_text()
+    manual = (ROOT / "docs/reference/security.md").read_text()
     ((name, ciphers),) = re.findall(r"`(GRPC_SSL_CIPHER_SUITES)=(\S+)`", manual)
     monkeypatch.setenv(name, ciphers)
     strict = SecuredAgent(tmp_path)

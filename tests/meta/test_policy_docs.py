@@ -16,7 +16,7 @@ from tests.support.documents import section
 from tests.support.repository import ROOT
 
 LIST = section((ROOT / "docs/reference/storage.md").read_text(), "All eviction policies")
-RATES = section((ROOT / "docs/sizing.md").read_text(), "Comparing policies")
+RATES = section((ROOT / "docs/reference/sizing.md").read_text(), "Hit rates of the policies")
 CAPACITIES_BLOCKS = [1_000, 3_000, 10_000, 30_000, 50_000]
 
 
