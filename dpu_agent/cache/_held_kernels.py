@@ -64,6 +64,18 @@ def is_held(table: Any, slot_table: int, slot: int) -> bool:
 
 
 @kernel
+def are_protected(address: int, keys: KeyWords, lengths: Any) -> Any:
+    """Return ``protects`` for each key, under the store's lock."""
+    table, found = table_at(address, 0), np.zeros(len(keys), np.bool_)
+    enter(table.gate)
+    for i in range(len(keys)):
+        identity = _identity_at(table, int(keys.ctypes.data) + KEY_BYTES * i)
+        found[i] = protects(table, identity, lengths[i])
+    leave(table.gate)
+    return found
+
+
+@kernel
 def _place_of(table: Any, hashed: int, room: int, account: int) -> int:
     """Return the position of an entry, or the free one at which it belongs."""
     at = hashed & int(table.mask)

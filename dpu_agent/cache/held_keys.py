@@ -7,10 +7,9 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache import _held_kernels as kernels
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache.index import hashes_of, key_words
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.records import KernelState
 from kvlane.capsule import KeyArray
-from kvlane.native._ticket_kernels import enter, leave
 
 _LEAST_ENTRIES, _AT_ONCE = 64, 1024
 
@@ -20,8 +19,6 @@ class HeldKeys(KernelState):
 
     def __init__(self) -> None:
         self._entries = np.zeros(_LEAST_ENTRIES, kernels.ENTRY)
-        self._next_entries = self._entries
-        """The table's memory from the moment of a move, before ``_entries`` follows."""
         super().__init__(kernels.TABLE, entries=self._entries, mask=_LEAST_ENTRIES - 1)
 
     def __len__(self) -> int:
@@ -51,29 +48,17 @@ class HeldKeys(KernelState):
         """Return which blocks are held, whether or not the store has them."""
         if not len(self):
             return np.zeros(len(keys), np.bool_)
-        hashes = hashes_of(self._arrays.by_key, keys).tolist()
-        enter(self._arrays.gate)
-        try:
-            return np.array(list(map(self._has_entry, hashes, lengths.tolist())), np.bool_)
-        finally:
-            leave(self._arrays.gate)
-
-    def _has_entry(self, hashed: int, length: int) -> bool:
-        entries = self._next_entries
-        if entries.ctypes.data != self._state["entries"][0]:
-            entries = self._entries
-        mask = len(entries) - 1
-        at = hashed & mask
-        while (entry := entries[at])["holds"]:
-            if entry["hashed"] == hashed and entry["room"] >= length:
-                return True
-            at = (at + 1) & mask
-        return False
+        words, found = key_words(keys), np.zeros(len(keys), np.bool_)
+        lengths = np.ascontiguousarray(lengths, np.int64)
+        for first in range(0, len(keys), _AT_ONCE):
+            piece = slice(first, first + _AT_ONCE)
+            found[piece] = kernels.are_protected(self.address, words[piece], lengths[piece])
+        return found
 
     def _fit(self, count: int) -> None:
         """Keep the table between a sixteenth and a half full."""
         size = max(1 << (2 * count).bit_length(), _LEAST_ENTRIES)
         if not size <= len(self._entries) <= 4 * size:
-            self._next_entries = entries = np.zeros(size, kernels.ENTRY)
+            entries = np.zeros(size, kernels.ENTRY)
             kernels.move_to(self.address, int(entries.ctypes.data), size)
             self._entries = entries

@@ -44,17 +44,6 @@ def new_index(capacity_blocks: int, seed: int) -> IndexArrays:
     )
 
 
-def hashes_of(index: IndexArrays, keys: KeyArray) -> NDArray[np.int64]:
-    """Return the hashes that the kernel ``hash_key`` computes."""
-    pieces = key_words(keys).view(np.uint16).astype(np.int64)
-    factors, coefficients = np.split(index.secrets, [pieces.shape[1]])
-    points = pieces @ factors % PRIME
-    hashes = np.zeros(len(keys), np.int64)
-    for coefficient in coefficients:
-        hashes = (hashes * points + coefficient) % PRIME
-    return hashes
-
-
 def key_words(keys: KeyArray) -> KeyWords:
     """Copy keys into 64-bit words, so that kernels see one array type and compile once."""
     if keys.ndim != 2 or keys.shape[1] != KEY_BYTES:

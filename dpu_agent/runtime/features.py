@@ -9,14 +9,14 @@ from dpu_agent.core.feature import Feature
 from dpu_agent.telemetry.metrics.catalogue import sections_with
 
 FEATURES: list[type[Feature]] = [
-    resolve_name(f"dpu_agent.features.{name}")
+    resolve_name(name)
     for name in (
-        "conversations.feature:Conversations",
-        "scrub.feature:Scrubbing",
-        "backup.feature:Backups",
-        "recoding.feature:Recoding",
-        "cluster.feature:Cluster",
-        "nvmeof.feature:Nvmeof",
+        "dpu_agent.features.conversations.feature:Conversations",
+        "dpu_agent.features.scrub.feature:Scrubbing",
+        "dpu_agent.features.backup.feature:Backups",
+        "dpu_agent.features.recoding.feature:Recoding",
+        "dpu_agent.features.cluster.feature:Cluster",
+        "dpu_agent.features.nvmeof.feature:Nvmeof",
     )
 ]
 """In the order of the start. NVMe hosts come last, because a member may withhold its blocks."""

@@ -13,7 +13,7 @@ import yaml
 from dpu_agent.base.tenant_names import names_of
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.errors import ConfigError
-from kvlane.text.file_limits import MAX_SETTINGS_FILE_BYTES
+from kvlane.limits import MAX_SETTINGS_FILE_BYTES
 from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
 
 READ, WRITE, DELETE, ADMINISTER = OPERATIONS = ("read", "write", "delete", "administer")

@@ -1,4 +1,4 @@
-"""A token bucket that both kernels and Python use to limit a byte rate."""
+"""The token bucket of replays in virtual time, which equals ``base/rate_limiter.py``."""
 
 from __future__ import annotations
 

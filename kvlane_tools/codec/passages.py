@@ -11,7 +11,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 from kvlane.errors import ConfigError
-from kvlane.text.file_limits import MAX_PASSAGES_CHARS
+from kvlane.limits import MAX_PASSAGES_CHARS
 from kvlane.text.saved_files import UnreadableFileError, open_text
 
 _CHARS_OF_A_TOKEN = 6

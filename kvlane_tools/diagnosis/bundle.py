@@ -20,8 +20,8 @@ from pathlib import Path
 
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.jit.origin import host_name, origin
+from kvlane.limits import MAX_PIPED_LOG_BYTES
 from kvlane.text.byte_sizes import format_bytes
-from kvlane.text.file_limits import MAX_PIPED_LOG_BYTES
 
 _LOG_BYTES = 2 << 20
 _NAMED = r"(?:(?:password|passwd|secret)\w{0,32}|token|salt|api[-_]?key|authorization)"

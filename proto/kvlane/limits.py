@@ -75,7 +75,7 @@ MAX_STRIPED_DIRECTORIES = 16
 PACK_BYTES = 16 << 20
 """A pack of a backup has at most this size, or one block."""
 MAX_BACKUP_MANIFEST_BYTES = (1 << 31) - 1
-"""The limit of protobuf. A block takes 68 bytes, and the catalogue about its own size."""
+"""The limit of protobuf. A block takes 92 bytes, and the catalogue about its own size."""
 MAX_BACKUPS = 10_000
 """The most backups in one target."""
 
@@ -109,3 +109,16 @@ CONTROL_PATCH = 0
 
 assert 64 + MAX_KEYS_PER_CAPSULE * (KEY_BYTES + 24) <= MAX_CAPSULE_BYTES
 assert DEFAULT_QUEUE_DEPTH <= MAX_QUEUE_DEPTH
+
+# The files that users name; docs/reference/limits.md states these.
+MAX_SETTINGS_FILE_BYTES = 16 << 20
+"""A file that is read whole and has no other limit: settings, profiles, policies and keys."""
+MAX_PEM_FILE_BYTES = 1 << 20
+MAX_RECORD_CHARS = 256 << 20
+"""A record of a streamed file, with the blank lines before it."""
+MAX_PASSAGES_CHARS = 64 << 20
+"""The beginning of a text, from which passages are taken."""
+MAX_PIPED_LOG_BYTES = 1 << 30
+"""A log whose end can only be reached by reading all of it."""
+WRITER_WAIT_S = 10
+"""Time for which a named pipe that is read whole may lack a writer."""

@@ -20,11 +20,12 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dpu_agent.config.cluster import ClusterConfig
 from kvlane.errors import AgentUnreachableError, ConfigError
+from kvlane.limits import MAX_PEM_FILE_BYTES
+from kvlane.text.saved_files import UnreadableFileError, read_bytes
 
 TIMEOUT_S = 2
 _LOGIN_TIMEOUT_S = 10
 """etcd hashes the password, which is slow on purpose."""
-_MOST_FILE_BYTES = 1 << 20
 _DIRECT = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 """A new channel does not wait out the backoff of an earlier one."""
 _OUT_OF_REACH = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -136,14 +137,13 @@ def _read_tls(directory: Path) -> grpc.ChannelCredentials:
 
 def _text_of(path: Path, where: str) -> str:
     try:
-        with path.open("rb") as file:
-            saved = file.read(_MOST_FILE_BYTES + 1)
-        if len(saved) > _MOST_FILE_BYTES:
-            raise ConfigError(f"{where} is longer than 1 MiB; name the right file")
+        saved = read_bytes(path, MAX_PEM_FILE_BYTES)
         return saved.decode(json.detect_encoding(saved)).replace("\r\n", "\n").replace("\r", "\n")
     except OSError as error:
         raise ConfigError(
             f"{where} cannot be read ({error.strerror}); give the agent a file that it may read"
         ) from None
+    except UnreadableFileError as error:
+        raise ConfigError(f"{where}: {error}") from None
     except UnicodeError:
         raise ConfigError(f"{where} is no text; save it as UTF-8") from None

@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, cast
 
-from kvlane.text import file_limits
+from kvlane import limits
 from kvlane.text.byte_sizes import format_bytes
 
 STANDARD_INPUT = Path("-")
@@ -71,7 +71,7 @@ def title_of(path: Path) -> str:
     return "a pipe" if path.parent in _PIPES else path.name
 
 
-def read_text(path: Path, most_bytes: int = file_limits.MAX_SETTINGS_FILE_BYTES) -> str:
+def read_text(path: Path, most_bytes: int = limits.MAX_SETTINGS_FILE_BYTES) -> str:
     """Read a whole file like ``open_text``; a wrong encoding raises ``UnreadableFileError``."""
     with open_text(path, most_bytes=most_bytes) as text:
         try:
@@ -97,7 +97,7 @@ class RecordLines(Iterator[str]):
 
     def end_record(self) -> None:
         """Begin to count the next record."""
-        self._left_chars = file_limits.MAX_RECORD_CHARS
+        self._left_chars = limits.MAX_RECORD_CHARS
 
     def __next__(self) -> str:
         if line := self._counted(self._text.readline(self._left_chars + 1)):
@@ -112,7 +112,7 @@ class RecordLines(Iterator[str]):
         self._left_chars -= len(text)
         if self._left_chars < 0:
             raise UnreadableFileError(
-                f"a record is longer than {file_limits.MAX_RECORD_CHARS:,} characters; "
+                f"a record is longer than {limits.MAX_RECORD_CHARS:,} characters; "
                 f"name a file with one record on each line"
             )
         return text
@@ -143,7 +143,7 @@ def _await_writer(pipe: IO[bytes]) -> bytes:
     """Wait until a pipe has had a writer, and return the bytes that were read to learn that."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
-    if poll.poll(1000 * file_limits.WRITER_WAIT_S):
+    if poll.poll(1000 * limits.WRITER_WAIT_S):
         return b""
     if (head := pipe.read(1)) == b"":  # a writer that is silent gives None
         raise UnreadableFileError("it is a pipe that nobody writes to; name a file")

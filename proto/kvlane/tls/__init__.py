@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvlane.errors import ConfigError
-from kvlane.text.file_limits import MAX_PEM_FILE_BYTES
+from kvlane.limits import MAX_PEM_FILE_BYTES
 from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
 from kvlane.tls.chain import (
     belongs_to,

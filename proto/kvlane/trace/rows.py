@@ -10,7 +10,7 @@ from itertools import chain
 from typing import IO, Any
 
 from kvlane.errors import TraceFormatError
-from kvlane.text.file_limits import MAX_RECORD_CHARS
+from kvlane.limits import MAX_RECORD_CHARS
 from kvlane.text.saved_files import RecordLines
 from kvlane.trace.shapes import BLOCKS, canonical_names, foreign_format
 

@@ -10,8 +10,6 @@ from random import Random
 import numpy as np
 import pytest
 
-from dpu_agent.cache._index_kernels import hash_all
-from dpu_agent.cache.index import hashes_of, key_words, new_index
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares
 from dpu_agent.cache.shape import StoreShape
@@ -163,12 +161,6 @@ def test_a_lowest_tier_in_memory_refuses_cache_rather_than_evict_held_blocks(has
     store.publish(store.reserve(held, lengths)[0], np.zeros(8, np.uint32), 0)
     assert (store.reserve(cache, lengths, int(has_shares))[0] == -1).all()
     assert present(store, held).all()
-
-
-def test_held_keys_are_found_by_the_hash_of_the_kernels():
-    index, keys = new_index(8, 5), np.random.default_rng(0).integers(256, size=(999, 32))
-    keys = np.vstack((keys, np.full(32, 255))).astype(np.uint8)
-    assert (hashes_of(index, keys) == hash_all(index.secrets, key_words(keys))).all()
 
 
 def test_a_hold_covers_its_keys_up_to_their_room():

@@ -20,11 +20,11 @@ from dpu_agent.features.nvmeof.target import read_chap_keys
 from dpu_agent.security.audit_keys import read_public_key
 from dpu_agent.security.audit_verify import verify_log
 from dpu_agent.security.policy import read_policy_file
+from kvlane import limits
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_SCENARIO_BYTES, MAX_TABLES_BYTES
 from kvlane.settings.config import load_file
 from kvlane.settings.key_file import read_keys
-from kvlane.text import file_limits
 from kvlane.text.saved_files import UnreadableFileError, read_bytes, read_text
 from kvlane.trace import read_trace
 from kvlane_tools.bench.agent_sessions import read_sessions
@@ -61,12 +61,12 @@ RECORD = '{"timestamp": 0, "input_length": 9, "output_length": 8, "hash_ids": [0
 
 @pytest.fixture
 def short_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_limits, "MAX_RECORD_CHARS", 1000)
+    monkeypatch.setattr(limits, "MAX_RECORD_CHARS", 1000)
 
 
 @pytest.mark.parametrize("name", WHOLE)
 def test_a_whole_file_must_end(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_limits, "WRITER_WAIT_S", 0)
+    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
     huge, pipe = tmp_path / "huge", tmp_path / "pipe"
     huge.touch()
     os.truncate(huge, 1 << 40)
@@ -124,7 +124,7 @@ def test_a_tightly_packed_file_is_not_unpacked_whole(tmp_path: Path) -> None:
 
 
 def test_a_silent_writer_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_limits, "WRITER_WAIT_S", 0)
+    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
     theirs, ours = os.pipe()
     set_blocking = os.set_blocking
 
@@ -141,14 +141,14 @@ def test_a_silent_writer_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_reference_states_the_limits() -> None:
     page = (ROOT / "docs/reference/limits.md").read_text()
     stated = {
-        "settings and profiles": f"{file_limits.MAX_SETTINGS_FILE_BYTES >> 20} MiB",
-        "certificates and their keys": f"{file_limits.MAX_PEM_FILE_BYTES >> 20} MiB",
+        "settings and profiles": f"{limits.MAX_SETTINGS_FILE_BYTES >> 20} MiB",
+        "certificates and their keys": f"{limits.MAX_PEM_FILE_BYTES >> 20} MiB",
         "scenario": f"{MAX_SCENARIO_BYTES >> 10} KiB",
         "a model's `config.json`": f"{MAX_CONFIG_BYTES >> 20} MiB",
         "a model's tables": f"{MAX_TABLES_BYTES >> 30} GiB",
-        "trace, streamed": f"{file_limits.MAX_RECORD_CHARS:,}",
-        "text": f"{file_limits.MAX_PASSAGES_CHARS:,}",
-        "the agent's log": f"{file_limits.MAX_PIPED_LOG_BYTES >> 30} GiB",
+        "trace, streamed": f"{limits.MAX_RECORD_CHARS:,}",
+        "text": f"{limits.MAX_PASSAGES_CHARS:,}",
+        "the agent's log": f"{limits.MAX_PIPED_LOG_BYTES >> 30} GiB",
     }
     rows = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
     assert [name for name, limit in stated.items() if f" {limit}" not in rows[name]] == []
