@@ -123,10 +123,10 @@ def count_segments(path: Path) -> None:
 
 
 def require_segments(path: Path) -> None:
-    """Raise ``StorageError`` if some of the counted files are gone. Without any, a log is new."""
+    """Raise ``StorageError`` if some of the counted files are gone."""
     counted = witness_file.noted(path / COUNT_FILE)  # first, because an open log adds files
     present = _count_names(path, _SEGMENT_NAME) + _count_names(path, _NAME_ASIDE)
-    if present and (missing := counted - present) > 0:
+    if (missing := counted - present) > 0:
         raise StorageError(
             f"{path} lacks {missing} of its segment files; put them back, or remove {COUNT_FILE} "
             f"to start without their blocks and their deletions"

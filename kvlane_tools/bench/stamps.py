@@ -136,7 +136,7 @@ def start_stamped_agent(
         "store.block_bytes": block_bytes,
     }
     arguments = [f"--set={name}={json.dumps(value)}" for name, value in settings.items()]
-    spawn = partial(spawn_program, program=module_arguments("kvlane_tools.bench.stamped_agent"))
+    spawn = partial(spawn_program, program=module_arguments("kvlane_tools.bench.stamped_process"))
     agent = undo.enter_context(closing(LaunchedAgent(["--ready-json", *arguments], spawn)))
     agent.wait_ready()
     return agent.control

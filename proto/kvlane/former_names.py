@@ -8,6 +8,7 @@ from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
+from operator import attrgetter
 from types import ModuleType
 
 MOVED = {
@@ -36,6 +37,7 @@ MOVED = {
     "dpu_agent.tiers.guess_limits": "dpu_agent.tiers._rule_kernels",
     "dpu_agent.tiers.held": "dpu_agent.tiers.lower_tier",
     "dpu_agent.tiers.next_turn": "dpu_agent.tiers.prefetch",
+    "dpu_agent.tiers.pacing": "dpu_agent.base.rate_limiter",
     "dpu_agent.tiers.passages": "dpu_agent.tiers.stacked_mover",
     "dpu_agent.tiers.recent_moves": "dpu_agent.tiers.medium",
     "dpu_agent.tiers.removal": "dpu_agent.tiers.medium",
@@ -252,6 +254,7 @@ RELOCATED = {
         "CATALOGUE": "dpu_agent.runtime.features:CATALOGUE",
         "SECTIONS": "dpu_agent.runtime.features:SECTIONS",
     },
+    "dpu_agent.tiers.pacing": {"TokenBucket": "dpu_agent.base.rate_limiter:RateLimiter.full"},
     "emulator.bench.exist": {
         "run": "kvlane_tools.bench.lookup:run_exist",
         "SIZE": "kvlane_tools.bench.lookup:EXIST_SIZE",
@@ -272,7 +275,7 @@ RELOCATED = {
 def _find_relocated(module: str, name: str) -> object:
     if name in RELOCATED[module]:
         home, _, attribute = RELOCATED[module][name].partition(":")
-        return getattr(import_module(home), attribute)
+        return attrgetter(attribute)(import_module(home))
     if module in MOVED:
         return getattr(import_module(MOVED[module]), name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -63,7 +63,7 @@ def test_former_names_import(tmp_path: Path) -> None:
     ]
     lines += ["from pkgutil import resolve_name", "from emulator.bench.exist import ExistSize"]
     lines += [
-        f"from {module} import {old}; assert {old} is resolve_name({new!r})"
+        f"from {module} import {old}; assert {old} == resolve_name({new!r})"
         for module, names in RELOCATED.items()
         for old, new in names.items()
     ]

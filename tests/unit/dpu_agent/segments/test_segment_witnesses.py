@@ -53,6 +53,9 @@ def test_a_removed_segment_is_refused_unless_it_is_set_aside_or_given_up(tmp_pat
     aside.unlink()
     with pytest.raises(StorageError, match="lacks 1 of its segment files"):
         require_segments(tmp_path)
+    (tmp_path / "segment-000000").unlink()
+    with pytest.raises(StorageError, match="lacks 2 of its segment files"):
+        require_segments(tmp_path)
     (tmp_path / COUNT_FILE).unlink()
     require_segments(tmp_path)
 
