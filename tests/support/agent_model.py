@@ -7,7 +7,8 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - Any acknowledged block is there at the first read while its member runs, however many hosts read.
 - A block whose deletion was confirmed stays deleted.
 - No file and no backup holds plain bytes of a tenant that encrypts.
-- All that holds over two lost directories, and over the loss of all after a backup.
+- All that holds over two lost directories, over damage to all files of one, and over the loss of
+  all after a backup.
 - With two copies it holds over the loss of a machine.
 
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks, and
@@ -29,6 +30,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+import numpy as np
+
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
@@ -49,7 +52,7 @@ CALLS = ("store", "store_persistent", "store_persistent", "store_again", "retrie
 CALLS += ("delete", "read_together")
 RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
-UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave")
+UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 SECRET = b"a secret of a tenant that encrypts"
 _READS = 3
@@ -264,6 +267,20 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         run(member.agent, "storage scrub")
         member.end(cleanly=False)
         self._restart()
+
+    def damage_files(self) -> None:
+        """A member with parity is killed, and each file of one directory gets a flipped bit."""
+        while not (striped := [member for member in self._members if not member.has_hbm]):
+            self.join()
+        (member := self._rng.choice(striped)).end(cleanly=False)
+        for path in sorted(self._rng.choice(member.directories).iterdir()):
+            raw = np.fromfile(path, np.uint8)
+            # A damaged manifest would cost the whole directory, as in ``lose_directories``.
+            if path.name != "manifest.json" and len(used := np.flatnonzero(raw)):
+                raw[self._rng.choice(used)] ^= 1 << self._rng.randrange(8)
+                raw.tofile(path)
+        self._restart()
+        run(member.agent, "storage scrub")
 
     def lose_files(self) -> None:
         """A member loses all its directories after a backup, and recovers by itself."""
