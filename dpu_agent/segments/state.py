@@ -128,7 +128,8 @@ class LogState:
 
     def create_segment(self, directory: LogFolder, number: int) -> SegmentFile:
         """Create a file within ``room_bytes``, or raise ``OSError``. Needs no lock."""
-        if self.room_bytes(directory) < self.config.segment_bytes:
+        # On a disk without any room, Linux names the cause.
+        if self.room_bytes(directory) < self.config.segment_bytes <= directory.volume.room_bytes():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return directory.volume.create_segment(number, self.config.segment_bytes)
 

@@ -122,15 +122,22 @@ def count_segments(path: Path) -> None:
     witness_file.note(path / COUNT_FILE, _count_names(path, _SEGMENT_NAME))
 
 
-def require_segments(path: Path) -> None:
-    """Raise ``StorageError`` if some of the counted files are gone."""
+def missing_segments(path: Path) -> int:
+    """Return how many of a directory's counted files are gone."""
     counted = witness_file.noted(path / COUNT_FILE)  # first, because an open log adds files
-    present = _count_names(path, _SEGMENT_NAME) + _count_names(path, _NAME_ASIDE)
-    if (missing := counted - present) > 0:
-        raise StorageError(
-            f"{path} lacks {missing} of its segment files; put them back, or remove {COUNT_FILE} "
-            f"to start without their blocks and their deletions"
-        )
+    return max(counted - _count_names(path, _SEGMENT_NAME) - _count_names(path, _NAME_ASIDE), 0)
+
+
+def require_segments(paths: Sequence[Path]) -> None:
+    """Raise ``StorageError`` if files are gone whose deletions may hide blocks in the others."""
+    if not any(_count_names(path, _SEGMENT_NAME) for path in paths):
+        return
+    for path in paths:
+        if missing := missing_segments(path):
+            raise StorageError(
+                f"{path} lacks {missing} of its segment files; put them back, or remove "
+                f"{COUNT_FILE} to start without their blocks and their deletions"
+            )
 
 
 def _count_names(path: Path, pattern: re.Pattern[str]) -> int:

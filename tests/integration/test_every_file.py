@@ -166,3 +166,20 @@ def test_a_scrub_fails_for_damage_that_no_mirror_repairs(machine):
         if not parity:
             next(machine.folder.rglob("segment-*")).unlink()
             assert "lacks 1 of its segment" in run(agent, "storage scrub", 1)["notes"][0]
+
+
+def test_a_log_without_any_segment_starts_as_a_loss_that_spares_the_last_backup(tmp_path):
+    options = *disks(tmp_path / "files", 2), target_in(tmp_path / "target")
+    with running(*options) as agent:
+        store(agent, KEPT)
+        made = run(agent, "backup create")["backup"]
+    for path in list(tmp_path.rglob("segment-*")):
+        path.unlink()
+    with running(*options) as agent:
+        wait_until(lambda: "were gone" in stats(agent).conditions.get("files_damaged", ""))
+    with running(*options) as agent:
+        store(agent, DELETED)
+        run(agent, "backup create")
+        run(agent, "backup prune --keep 1")
+        run(agent, f"backup restore {made}")
+        assert found(agent, KEPT) == KEPT

@@ -15,10 +15,10 @@ from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.state import FULL_DISK
-from dpu_agent.segments.volume import count_segments, require_segments
+from dpu_agent.segments.volume import count_segments, missing_segments, require_segments
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
-from kvlane.errors import ConfigError, StorageError
+from kvlane.errors import ConfigError
 
 TASKS = ("scrub", "rebuild")
 _STATES = {"is stale": "stale", "has failed": "failed", "is unreadable": "failed"}
@@ -29,21 +29,28 @@ class Scrubbing(Feature):
 
     @staticmethod
     def checks(config: AgentConfig) -> Iterator[Check]:
-        for path in _without_parity(config):
-            yield "segments", partial(require_segments, path)
+        yield "segments", partial(require_segments, _without_parity(config))
 
     @staticmethod
     def prepare(config: AgentConfig) -> None:
-        for path in _without_parity(config):
-            require_segments(path)
+        require_segments(_without_parity(config))
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        for path in _without_parity(parts.config()):
-            count_segments(path)
-        self._damage = ""
+        self.lost_segments = sum(map(missing_segments, _without_parity(parts.config())))
+        """The files of a log that was found without any."""
+        self._damage = (
+            f"all {self.lost_segments} segment files were gone at the start"
+            if self.lost_segments
+            else ""
+        )
         self._scrubbed_losses = 0
         """The log's losses at the last scrub."""
+
+    async def open(self) -> None:
+        # This erases the evidence of a loss, which the backups have recorded by now.
+        for path in _without_parity(self.parts.config()):
+            count_segments(path)
 
     def start_task(self, name: str, bytes_per_s: int) -> LongTask:
         """Begin one of ``TASKS``, or raise ``ConfigError`` for an agent without files."""
@@ -87,10 +94,11 @@ class Scrubbing(Feature):
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)
         for path in _without_parity(parts.config()):
-            try:
-                require_segments(path)
-            except StorageError as error:
-                notes.append(f"{error}. They serve until the agent stops, so make a backup.")
+            if missing := missing_segments(path):
+                notes.append(
+                    f"{path} lacks {missing} of its segment files, which serve until the agent "
+                    f"stops; make a backup."
+                )
         blocks, pages = counts["damaged_blocks"], counts["damaged_pages"]
         self._damage = ""
         if blocks or pages:

@@ -49,15 +49,12 @@ def test_a_removed_segment_is_refused_unless_it_is_set_aside_or_given_up(tmp_pat
     count_segments(tmp_path)
     volume.create_segment(1, 4096).close()
     aside = (tmp_path / "segment-000001").rename(tmp_path / volume.name_aside(1))
-    require_segments(tmp_path)
+    require_segments([tmp_path])
     aside.unlink()
     with pytest.raises(StorageError, match="lacks 1 of its segment files"):
-        require_segments(tmp_path)
-    (tmp_path / "segment-000000").unlink()
-    with pytest.raises(StorageError, match="lacks 2 of its segment files"):
-        require_segments(tmp_path)
+        require_segments([tmp_path])
     (tmp_path / COUNT_FILE).unlink()
-    require_segments(tmp_path)
+    require_segments([tmp_path])
 
 
 @pytest.mark.parametrize(("room_mib", "left_mib"), [(64, 8), (1 << 14, 512), (1 << 24, 1 << 14)])

@@ -36,7 +36,7 @@ def linked(target: str, namespace: Namespace, pipeline: str) -> closing[AgentLin
 def test_the_setting_becomes_the_drivers(kind: type[EngineSettings]) -> None:
     given = {"target": "there:1", "pipeline": "int8,zstd", "driver": {"queue_depth": 3}}
     assert kind.from_mapping(given).driver == DriverConfig(queue_depth=3, pipeline="int8,zstd")
-    for wrong in ({"pipeline": "int3"}, {"pipeline": ["lz4"]}, {"driver": {"pipeline": "lz4"}}):
+    for wrong in ({"pipeline": "int3"}, {"pipeline": [["lz4"]]}, {"driver": {"pipeline": "lz4"}}):
         with pytest.raises(ConfigError, match="pipeline"):
             kind.from_mapping({**given, **wrong})
 
