@@ -344,7 +344,7 @@ class SyncConversation:
         fields = {"draft": self._draft_number, "terms": self._terms}
         fields["base"] = draft.base or self._stamp
         kept_tokens, tokens = draft.kept_tokens, position.tokens
-        if self.version and not (plan.blocks or self._has_changes()):
+        if self.version and not (plan.blocks or draft.base or self._has_changes()):
             # Only the options change, so the tokens of lost rows stay too.
             kept_tokens = tokens = self._facts.versions[-1].tokens
         fields |= {"row_bytes": row_bytes, "kept_tokens": kept_tokens}

@@ -21,6 +21,7 @@ from tests.support.chats import (
     figure,
     heard,
     host,
+    lose_answer,
     rows_for,
     say,
     stats,
@@ -442,6 +443,16 @@ def test_a_commit_of_options_keeps_the_tokens_of_lost_rows(dpu):
     assert (heard(chat), chat.commit()) == (said[:16], 2)
     assert chat.versions() == {1: 40, 2: 40}
     assert said[:16] + say(chat, 1, 5) == heard(chat)
+
+
+@pytest.mark.parametrize("count", [5, 256, 300])
+@pytest.mark.parametrize("before", [0, 16, 21])
+def test_a_commit_whose_answer_was_lost_counts_once(dpu, before, count):
+    said = say(chat := dpu.conversation("a"), 0, before)
+    said += say(chat, 1, count, commits=False)
+    lose_answer(chat)
+    assert chat.commit() == 2
+    assert heard(dpu.conversation("a")) == said
 
 
 @pytest.mark.parametrize("count", [2, 300])
