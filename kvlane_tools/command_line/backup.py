@@ -59,9 +59,9 @@ def create(target: str, tls_directory: str, **arguments: Any) -> None:
 def list_all(agent: NamedAgent, as_json: bool) -> None:
     """List the backups, oldest first. An ID is the time of the checkpoint in UTC.
 
-    With --config it reads the file's backup.target itself, so the agent need not run.
+    With --config and no TARGET it reads backup.target itself, so the agent need not run.
     """
-    if agent.path is None:
+    if agent.path is None or agent.target is not None:
         found = _client_of(agent).list_backups()
     else:
         found = _repository(agent.path).listed()
@@ -92,9 +92,9 @@ def _facts_of(each: ListedBackup) -> dict[str, Any]:
 def verify(agent: NamedAgent, **arguments: Any) -> None:
     """Read and check every byte of a backup, by default of the newest.
 
-    With --config it reads the file's backup.target itself, so the agent need not run.
+    With --config and no TARGET it reads backup.target itself, so the agent need not run.
     """
-    if agent.path is None:
+    if agent.path is None or agent.target is not None:
         tasks.run_task("verify", _client_of(agent).verify_backup, **arguments)
         return
     from dpu_agent.features.backup import upkeep

@@ -136,6 +136,7 @@ MOVED = {
     "kvlane.trace.sessions": "kvlane.trace.request",
     "kvlane.trace.stored": "kvlane.trace.request",
     "kvlane.trace.times": "kvlane.trace.values",
+    "emulator.driving._sleep_kernels": "kvlane.native._sleep_kernels",
     "emulator.owner": "kvlane_tools.owner",
     "host_driver.connection.self_test": "kvlane.verbs.self_test",
     "dpu_agent.runtime.worker": "dpu_agent.data.worker",

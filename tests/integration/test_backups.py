@@ -388,6 +388,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
         assert "missing or damaged, and all else is restored" in run(agent, "backup restore", 2)
         assert 0 < len(found(agent, ALL)) < len(ALL)
         assert "there is no backup" in run(agent, "backup verify ../lock", 2)
+        assert "give one" in run(agent, f"backup prune --keep 1 --remove {manifest.name}", 2)
         assert run(agent, f"backup prune --remove {manifest.name}")["kept"] == 1
 
 

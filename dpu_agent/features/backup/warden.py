@@ -105,13 +105,16 @@ class Warden:
         name, config = request.task, self.parts.config().backup
         if request.tenant:
             require_name(request.tenant, "the tenant")
+        if request.backup and request.keep:
+            raise ConfigError("a prune either keeps the newest backups or removes one; give one")
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
 
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
             outcome = restore(self.parts, at, request.backup, request.tenant, told)
             if not request.tenant:
                 self._own.restored.add(outcome.backup)
-                self.parts.keeper.ledger.catalogue.lost_changes = 0
+                if "outdated_conversations" not in outcome.figures:
+                    self.parts.keeper.ledger.catalogue.lost_changes = 0
                 self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
             return outcome
 

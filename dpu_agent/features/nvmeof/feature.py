@@ -32,7 +32,9 @@ class Nvmeof(Feature):
     @staticmethod
     def addresses(config: AgentConfig) -> Mapping[str, str]:
         ports = [port for port in config.nvmeof.ports() if port.transport != RDMA]
-        return {f"nvmeof.listen {port}": str(port).partition("://")[2] for port in ports}
+        return {
+            f"nvmeof.listen[{at}]": str(port).partition("://")[2] for at, port in enumerate(ports)
+        }
 
     @staticmethod
     def kernel_sets(config: AgentConfig) -> Iterable[str]:

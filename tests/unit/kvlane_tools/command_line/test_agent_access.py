@@ -20,7 +20,7 @@ WITHOUT_AGENT = {
 }
 """Commands and groups that reach no running agent. Any other one is tested."""
 READ_THE_BACKUP_TARGET = {"backup list", "backup verify"}
-"""With --config these need no agent."""
+"""With --config and no address, these need no agent."""
 NAMED, IN_FILE = "127.0.0.1:1", "127.0.0.1:2"
 VALUES = {"key": "0" * 64, "seeds": "127.0.0.1:3", "ttl_s": "--ttl-s=1"}
 FORMS = {
@@ -87,7 +87,7 @@ def test_every_form_names_the_agent(name: str, reached: list[tuple[str, str]]) -
         reached.clear()
         Path("kvlane-support.zip").unlink(missing_ok=True)
         done = CliRunner().invoke(main, [*_words(name), *words])
-        if name in READ_THE_BACKUP_TARGET and form.startswith("file"):
+        if name in READ_THE_BACKUP_TARGET and form in ("file", "file and tls"):
             assert (reached, "no backup" in done.output) == ([], True), done.output
         else:
             assert reached == [expected], (form, done.output)
