@@ -46,7 +46,8 @@ REMEDIES = {
     "them all",
     "copies_missing": "start or add members with files and room, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
-    "keys_refused": "give this agent the present master key, or check the key service",
+    "keys_refused": "give this agent the present master key, check the key service, or replace a "
+    "damaged key file by its saved copy",
     "tables_missing": "put a sound file into offload.tables_directory or restore a backup, and "
     "remove a damaged one",
     "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
@@ -71,8 +72,9 @@ REMEDIES = {
     "conversations_failed": "nothing expires meanwhile; check the disk and its room",
     "conversations_lost": "restore the backup that `kvlane backup list` marks as spared, or "
     "accept the loss and restart the agent after its next commit",
-    "conversations_damaged": "check the device, stop the agent, remove conversations.db from all "
-    "directories, start it, and restore a backup",
+    "conversations_damaged": "check the device. A repair gives up all commits since the last "
+    "backup, so let hosts read what they need first; then stop the agent, move conversations.db "
+    "out of all directories, start it, and restore that backup",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
 }
 """Every condition, with the text that follows its cause."""

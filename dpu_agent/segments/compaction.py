@@ -245,7 +245,6 @@ class Compactor:
 
     def _mark_free(self, segment: Segment) -> None:
         write_superblock(self._log, segment, SegmentState.FREE)
-        segment.file.sync()
 
     def _did(self, segment: Segment, work: Callable[[Segment], None]) -> bool:
         if error := failure_of(work, segment):

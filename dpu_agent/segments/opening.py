@@ -14,6 +14,7 @@ from dpu_agent.segments.group_commit import GroupCommit
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState
 from dpu_agent.segments.page_reader import PageReader
 from dpu_agent.segments.recovery import Contents, load, resolve
+from dpu_agent.segments.revision_witness import Revisions
 from dpu_agent.segments.salvage import advice_on, end_records_of_set_aside, ended_in
 from dpu_agent.segments.scrubbing import mend_batch, scanned
 from dpu_agent.segments.segment_table import FreeSegment, Segment
@@ -83,6 +84,7 @@ class _FoundFile:
     number: int
     file: SegmentFile
     superblock: layout.Superblock | None
+    revisions: Revisions
     contents: Contents | None = None
     unreadable: int = 0
     """Pages that the device could not read."""
@@ -106,6 +108,9 @@ def find_segments(log: LogState) -> list[Segment]:
             where = f"{volume.name}: segment {each.number}"
             advice = advice_on(volume, each.number, each.ended, log.table)
             raise StorageFormatError(f"{where} {each.reason}; {advice}")
+    heads = [each.revisions for each in looked_at if isinstance(each, _FoundFile)]
+    if log.witness is not None and log.witness.begin(heads):
+        log.losses.add((0, 0))
     return segments
 
 
@@ -139,7 +144,8 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
     if file.nbytes() < FIRST_BATCH:
         raise layout.DamagedSegmentError("is too short to be a segment")
     reader = PageReader(file)
-    superblock = layout.current_superblock(reader.read(0, FIRST_BATCH))
+    superblock = layout.current_superblock(head := reader.read(0, FIRST_BATCH))
+    revisions = Revisions.of(superblock, head, is_readable=not reader.unreadable)
     if len(reader.unreadable) * PAGE_BYTES == FIRST_BATCH:
         raise layout.DamagedSegmentError(
             "cannot be read (neither of its superblocks); look at the device"
@@ -153,17 +159,28 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
             if isinstance(file, StripedFile) and batch.offset >= contents.stable:
                 file.record_losses()  # its data is whole, but its parity may be torn
                 mend_batch(file, batch)
-    return _FoundFile(directory, number, file, superblock, contents, len(reader.unreadable))
+    return _FoundFile(
+        directory, number, file, superblock, revisions, contents, len(reader.unreadable)
+    )
+
+
+def require_segment_bytes(superblock: layout.Superblock, config: SegmentLogConfig) -> None:
+    """Raise ``StorageFormatError`` for another size. With parity, pass ``config.striped()``."""
+    if superblock.segment_bytes != config.segment_bytes:
+        data_files = max(config.stripe_bytes // layout.PAGE_BYTES, 1)
+        file_bytes = (
+            layout.FIRST_BATCH + (superblock.segment_bytes - layout.FIRST_BATCH) // data_files
+        )
+        raise StorageFormatError(
+            f"was made with segment_bytes {file_bytes}; set that, or empty all directories to "
+            f"begin anew"
+        )
 
 
 def _check(superblock: layout.Superblock, log: LogState, file: SegmentFile) -> None:
     if superblock.log_id != log.log_id:
         raise StorageFormatError("belongs to another log; move it away")
-    if superblock.segment_bytes != log.config.segment_bytes:
-        raise StorageFormatError(
-            f"was made with segment_bytes {superblock.segment_bytes}; set that, or empty all "
-            f"directories to begin anew"
-        )
+    require_segment_bytes(superblock, log.config)
     if file.nbytes() < superblock.segment_bytes:
         raise layout.DamagedSegmentError("is shorter than it was made")
 
@@ -238,7 +255,6 @@ def reopen(log: LogState, segments: Sequence[Segment]) -> list[list[Segment]]:
         state = SegmentState.OPEN if goes_on else SegmentState.SEALED
         segment.file.sync()
         write_superblock(log, segment, state, segment.end)
-        segment.file.sync()
         segment.state = state
         if goes_on:
             # Skip ordinals that the crash lost: existing shadows would end the new records.

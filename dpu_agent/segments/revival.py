@@ -45,7 +45,6 @@ def _cut(log: LogState, segment: Segment) -> None:
         if end is None or (rows["life"][rows["page"] >= end // PAGE_BYTES] == Life.LIVE).any():
             return  # only appends that are not durable lie there, and they would be lost
     write_superblock(log, segment, SegmentState.SEALED, end)
-    segment.file.sync()
     with log.lock:
         segment.end = segment.commit.synced_through = end
         segment.commit.sound_end = None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
+
+import numpy as np
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
-from dpu_agent.segments.layout import FIRST_BATCH, SegmentState, Superblock, padded
+from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, Superblock, padded
 from dpu_agent.segments.locations import location_of
 from dpu_agent.segments.page_reader import PageReader
 from dpu_agent.segments.recovery import Contents, scan
@@ -89,23 +90,46 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
 def _scrub_segment(
     log: LogState, segment: Segment, end: int, count: Callable[[str, int], None], tell: TellDamaged
 ) -> None:
-    size, location = log.config.segment_bytes, partial(location_of, segment.incarnation)
+    size = log.config.segment_bytes
     sealed = Superblock(SegmentState.SEALED, size, log.log_id, segment.incarnation, 0, end)
     contents = scanned(PageReader(segment.file), segment.file, sealed)
     count("damaged_pages", contents.damaged)
     for batch in contents.batches:
-        damaged = mend_batch(segment.file, batch)
-        with log.lock:
-            live = [each for each in damaged if log.table.life(location(each)) is Life.LIVE]
-            log.counters.checksum_failures += len(live)
-        if live:
-            keys = [batch.entries["key"][each - batch.first_ordinal].tobytes() for each in live]
-            tell(keys)
-            with log.lock:
-                places = zip(keys, map(location, live), strict=True)
-                renewed = sum(log.index.get(key, old) != old for key, old in places)
-            count("renewed_blocks", renewed)
-            count("damaged_blocks", len(live) - renewed)
+        _renew(log, segment, mend_batch(segment.file, batch), count, tell)
         count("checked_bytes", batch.nbytes)
-    # The table may still have the entries of a damaged header, and moving them keeps them.
-    segment.is_condemned |= bool(contents.damaged)
+    if contents.damaged:
+        # The table still has the entries of a damaged header. A restart would lose them.
+        _renew(log, segment, _outside_of(log, segment, contents), count, tell)
+        segment.is_condemned = True  # compaction then moves its tombstones
+
+
+def _outside_of(log: LogState, segment: Segment, contents: Contents) -> list[int]:
+    """Return the ordinals of the scanned part that belong to no valid batch."""
+    with log.lock:
+        is_outside = segment.entries.rows["page"] < contents.end // PAGE_BYTES
+    for batch in contents.batches:
+        is_outside[batch.first_ordinal : batch.first_ordinal + len(batch.entries)] = False
+    ordinals: list[int] = np.flatnonzero(is_outside).tolist()
+    return ordinals
+
+
+def _renew(
+    log: LogState,
+    segment: Segment,
+    damaged: list[int],
+    count: Callable[[str, int], None],
+    tell: TellDamaged,
+) -> None:
+    """Have the live ones of these records appended anew, and count those that stay damaged."""
+    with log.lock:
+        places = {each: location_of(segment.incarnation, each) for each in damaged}
+        live = [each for each in damaged if log.table.life(places[each]) is Life.LIVE]
+        keys = [segment.entries.rows["key"][each].tobytes() for each in live]
+        log.counters.checksum_failures += len(live)
+    if live:
+        tell(keys)
+        with log.lock:
+            former = zip(keys, map(places.get, live), strict=True)
+            renewed = sum(log.index.get(key, old) != old for key, old in former)
+        count("renewed_blocks", renewed)
+        count("damaged_blocks", len(live) - renewed)

@@ -25,6 +25,7 @@ from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.recovery import resolve
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
+from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.revival import revive
 from dpu_agent.segments.scrubbing import TellDamaged, scrub
 from dpu_agent.segments.segment_table import DESCRIBING, HELD_ENTRY, Life, Segment, SegmentTable
@@ -73,6 +74,7 @@ class SegmentLog:
         config: SegmentLogConfig,
         open_volume: VolumeOpener = DirectoryVolume,
         workers: Workers = _THREADS,
+        witness: RevisionWitness | None = None,
     ) -> SegmentLog:
         """Lock the directories and recover their records. Raises ``ConfigError``, ``StorageError``
         or ``StorageFormatError``."""
@@ -85,7 +87,7 @@ class SegmentLog:
                 )
                 undo.callback(volumes[-1].close)
             try:
-                log = _recovered(config, volumes, workers, undo)
+                log = _recovered(config, volumes, workers, witness, undo)
             except OSError as error:
                 raise StorageError(f"the log cannot be opened: {error}") from error
             undo.pop_all()
@@ -427,7 +429,11 @@ class SegmentLog:
 
 
 def _recovered(
-    config: SegmentLogConfig, volumes: list[Volume], workers: Workers, undo: contextlib.ExitStack
+    config: SegmentLogConfig,
+    volumes: list[Volume],
+    workers: Workers,
+    witness: RevisionWitness | None,
+    undo: contextlib.ExitStack,
 ) -> SegmentLog:
     log_id = opening.agree_on_log(volumes, secrets.token_bytes(LOG_ID_BYTES))
     lock = workers.new_lock()
@@ -447,7 +453,7 @@ def _recovered(
     desk = TicketDesk(lock, config.max_waiting)
     undo.callback(desk.close)
     table = SegmentTable(len(volumes), config.segment_bytes)
-    state = LogState(config, log_id, lock, table, directories, desk)
+    state = LogState(config, log_id, lock, table, directories, desk, witness=witness)
     segments = opening.find_segments(state)
     opening.enrol(volumes, log_id, only_new=True)
     opening.keep_room(state)

@@ -14,6 +14,7 @@ from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, EntryKind, SegmentState, Superblock
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.requests import Usage
+from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.segment_table import Life, Segment, SegmentTable, unsure_lives
 from dpu_agent.segments.tickets import TicketDesk
 from dpu_agent.segments.volume import Volume
@@ -95,7 +96,9 @@ class LogState:
     next_sequence: int = 1
     losses: set[tuple[int, int]] = field(default_factory=set)
     """Incarnation and offset of each record that a read has found beyond repair. The offset 0
-    stands for the entries that a segment lacked when the log was opened."""
+    stands for the entries that a segment lacked when the log was opened, and the incarnation 0 for
+    whole files."""
+    witness: RevisionWitness | None = None
 
     @property
     def index(self) -> dict[bytes, int]:
@@ -250,13 +253,16 @@ class LogState:
 
 
 def write_superblock(log: LogState, segment: Segment, state: SegmentState, end: int = 0) -> None:
-    """Write a segment's next superblock beside the current one. Needs no lock."""
+    """Write a segment's next superblock beside the current one, and sync it. Needs no lock."""
     size, revision = log.config.segment_bytes, segment.revision + 1
     superblock = Superblock(state, size, log.log_id, segment.incarnation, revision, end)
     page = aligned_buffer(PAGE_BYTES)
     page[:] = superblock.emit()
     segment.file.write([page], superblock.page)
     segment.revision = revision
+    segment.file.sync()
+    if log.witness is not None:
+        log.witness.add(1)
 
 
 def usage_of(log: LogState) -> Usage:

@@ -8,14 +8,12 @@ import json
 import logging
 import os
 import re
-import threading
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
 
-from dpu_agent.base import witness_file
 from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer
 from dpu_agent.segments.layout import (
     FORMAT_VERSION,
@@ -30,7 +28,6 @@ _log = logging.getLogger(__name__)
 _SEGMENT_NAME = re.compile(r"segment-([0-9]{6})")
 _NAME_ASIDE = re.compile(r"segment-[0-9]{6}\.damaged(-[0-9]+)?")
 MANIFEST_FILE = "manifest.json"
-COUNT_FILE = "segments.count"
 _LOCK = "lock"
 _PROBE = "probe"
 _MANIFEST_KIND = "kvlane segment log"
@@ -117,34 +114,21 @@ def longest_segment_bytes(paths: Iterable[Path]) -> int:
     return max(sizes)
 
 
-def count_segments(path: Path) -> None:
-    """Note the number of segment files, which a log without parity never lowers."""
-    witness_file.note(path / COUNT_FILE, _count_names(path, _SEGMENT_NAME))
+def segment_files(path: Path) -> list[Path]:
+    """Return the segment files of a directory, which may be in use."""
+    return _files_named(path, _SEGMENT_NAME)
 
 
-def missing_segments(path: Path) -> int:
-    """Return how many of a directory's counted files are gone."""
-    counted = witness_file.noted(path / COUNT_FILE)  # first, because an open log adds files
-    return max(counted - _count_names(path, _SEGMENT_NAME) - _count_names(path, _NAME_ASIDE), 0)
+def set_aside_files(path: Path) -> list[Path]:
+    """Return the files that the operator has renamed as damaged."""
+    return _files_named(path, _NAME_ASIDE)
 
 
-def require_segments(paths: Sequence[Path]) -> None:
-    """Raise ``StorageError`` if files are gone whose deletions may hide blocks in the others."""
-    if not any(_count_names(path, _SEGMENT_NAME) for path in paths):
-        return
-    for path in paths:
-        if missing := missing_segments(path):
-            raise StorageError(
-                f"{path} lacks {missing} of its segment files; put them back, or remove "
-                f"{COUNT_FILE} to start without their blocks and their deletions"
-            )
-
-
-def _count_names(path: Path, pattern: re.Pattern[str]) -> int:
+def _files_named(path: Path, pattern: re.Pattern[str]) -> list[Path]:
     try:
-        return len(list(filter(pattern.fullmatch, os.listdir(path))))
+        return [path / name for name in os.listdir(path) if pattern.fullmatch(name)]
     except OSError:
-        return 0  # opening the log names the cause
+        return []  # opening the log names the cause
 
 
 class DirectoryVolume:
@@ -152,7 +136,6 @@ class DirectoryVolume:
 
     def __init__(self, path: Path, direct: str) -> None:
         self._path = path
-        self._counting = threading.Lock()
         self._lock_fd = _locked(path)
         try:
             self._flags = os.O_RDWR | os.O_CLOEXEC | _direct_flag(path, direct)
@@ -201,17 +184,13 @@ class DirectoryVolume:
             os.posix_fallocate(fd, 0, nbytes)
             os.fsync(fd)
             self._sync_names()
-            file = self.open_segment(number)
+            return self.open_segment(number)
         except OSError:
             with contextlib.suppress(OSError):
                 path.unlink()
             raise
         finally:
             os.close(fd)
-        with self._counting:
-            if count := witness_file.noted(self._path / COUNT_FILE):
-                witness_file.note(self._path / COUNT_FILE, count + 1)
-        return file
 
     def remove_segment(self, number: int) -> None:
         """Remove a segment file."""

@@ -33,8 +33,8 @@ class DiscardRecord:
         """Count blocks durably before they are discarded, or raise ``StorageError``."""
         if not self.file.write({"blocks": self.count + blocks}):
             raise StorageError(
-                f"{blocks} persistent or held blocks do not fit, and no directory takes the record "
-                f"of their loss; make room on the disks, or start with the former capacity"
+                "persistent or held blocks do not fit or are lost, and no directory takes the "
+                "record of that; make room on the disks, or start with the former capacity"
             )
         self.count += blocks
 

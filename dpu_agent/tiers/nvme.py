@@ -32,6 +32,7 @@ from dpu_agent.segments.config import (
 from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Kept, Usage
+from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.block_codec import BlockCodec
@@ -190,7 +191,10 @@ class NvmeTier:
         self._compaction: CompactionThread | None = None
         size, compresses = above.block_bytes, config.compression != "none"
         log_config = log_config_of(config, size, above.shape.nominal_bytes)
-        self._segments = log = SegmentLog.open(log_config)
+        witness = RevisionWitness(log_config.directories, partial(_record_lost_files, config))
+        self._segments = log = SegmentLog.open(
+            log_config, witness=None if config.parity else witness
+        )
         with ExitStack() as undo:
             undo.callback(self._segments.close)
             kept = list(self._segments.records())
@@ -409,6 +413,11 @@ def segment_bytes_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0)
     found, usual = longest_segment_bytes(_paths_of(config)), usual_bytes or block_bytes
     fitting = fitting_segment_bytes(config.capacity_bytes, block_bytes, usual, found)
     return config.segment_bytes or fitting
+
+
+def _record_lost_files(config: NvmeConfig) -> None:
+    """Count them as one discarded block, so that the last backup is spared."""
+    DiscardRecord(readable_directories(config).split(":")).add(1)
 
 
 def log_config_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> SegmentLogConfig:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,15 +26,16 @@ from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.policy import parse_policy, read_policy_file
 from dpu_agent.segments import layout
+from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.erasure import isal
-from dpu_agent.segments.opening import agree_on_log
+from dpu_agent.segments.opening import agree_on_log, require_segment_bytes
 from dpu_agent.segments.stripe_set import place, survey
 from dpu_agent.segments.volume import DirectoryVolume
 from dpu_agent.tiers.nvme import log_config_of, readable_directories
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
 from kvlane.control.choices import require_protection
-from kvlane.errors import ConfigError, KvlaneError
+from kvlane.errors import ConfigError, KvlaneError, StorageFormatError
 from kvlane.settings.config import load_mapping, parse_endpoint
 from kvlane.system.processors import usable_processors
 from kvlane.tls import TlsDirectory
@@ -195,25 +196,32 @@ def _addresses(config: AgentConfig) -> Iterator[Check]:
     if (nic := _emulated_nic(config)) and nic.link == UDP:
         workers = config.data.workers or workers_for(usable_processors())
         ports = 1 if nic.pcap or nic.trace else workers
-        yield "address", partial(_require_udp_ports, nic.listen, ports)
+        yield "address", partial(_require_udp_ports, nic.listen, ports, config.cluster.listen)
 
 
-def _require_tcp_port(name: str, listen: str, taken: dict[str, str]) -> None:
+def _require_apart(name: str, listen: str, taken: dict[str, str]) -> None:
     host, port = parse_endpoint(listen)
     for other, (other_host, other_port) in ((n, parse_endpoint(at)) for n, at in taken.items()):
         overlaps = host == other_host or {host, other_host} & {"0", "0.0.0.0", "::"}
         if port and port == other_port and overlaps:
             raise ConfigError(f"{name} and {other} both have port {port}; change one")
+
+
+def _require_tcp_port(name: str, listen: str, taken: dict[str, str]) -> None:
+    _require_apart(name, listen, taken)
     taken[name] = listen
+    host, port = parse_endpoint(listen)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     _try_address(f"{name} {listen}", lambda: socket.create_server((host, port), family=family))
 
 
-def _require_udp_ports(listen: str, count: int) -> None:
+def _require_udp_ports(listen: str, count: int, gossip: str) -> None:
     host, first = parse_endpoint(listen)
     if ":" in host:
         raise ConfigError(f"device.options.listen is {listen}; the udp link needs IPv4")
     for port in range(first, first + count) if first else [0]:
+        if gossip:
+            _require_apart("device.options.listen", f"{host}:{port}", {"cluster.listen": gossip})
         with socket.socket(type=socket.SOCK_DGRAM) as probe:
             _try_address(f"device.options.listen {host}:{port}", partial(probe.bind, (host, port)))
 
@@ -255,6 +263,8 @@ def _parity(config: AgentConfig) -> Finding:
     found = {path: _UnlockedVolume(path) for path in log.directories if path not in causes}
     manifests, is_new = survey(found, causes)
     paths, lost = ([], {}) if is_new else place(log, manifests, causes)[:2]
+    sound = [found[path] for at, path in enumerate(paths) if at not in lost]
+    _require_segment_bytes(sound, log)
     if told := ", ".join(f"{paths[at]} {cause}" for at, cause in lost.items()):
         return Finding(WARNING, "parity", told, REMEDIES["parity_degraded"])
     count = len({path.stat().st_dev for path in log.directories})
@@ -270,15 +280,29 @@ def _segment_log(config: AgentConfig) -> None:
         return  # each has a finding of its own
     volumes = [*map(_UnlockedVolume, log.directories)]
     agree_on_log(volumes, b"")
+    _require_segment_bytes(volumes, log)
+
+
+def _require_segment_bytes(volumes: Iterable[_UnlockedVolume], log: SegmentLogConfig) -> None:
     for volume in volumes:
         for number in volume.segments():
             with volume.path_of(number).open("rb") as file:
-                made = layout.current_superblock(file.read(layout.FIRST_BATCH))
-            if made and made.segment_bytes != log.segment_bytes:
-                raise ConfigError(
-                    f"{volume.name} was made with segment_bytes {made.segment_bytes}; set that, "
-                    f"or empty all directories to begin anew"
-                )
+                pages = [
+                    file.read(layout.PAGE_BYTES).ljust(layout.PAGE_BYTES, b"\0") for _ in range(2)
+                ]
+            if log.parity:
+                pages = [layout.with_stripes(page, b"") for page in pages]
+            try:
+                made = layout.current_superblock(b"".join(pages))
+            except layout.DamagedSegmentError:
+                if log.parity:
+                    continue  # the other directories have its superblocks
+                raise
+            try:
+                if made is not None:
+                    require_segment_bytes(made, log.striped() if log.parity else log)
+            except StorageFormatError as error:
+                raise ConfigError(f"{volume.name} {error}") from None
 
 
 def _extras(config: AgentConfig) -> Iterator[Check]:

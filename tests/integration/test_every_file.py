@@ -30,6 +30,7 @@ def flip_a_bit(path):
 HARMS = {
     "flipped": flip_a_bit,
     "emptied": lambda path: path.write_bytes(b""),
+    "zeroed": lambda path: path.write_bytes(bytes(path.stat().st_size)),
     "removed": lambda path: path.unlink(),
 }
 
@@ -164,8 +165,8 @@ def test_a_scrub_fails_for_damage_that_no_mirror_repairs(machine):
         assert "conversations.db is damaged" in run(agent, "storage scrub", 1)["notes"][0]
         wait_until(lambda: "conversations_damaged" in stats(agent).conditions)
         if not parity:
-            next(machine.folder.rglob("segment-*")).unlink()
-            assert "lacks 1 of its segment" in run(agent, "storage scrub", 1)["notes"][0]
+            max(machine.folder.rglob("segment-*"), key=lambda each: any(each.read_bytes())).unlink()
+            assert "files are missing" in run(agent, "storage scrub", 1)["notes"][0]
 
 
 def test_a_log_without_any_segment_starts_as_a_loss_that_spares_the_last_backup(tmp_path):
@@ -176,7 +177,7 @@ def test_a_log_without_any_segment_starts_as_a_loss_that_spares_the_last_backup(
     for path in list(tmp_path.rglob("segment-*")):
         path.unlink()
     with running(*options) as agent:
-        wait_until(lambda: "were gone" in stats(agent).conditions.get("files_damaged", ""))
+        wait_until(lambda: "files_damaged" in stats(agent).conditions)
     with running(*options) as agent:
         store(agent, DELETED)
         run(agent, "backup create")

@@ -75,7 +75,7 @@ def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, pa
         delete(agent, ALL[-2:])
         damage(tmp_path / "files", 1, part)
         scrubbed = run(agent, "storage scrub", exit_code=part == "header")
-        assert scrubbed["renewed_blocks"] == (part == "block")
+        assert scrubbed["renewed_blocks"] == 1
         wait_until(lambda: is_scrub_clean(agent))
     with running(*options, target_in(tmp_path / "target")) as agent:
         assert found(agent, ALL) == ALL[:-2]

@@ -41,8 +41,6 @@ class Backups(Feature):
         self._warden = Warden(
             BackupParts(**vars(parts), keeper=parts.feature(Conversations).keeper)
         )
-        if parts.feature(Scrubbing).lost_segments:
-            self._warden.note_loss()
 
     async def open(self) -> None:
         await self._warden.recover()

@@ -163,6 +163,7 @@ def restore(
     figures["policies"] = policies
     notes = [_UNDOES, *_notes(parts, backup.contents, tenant, figures)]
     if chats.hidden:
+        figures["outdated_conversations"] = chats.hidden
         notes.append(
             f"{chats.hidden} of the existing conversations are older than the backup's, or were "
             f"begun anew; a spared backup stays spared for them."

@@ -214,10 +214,6 @@ class Warden:
 
     # Losses
 
-    def note_loss(self) -> None:
-        """Record durably that the newest backup is to be spared."""
-        self._duty.note_loss()
-
     def _spare_backup(self, repository: Repository) -> None:
         """Spare the newest own backup after a loss, because the next ones lack what is lost."""
 

@@ -6,6 +6,7 @@ It lies in a directory of the nvme tier, from the first change on. Without files
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
@@ -89,15 +90,27 @@ class Catalogue:
         self._db.close()
 
     def follow_directories(self) -> None:
-        """Replace the copies that lay in lost directories; a single file has none."""
+        """Write the file again if it was removed, before more commits go into the open one."""
+        if self._path is None or not self.has_file or os.path.lexists(self._path):
+            return
+        _log.warning("%s was removed, and is written again", self._path)
+        removed, self._db = self._db, self._db.snapshot()
+        removed.close()
+        self._create_file()
+
+    def _create_file(self) -> None:
+        assert self._path is not None
+        in_memory, self._db = self._db, self._db.copied_to(self._path.parent)
+        in_memory.close()
 
     def scrub(self) -> int:
         """Read all pages, replace the copies that are damaged, and count those. See ``damage``."""
         if self._path is None or not self.has_file:
             return 0
         try:
+            self.follow_directories()
             if not has_copy(self._path.parent):
-                raise apsw.CorruptError("it is empty or removed")
+                raise apsw.CorruptError("it is empty")
             self._db.check()
             self.damage = ""
         except DAMAGE as error:
@@ -163,8 +176,7 @@ class Catalogue:
     def transaction(self, *, durable: bool = True) -> Iterator[None]:
         """Make the changes inside atomic. Unless ``durable``, a power failure may undo them."""
         if self._path is not None and not self.has_file:
-            empty, self._db = self._db, self._db.copied_to(self._path.parent)
-            empty.close()
+            self._create_file()
         try:
             self._db.begin(durable=durable)
             yield

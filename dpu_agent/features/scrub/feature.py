@@ -13,12 +13,12 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.segments.requests import Advance
+from dpu_agent.segments.revision_witness import lacks_segments, require_segments
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.state import FULL_DISK
-from dpu_agent.segments.volume import count_segments, missing_segments, require_segments
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, KvlaneError
 
 TASKS = ("scrub", "rebuild")
 _STATES = {"is stale": "stale", "has failed": "failed", "is unreadable": "failed"}
@@ -31,26 +31,11 @@ class Scrubbing(Feature):
     def checks(config: AgentConfig) -> Iterator[Check]:
         yield "segments", partial(require_segments, _without_parity(config))
 
-    @staticmethod
-    def prepare(config: AgentConfig) -> None:
-        require_segments(_without_parity(config))
-
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        self.lost_segments = sum(map(missing_segments, _without_parity(parts.config())))
-        """The files of a log that was found without any."""
-        self._damage = (
-            f"all {self.lost_segments} segment files were gone at the start"
-            if self.lost_segments
-            else ""
-        )
+        self._damage = ""
         self._scrubbed_losses = 0
         """The log's losses at the last scrub."""
-
-    async def open(self) -> None:
-        # This erases the evidence of a loss, which the backups have recorded by now.
-        for path in _without_parity(self.parts.config()):
-            count_segments(path)
 
     def start_task(self, name: str, bytes_per_s: int) -> LongTask:
         """Begin one of ``TASKS``, or raise ``ConfigError`` for an agent without files."""
@@ -93,12 +78,16 @@ class Scrubbing(Feature):
         lost = _lost_paths(log)
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)
-        for path in _without_parity(parts.config()):
-            if missing := missing_segments(path):
-                notes.append(
-                    f"{path} lacks {missing} of its segment files, which serve until the agent "
-                    f"stops; make a backup."
-                )
+        if lacks_segments(_without_parity(parts.config())):
+            notes.append(
+                "Segment files are missing or overwritten, and the next start will be refused; "
+                "make a backup."
+            )
+        if parts.offload.key_directory is not None:
+            try:
+                parts.offload.key_directory.tenants()
+            except KvlaneError as error:
+                notes.append(f"{error}.")
         blocks, pages = counts["damaged_blocks"], counts["damaged_pages"]
         self._damage = ""
         if blocks or pages:

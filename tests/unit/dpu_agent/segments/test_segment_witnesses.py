@@ -1,4 +1,4 @@
-"""Damaged manifests and removed segment files are noticed, and other files keep some room."""
+"""Damaged manifests are noticed, and other files keep some room."""
 
 import json
 from dataclasses import asdict
@@ -7,15 +7,8 @@ import pytest
 
 from dpu_agent.segments.layout import LOG_ID_BYTES, STRIPED_VERSION
 from dpu_agent.segments.state import left_for_others_bytes
-from dpu_agent.segments.volume import (
-    COUNT_FILE,
-    MANIFEST_FILE,
-    DirectoryVolume,
-    Manifest,
-    count_segments,
-    require_segments,
-)
-from kvlane.errors import StorageError, StorageFormatError
+from dpu_agent.segments.volume import MANIFEST_FILE, DirectoryVolume, Manifest
+from kvlane.errors import StorageFormatError
 
 STRIPED = Manifest("ab" * LOG_ID_BYTES, 4, STRIPED_VERSION, parity=2, generation=6, lost=[1])
 
@@ -42,19 +35,6 @@ def test_each_flipped_bit_makes_a_manifest_with_parity_unreadable(tmp_path, volu
 def test_a_manifest_of_format_3_has_no_checksum_and_opens(tmp_path, volume):
     (tmp_path / MANIFEST_FILE).write_text(json.dumps(asdict(STRIPED)))
     assert volume.manifest() == STRIPED
-
-
-def test_a_removed_segment_is_refused_unless_it_is_set_aside_or_given_up(tmp_path, volume):
-    volume.create_segment(0, 4096).close()
-    count_segments(tmp_path)
-    volume.create_segment(1, 4096).close()
-    aside = (tmp_path / "segment-000001").rename(tmp_path / volume.name_aside(1))
-    require_segments([tmp_path])
-    aside.unlink()
-    with pytest.raises(StorageError, match="lacks 1 of its segment files"):
-        require_segments([tmp_path])
-    (tmp_path / COUNT_FILE).unlink()
-    require_segments([tmp_path])
 
 
 @pytest.mark.parametrize(("room_mib", "left_mib"), [(64, 8), (1 << 14, 512), (1 << 24, 1 << 14)])

@@ -38,6 +38,7 @@ SETTINGS = """{
 "nvme": {"directories": "a:b", "capacity_bytes": "64MiB", "segment_bytes": "4MiB"},
 "store": {"capacity_bytes": "1MiB", "block_bytes": "64KiB"}
 }"""
+OPEN_NVME = "nvmeof.allow_unauthenticated=true"
 START_CHECKS = {"TLS", "policy", "audit key", "audit log", "keys", "cluster keys", "profile"}
 
 
@@ -108,6 +109,17 @@ def test_all_missing_files_are_named_at_once() -> None:
         ("metrics.listen=192.0.2.1:0", "address", "metrics.listen"),
         ("device.options.listen=192.0.2.1:0", "address", "device.options.listen"),
         ("control.listen=127.0.0.1:1 metrics.listen=0.0.0.0:1", "address", "both have port 1"),
+        ("cluster.listen=127.0.0.1:1 device.options.listen=127.0.0.1:1", "address", "both have"),
+        (
+            f"{OPEN_NVME} nvmeof.listen=tcp://127.0.0.1:1,tcp://0.0.0.0:1",
+            "address",
+            "both have port 1",
+        ),
+        (
+            f"{OPEN_NVME} nvmeof.listen=tcp://127.0.0.1:1 metrics.listen=127.0.0.1:1",
+            "address",
+            "both have",
+        ),
         ("events.endpoint=localhost:5557", "address", "no endpoint"),
         ("device.options.pcap=absent/file", "capture", "is missing"),
         ("device.options.link=raw device.options.interface=absent", "raw link", "no interface"),
@@ -117,6 +129,26 @@ def test_all_missing_files_are_named_at_once() -> None:
 )
 def test_a_cause_that_stops_the_agent_is_a_problem(changes: str, check: str, cause: str) -> None:
     assert cause in findings(*changes.split())[check]
+
+
+@pytest.mark.usefixtures("_used_files")
+def test_a_changed_segment_size_with_parity_names_the_setting_that_fits() -> None:
+    striped = "nvme.directories=x:y:z", "nvme.parity=1"
+    add_settings(settings := json.loads(SETTINGS), striped)
+    config = load_mapping(AgentConfig, settings)
+    for name in "xyz":
+        Path(name).mkdir()
+    with closing(SegmentLog.open(log_config_of(config.nvme, config.store.block_bytes))) as log:
+        block = np.zeros(4096, np.uint8)
+        log.wait(log.append([Record(bytes(32), block.ctypes.data, block.nbytes, 0)], durable=True))
+    assert "nvme log" not in findings(*striped)
+    assert "segment_bytes 4194304" in findings(*striped, "nvme.segment_bytes=8MiB")["nvme log"]
+
+
+@pytest.mark.usefixtures("_used_files")
+def test_a_damaged_journal_of_deletions_is_a_problem() -> None:
+    Path("a/deletions.journal").write_text("damaged")
+    assert "deletions.journal is" in findings()["deletions"]
 
 
 @pytest.mark.usefixtures("_used_files")
