@@ -80,7 +80,7 @@ class Scrubbing(Feature):
         notes = _lost_directories(log)
         if lacks_segments(_without_parity(parts.config())):
             notes.append(
-                "Segment files are missing or overwritten, and the next start will be refused; "
+                "Segment files are missing or overwritten, so the next start may be refused; "
                 "make a backup."
             )
         if parts.offload.key_directory is not None:
