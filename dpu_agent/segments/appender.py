@@ -307,6 +307,9 @@ class Appender:
 
     def _run_sync(self, segment: Segment, mark: int) -> None:
         failure = failure_of(segment.file.sync)
+        if failure is None and (witness := self._log.witness) is not None:
+            name = segment.incarnation, segment.revision
+            witness.note_synced(segment.directory, int(self._reserved), name, mark)
         with self._log.lock:
             if failure is None:
                 for write in segment.commit.synced(mark):

@@ -108,8 +108,13 @@ def find_segments(log: LogState) -> list[Segment]:
             where = f"{volume.name}: segment {each.number}"
             advice = advice_on(volume, each.number, each.ended, log.table)
             raise StorageFormatError(f"{where} {each.reason}; {advice}")
-    heads = [each.revisions for each in looked_at if isinstance(each, _FoundFile)]
-    if log.witness is not None and log.witness.begin(heads):
+    found = [each for each in looked_at if isinstance(each, _FoundFile)]
+    damaged = {
+        each.superblock.incarnation: each.contents.damaged
+        for each in found
+        if each.superblock and each.contents and each.contents.damaged
+    }
+    if log.witness is not None and log.witness.begin([each.revisions for each in found], damaged):
         log.losses.add((0, 0))
     return segments
 
@@ -154,7 +159,9 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
         _check(superblock, log, file)
     contents = None
     if superblock is not None and superblock.state is not SegmentState.FREE:
-        contents = scanned(reader, file, superblock)
+        name = superblock.incarnation, superblock.revision
+        synced = log.witness.synced_end(directory, name) if log.witness else 0
+        contents = scanned(reader, file, superblock, synced)
         for batch in contents.batches:
             if isinstance(file, StripedFile) and batch.offset >= contents.stable:
                 file.record_losses()  # its data is whole, but its parity may be torn

@@ -47,9 +47,12 @@ class Contents:
 Scan = Generator[Ask, bytes, Contents]
 
 
-def scan(superblock: layout.Superblock, *, repairs: bool = False) -> Scan:
-    """Read a segment that is OPEN or SEALED. With ``repairs``, its file has parity."""
-    stable = min(max(superblock.end, FIRST_BATCH), superblock.segment_bytes)
+def scan(superblock: layout.Superblock, *, repairs: bool = False, synced: int = 0) -> Scan:
+    """Read a segment that is OPEN or SEALED. With ``repairs``, its file has parity.
+
+    ``synced`` is an offset up to which it is known to have been synced since its superblock.
+    """
+    stable = min(max(superblock.end, synced, FIRST_BATCH), superblock.segment_bytes)
     contents = Contents(stable=stable)
     sealed = superblock.state is SegmentState.SEALED
     limit = stable if sealed else superblock.segment_bytes

@@ -2,14 +2,19 @@
 
 Each superblock has a higher revision than the last one of its file, so the sum of the revisions of
 all files only rises. Every directory has that sum in ``segments.revisions``.
+
+No later batch says that the last one of an open segment was synced, so its damage would pass as a
+torn write. ``segments.synced-0`` and ``-1`` have the synced ends of a directory's two appenders.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +27,15 @@ from kvlane.errors import StorageError, StorageFormatError
 FILE = "segments.revisions"
 CONSENT = "accept-loss"
 """The operator creates this file in a directory, so that a log starts in spite of a loss."""
+_SYNCED = "segments.synced-0", "segments.synced-1"
+_ACCEPTED = "accepted-damage-"
+"""An empty file, named after a segment's incarnation and its damaged pages, keeps that consent."""
+_PAGE_BITS = 32
 _log = logging.getLogger(__name__)
+
+
+SegmentName = tuple[int, int]
+"""An incarnation, and the revision of its superblock."""
 
 
 class Revisions(NamedTuple):
@@ -51,20 +64,63 @@ class RevisionWitness:
         self._lock = threading.Lock()
         self._total = 0
 
-    def begin(self, heads: Sequence[Revisions]) -> bool:
+    def begin(self, heads: Sequence[Revisions], damaged: Mapping[int, int]) -> bool:
         """Compare the files of a log that is being opened, and return whether some are lost.
 
-        Raise ``StorageError`` if deleted blocks could come back, and nobody has accepted that.
+        ``damaged`` counts the pages of lost batch headers by incarnation. Raise ``StorageError``
+        if deleted blocks could come back, and nobody has accepted that.
         """
         if is_lost := _lacks(_noted_in(self._directories), heads):
             _require_consent(self._directories, heads)
             _log.warning("segment files are lost, and their blocks are misses; restore a backup")
             self._record_loss()
+        self._require_accepted(damaged)
         self.add(sum(each.found for each in heads))
         for directory in self._directories:
             with suppress(OSError):
                 (directory / CONSENT).unlink()
         return is_lost
+
+    def _require_accepted(self, damaged: Mapping[int, int]) -> None:
+        kept = {
+            path.name: path for each in self._directories for path in each.glob(f"{_ACCEPTED}*")
+        }
+        for incarnation, pages in damaged.items():
+            name = f"{_ACCEPTED}{incarnation}-{pages}"
+            if kept.pop(name, None) or kept.pop(f"{_ACCEPTED}{incarnation}", None):
+                continue
+            if not any((each / CONSENT).exists() for each in self._directories):
+                raise _refusal(self._directories, "have damaged batch headers; restore the files")
+            self._record_loss()
+            (self._directories[0] / name).touch()
+        for path in kept.values():
+            path.unlink()
+
+    def note_emptied(self, incarnation: int) -> None:
+        """Accept all damage of a segment whose needed records lie elsewhere by now."""
+        with suppress(OSError):
+            (self._directories[0] / f"{_ACCEPTED}{incarnation}").touch()
+
+    def note_synced(self, directory: int, appender: int, segment: SegmentName, end: int) -> None:
+        """Note how far an open segment is synced."""
+        number = _mark_of(segment) << _PAGE_BITS | end // PAGE_BYTES
+        witness_file.note(self._directories[directory] / _SYNCED[appender], number)
+
+    def synced_end(self, directory: int, segment: SegmentName) -> int:
+        """Return the last such note, or 0."""
+        for name in _SYNCED:
+            mark, pages = divmod(
+                witness_file.noted(self._directories[directory] / name), 1 << _PAGE_BITS
+            )
+            if pages and mark == _mark_of(segment):
+                return pages * PAGE_BYTES
+        return 0
+
+    def forget_synced(self) -> None:
+        """Remove the notes once the superblocks have them, since a new log may repeat a name."""
+        for directory, name in product(self._directories, _SYNCED):
+            with suppress(OSError):
+                (directory / name).unlink()
 
     def add(self, revisions: int) -> None:
         """Count superblocks, once they are synced."""
@@ -98,11 +154,21 @@ def _require_consent(directories: Sequence[Path], heads: Iterable[Revisions]) ->
     """Renaming a damaged file is consent too, and in a log without records nothing can return."""
     has_consent = any((each / CONSENT).exists() or set_aside_files(each) for each in directories)
     if not has_consent and any(each.found for each in heads):
-        raise StorageError(
-            f"segment files in {', '.join(map(str, directories))} are missing, overwritten or "
-            f"older than they were; put them back, or run `touch {directories[0] / CONSENT}`: "
-            f"then their blocks are lost, and blocks that they deleted or replaced come back"
+        raise _refusal(
+            directories, "are missing, overwritten or older than they were; put them back"
         )
+
+
+def _refusal(directories: Sequence[Path], fault: str) -> StorageError:
+    return StorageError(
+        f"segment files in {', '.join(map(str, directories))} {fault}, or run `touch "
+        f"{directories[0] / CONSENT}`: then their lost blocks are misses, and blocks that those "
+        f"deleted or replaced come back"
+    )
+
+
+def _mark_of(segment: SegmentName) -> int:
+    return zlib.crc32(repr(segment).encode())
 
 
 def _heads_in(directories: Iterable[Path]) -> list[Revisions]:

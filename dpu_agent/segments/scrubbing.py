@@ -22,9 +22,11 @@ TellDamaged = Callable[[list[bytes]], None]
 """Is told the keys of live records that parity cannot repair, and may append them anew."""
 
 
-def scanned(reader: PageReader, file: SegmentFile, superblock: Superblock) -> Contents:
+def scanned(
+    reader: PageReader, file: SegmentFile, superblock: Superblock, synced: int = 0
+) -> Contents:
     """Scan a segment, and repair a header or payload before it is judged."""
-    steps = scan(superblock, repairs=isinstance(file, StripedFile))
+    steps = scan(superblock, repairs=isinstance(file, StripedFile), synced=synced)
     try:
         ask = next(steps)
         while True:
@@ -66,6 +68,7 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
     with log.lock:
         ends = {each: each.commit.synced_through for each in log.table.in_use.values()}
     total = sum(end - FIRST_BATCH for end in ends.values())
+    emptied = []
 
     def count(name: str, number: int) -> None:
         counts[name] += number
@@ -77,6 +80,8 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
             is_needed = segment.live_bytes or log.table.needed_entries(segment)
             if segment.incarnation not in log.table.in_use or not is_needed:
                 total -= end - FIRST_BATCH
+                if segment.is_condemned:
+                    emptied.append(segment.incarnation)
                 continue
             segment.holders += 1
         try:
@@ -84,6 +89,9 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
         finally:
             with log.lock:
                 segment.holders -= 1
+    if log.witness is not None:
+        for incarnation in emptied:
+            log.witness.note_emptied(incarnation)
     return counts
 
 

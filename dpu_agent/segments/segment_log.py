@@ -469,6 +469,8 @@ def _recovered(
             entry["flags"] = EntryFlags.PERSISTENT
     log = SegmentLog(state)
     log._resume(opening.reopen(state, segments))
+    if witness is not None:
+        witness.forget_synced()
     opening.enrol(volumes, log_id, only_new=False)
     log._end_losers(losers)
     if log.stripes is not None:

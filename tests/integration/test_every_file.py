@@ -57,7 +57,6 @@ class Machine:
             dropped.drop()  # which moves the catalogue's write-ahead log into its file
             delete(agent, DELETED)
             self.said["late"] = say(dpu.conversation("late"), 2, 40)
-            assert not store(agent, [99]).any()  # tells recovery that the others were synced
             agent.process.kill()
             agent.process.wait()
         shutil.copytree(self.folder, self._saved)

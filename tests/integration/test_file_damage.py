@@ -22,7 +22,7 @@ def damage(folder, number, part):
 
 
 def store_singly(agent):
-    for number in [*ALL, 99]:  # the last batch tells recovery that the others were synced
+    for number in [*ALL, 99]:
         assert not store(agent, [number]).any()
 
 
@@ -44,6 +44,8 @@ def test_the_last_backup_before_a_loss_outlasts_pruning_until_it_is_restored(
         store_singly(agent)
         whole = run(agent, "backup create")["backup"]
     damage(tmp_path / "files", 1, part)
+    if part == "header":
+        (tmp_path / "files/disk-0/accept-loss").touch()
     with running(*options) as agent:
         if finder == "scrub":
             scrubbed = run(agent, "storage scrub", 1)

@@ -4,7 +4,17 @@ import shutil
 
 import pytest
 
-from tests.support.backups import blocks_of, delete, disks, found, run, running, store, target_in
+from host_driver import AdminClient
+from tests.support.backups import (
+    blocks_of,
+    delete,
+    disks,
+    found,
+    run,
+    running,
+    store,
+    target_in,
+)
 from tests.support.chats import heard, host, say, stats
 from tests.support.waiting import wait_until
 
@@ -82,6 +92,31 @@ def test_a_lost_segment_stops_each_start_until_the_operator_accepts_it(tmp_path,
     assert not consent.exists()
 
 
+def test_a_damaged_record_of_a_deletion_needs_consent_once(tmp_path):
+    options = disks(tmp_path / "files", capacity="8MiB")
+    with running(*options) as agent:
+        store(agent, EARLY)
+        delete(agent, DELETED[:1])
+    path = segment_with(tmp_path, EARLY[0])
+    overwrite(path, b"????", len(path.read_bytes().rstrip(b"\0")) - 4)
+    assert "damaged batch headers" in refusal_of(options)
+    (path.parent / "accept-loss").touch()
+    for _ in range(2):
+        with running(*options) as agent:
+            assert found(agent, EARLY[1:]) == EARLY[1:]
+
+
+def test_damage_to_the_last_block_before_a_kill_is_no_torn_write(tmp_path):
+    options = disks(tmp_path / "files", capacity="8MiB")
+    with running(*options) as agent:
+        store(agent, EARLY[:2])
+    path = segment_with(tmp_path, EARLY[1])
+    overwrite(path, b"????", path.read_bytes().index(blocks_of([EARLY[1]]).tobytes()))
+    with running(*options) as agent:
+        assert found(agent, EARLY[:2]) == EARLY[:1]
+        wait_until(lambda: "files_damaged" in stats(agent).conditions)
+
+
 def test_a_segment_that_is_renamed_as_damaged_is_a_reported_loss(tmp_path, options):
     overwrite(path := segment_with(tmp_path / "files", EARLY[-1]), b"\xff" * HEAD_BYTES)
     assert f"rename it to {path.name}.damaged" in refusal_of(options)
@@ -104,6 +139,7 @@ def test_a_scrub_writes_the_blocks_of_overwritten_batches_again(tmp_path):
         overwrite(path, bytes(path.stat().st_size - HEAD_BYTES), HEAD_BYTES)
         scrubbed = run(agent, "storage scrub", 1)
         assert (scrubbed["renewed_blocks"], scrubbed["damaged_blocks"]) == (len(EARLY), 0)
+        wait_until(lambda: not AdminClient(agent.control).scrub().is_flawed)
     with running(*options) as agent:
         assert found(agent, EARLY) == EARLY
 
