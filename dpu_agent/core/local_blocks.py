@@ -144,7 +144,8 @@ class LocalBlocks(TierAccess):
             is_wanted = np.fromiter(copies, np.bool_)
         if new.are_wanted is not None:
             is_wanted &= new.are_wanted(rows)
-        self.store.abort(slots[~is_wanted])
+        if not is_wanted.all():
+            self.store.abort(slots[~is_wanted])
         self.store.publish(slots[is_wanted], new.checksums[rows[is_wanted]], self._clock())
         if new.move_on is not None:
             await new.move_on(rows[is_wanted])
