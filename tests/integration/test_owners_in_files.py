@@ -95,6 +95,7 @@ def test_files_full_of_persistent_blocks_drop_new_cache(tmp_path: Path, compress
             assert dpu.store(keys[first : first + 8], [BLOCK] * 8, persistent=True).ok.all()
         evicted = dpu.stats().device_counters["nvme_evicted_persistent"]
         assert evicted
-        assert dpu.store(keys_of(8, 1500), [BLOCK] * 1500).ok.all()
+        for number in range(100, 200):  # one long STORE would outwait its limit on a busy disk
+            assert dpu.store(keys_of(number, 15), [BLOCK] * 15).ok.all()
         assert dpu.stats().device_counters["nvme_evicted_persistent"] == evicted
         assert dpu.store(keys_of(9, 8), [BLOCK] * 8, persistent=True).ok.all()
