@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 class _State(NamedTuple):
     serial: int
     digest: bytes
-    """Of all rows; empty if they were not read."""
+    """The digest of all rows, or empty if they were not read."""
 
 
 class _Transaction(NamedTuple):
