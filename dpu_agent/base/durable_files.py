@@ -44,6 +44,17 @@ def create_private(path: Path, like: os.stat_result) -> int:
     return descriptor
 
 
+def create_private_folder(path: Path) -> None:
+    """Create a missing folder of mode 0700, durably. Root gives it the owner of its parent."""
+    if os.path.lexists(path):
+        return
+    path.mkdir(0o700)
+    if os.geteuid() == 0:
+        like = path.parent.stat()
+        os.chown(path, like.st_uid, like.st_gid, follow_symlinks=False)
+    sync_directory(path.parent)
+
+
 def write_durably(path: Path, content: str | bytes, *, keeps_access: bool = False) -> None:
     """Create or replace a file. Only one writer may do so at a time.
 

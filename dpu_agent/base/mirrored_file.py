@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from dpu_agent.base.durable_files import write_durably
 from kvlane.errors import StorageFormatError
@@ -34,6 +34,26 @@ class FileFormat(NamedTuple):
     name: str
     version: int
     first_with_checksum: int
+
+
+class Repairable(Protocol):
+    """Files with mirrors, as the scrub, the rebuild and the retries see them."""
+
+    def scrub(self, lost: Collection[Path] = ()) -> int:
+        """Replace and count the mirrors that differ, except in ``lost`` directories."""
+
+    def add_folder(self, folder: Path) -> None:
+        """Put the mirrors into a rebuilt directory, or raise ``OSError``."""
+
+    def retry(self) -> None:
+        """Write the mirrors that are behind."""
+
+    def failures(self) -> list[str]:
+        """Name the mirrors whose last write has failed."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``retry`` has work."""
 
 
 class Mirrors(ABC):
@@ -73,6 +93,10 @@ class Mirrors(ABC):
             for path, error in failed
             if not isinstance(error, FileNotFoundError)
         ]
+
+    def failure_at(self, path: Path) -> OSError | None:
+        """Return the error of one mirror's last write."""
+        return self._failed.get(path)
 
     @property
     def is_behind(self) -> bool:
@@ -167,7 +191,7 @@ class MirroredFiles:
     """All mirrored files of an agent."""
 
     def __init__(self) -> None:
-        self.each: list[Mirrors] = []
+        self.each: list[Repairable] = []
 
     async def keep_retrying(self) -> None:
         """Write the mirrors that are behind, for ever."""

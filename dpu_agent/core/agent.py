@@ -126,6 +126,8 @@ class Agent:
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.mirrored = MirroredFiles()
         self.mirrored.each.append(self._offload.needed_keys.file)
+        if (key_directory := self._offload.key_directory) is not None:
+            self.mirrored.each.append(key_directory.files)
         if files is not None:
             self.mirrored.each.append(files.discards.file)
         self.conditions.sources.append(self.mirrored.causes)

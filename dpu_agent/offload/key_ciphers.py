@@ -26,7 +26,8 @@ from dpu_agent.offload.frames import (
     Bytes,
     damaged,
 )
-from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
+from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.key_files import TenantKeys
 from dpu_agent.offload.key_service import derive_key
 from dpu_agent.offload.needed_keys import NeededKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES

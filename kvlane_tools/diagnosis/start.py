@@ -15,6 +15,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import Check
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.key_files import MIRROR
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
@@ -107,6 +108,17 @@ def _offload(config: AgentConfig) -> Iterator[Check]:
         yield "keys", partial(_keys, config)
         if not os.path.exists(path := Path(config.offload.key_directory)):
             yield "keys", partial(_require_folder, path)
+        elif config.nvme.parity:
+            yield "key mirror", partial(_key_mirror, path)
+
+
+def _key_mirror(directory: Path) -> Finding:
+    """Parity outlasts a disk only if the keys do."""
+    mirror = directory / MIRROR
+    is_apart = mirror.is_dir() and mirror.stat().st_dev != directory.stat().st_dev
+    found = f"{mirror} is {'on' if is_apart else 'not on'} another file system than the keys"
+    remedy = "make it a link to a folder on another disk, unless the keys' volume is replicated"
+    return judged(is_apart, WARNING, "key mirror", found, remedy)
 
 
 def _needed_keys(config: AgentConfig) -> None:

@@ -67,7 +67,9 @@ class Machine:
         for path in sorted(filter(lambda each: each.is_file(), self._saved.rglob("*"))):
             path = path.relative_to(self._saved)
             name = re.sub("^[0-9a-f]{64}", "", path.name)
-            by_name.setdefault((path.parts[0], name), self.folder / path)
+            by_name.setdefault(
+                (path.parts[0], path.parent.name == "mirror", name), self.folder / path
+            )
         return list(by_name.values())
 
     def reset(self):
@@ -97,12 +99,13 @@ def machine(request, tmp_path_factory):
 
 
 def fault_after_repair(agent, path):
-    run(agent, "storage rebuild")
+    if "keys" not in path.parts:
+        run(agent, "storage rebuild")
     run(agent, "storage scrub")
     again = run(agent, "storage scrub")
     if repairs := [name for name, count in again.items() if name.startswith("repaired") and count]:
         return f"a second scrub has {repairs}"
-    return "" if path.exists() else "it is not made again"
+    return "" if path.exists() or path.name == "lock" else "it is not made again"
 
 
 def fault_after(machine, path, *, is_protected):
@@ -134,7 +137,8 @@ def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
         name = path.relative_to(machine.folder)
         machine.reset()
         HARMS[harm](path)
-        is_protected = parity and name.parts[0] in ("nvme", "state")
+        # The master key is the operator's secret, of which the agent must make no copy.
+        is_protected = name.parts[0] == "keys" or (parity and name.name != "master.key")
         if fault := fault_after(machine, path, is_protected=is_protected):
             faults[str(name)] = fault
     assert faults == {}

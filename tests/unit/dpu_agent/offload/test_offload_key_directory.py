@@ -7,7 +7,7 @@ import json
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from itertools import product
+from itertools import chain, product, repeat
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -83,6 +83,7 @@ def test_a_stale_master_key_is_a_condition(place: KeyPlace) -> None:
 def test_key_files_of_version_1_open_and_outlast_a_rotation(place: KeyPlace) -> None:
     old = json.loads(Path(__file__).with_name("key_files_version_1.json").read_text())
     place.master.write_text(old["master"])
+    shutil.rmtree(place.directory / "mirror")
     for name, text in old["files"].items():
         (place.directory / name).write_text(text)
     for flag, version in ("--keep-old", 2), ("--finish", 1), ("", 1):
@@ -110,10 +111,15 @@ def test_destroy_ends_all_epochs_of_one_tenant(place: KeyPlace) -> None:
     assert place.run("list").splitlines()[1].split() == ["3", "1", "2", "a"]
 
 
-@pytest.mark.parametrize("syncs", range(8))
+def failing_after(syncs: int):
+    results = chain([None] * syncs, repeat(OSError(errno.EIO, "broken")))
+    return patch.object(os, "fsync", side_effect=results)
+
+
+@pytest.mark.parametrize("syncs", range(12))
 def test_an_interrupted_master_rotation_loses_nothing(place: KeyPlace, syncs: int) -> None:
     frame = encoded(place.start())
-    with patch.object(os, "fsync", side_effect=[*[None] * syncs, OSError(errno.EIO, "broken")]):
+    with failing_after(syncs):
         assert "broken" in place.run("rotate-master", exit_code=2)
     assert decoded(place.start(), frame) == PLAIN
     place.run("rotate-master")
@@ -122,7 +128,7 @@ def test_an_interrupted_master_rotation_loses_nothing(place: KeyPlace, syncs: in
 
 @pytest.mark.parametrize("syncs", range(2))
 def test_a_key_is_not_used_before_it_is_durable(place: KeyPlace, syncs: int) -> None:
-    with patch.object(os, "fsync", side_effect=[None] * syncs + [OSError(errno.EIO, "broken")] * 2):
+    with failing_after(syncs):
         for _ in range(2):
             with pytest.raises(ConfigError, match="broken"):
                 place.start()
@@ -173,6 +179,7 @@ def test_a_bad_key_file_condemns_no_block(place: KeyPlace, text: str | None) -> 
     frame = encoded(running := place.start())
     (file,) = set(place.directory.iterdir()) - before
     saved = file.rename(file.with_suffix(".saved"))
+    shutil.rmtree(place.directory / "mirror")
     if text is not None:
         file.write_text(text)
         with pytest.raises(ConfigError, match="damaged"):

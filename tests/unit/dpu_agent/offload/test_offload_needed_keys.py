@@ -30,6 +30,11 @@ class Files(KeyPlace):
             (each / "segment-000000").touch()
         self.frames = {name: encoded(session(self.running, name)) for name in ("a/x", "b")}
         self.file = KeyDirectory(OffloadConfig(**self.settings)).file_of("a/x")
+        self.mirror = self.directory / "mirror" / self.file.name
+
+    def lose_file(self) -> None:
+        self.file.unlink()
+        self.mirror.unlink()
 
     def agent(self) -> Pipelines:
         return Pipelines(OffloadConfig(pipeline=AES, **self.settings), self.directories)
@@ -52,8 +57,9 @@ def test_an_agent_without_its_keys_does_not_start(files: Files, loss: str) -> No
     saved = shutil.copytree(files.directory, files.directory.with_name("saved"))
     if loss == "backup":
         files.file.write_bytes(backup)
+        files.mirror.write_bytes(backup)
     elif loss == "file":
-        files.file.unlink()
+        files.lose_file()
     else:
         shutil.rmtree(files.directory)
     if loss == "content":
@@ -82,7 +88,7 @@ def test_emptied_directories_need_no_keys(files: Files) -> None:
 
 
 def test_destroy_gives_up_only_the_blocks_of_the_lost_keys(files: Files) -> None:
-    files.file.unlink()
+    files.lose_file()
     config = files.master.with_name("agent.yaml")
     config.write_text(f"nvme: {{directories: '{files.directories}'}}")
     assert "'a/x'" in files.run("destroy", "a", f"--config={config}", exit_code=1)
@@ -96,6 +102,7 @@ def test_destroy_gives_up_only_the_blocks_of_the_lost_keys(files: Files) -> None
 def test_a_running_agent_makes_no_key_in_place_of_a_lost_one(files: Files) -> None:
     agent, opened = files.running, session(files.running, "a/x")
     saved = files.file.rename(files.master.with_name("saved"))
+    files.mirror.unlink()
     with pytest.raises(StorageError, match="lacks keys"):
         encoded(opened)
     with pytest.raises(ConfigError, match="lacks keys"):
@@ -125,7 +132,7 @@ def test_files_without_a_list_get_one(files: Files, caplog: pytest.LogCaptureFix
     for _ in range(2):
         assert decoded(session(files.agent(), "b"), files.frames["b"]) == BLOCK.tobytes()
     assert caplog.text.count("plain text") == 1
-    files.file.unlink()
+    files.lose_file()
     with pytest.raises(ConfigError, match="lacks keys"):
         files.agent()
 
