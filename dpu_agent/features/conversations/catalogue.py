@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
@@ -76,9 +76,11 @@ class Catalogue:
         """The changes that it then lacked, until a restore has brought what it can."""
         self.damage = ""
         """The damage that no mirror could repair, until a scrub finds none."""
-        with self.explained():
+        with self.explained(), ExitStack() as on_failure:
             self._db = upgraded(Database(path if path and has_copy(path.parent) else None))
+            on_failure.callback(self._db.close)
             self._check_serial()
+            on_failure.pop_all()
 
     @property
     def has_file(self) -> bool:

@@ -1,7 +1,8 @@
 """A file system for SQLite (a VFS) that checks each page that it reads from the disk.
 
-A page of the database ends with a CRC-32, which covers its number too. SQLite checks the
-write-ahead log only at the opening, so the checksums of that file's pages are kept in memory.
+A page of the database ends with a CRC-32, which covers its number too, and ``PageSums`` has it a
+second time. SQLite checks the write-ahead log only at the opening, so the checksums of that file's
+pages are kept in memory.
 """
 
 from __future__ import annotations
@@ -11,11 +12,15 @@ from typing import TYPE_CHECKING
 
 import apsw
 
+from dpu_agent.features.conversations.page_sums import PageSums
+
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 NAME = "kvlane"
 PAGE_BYTES, CHECKSUM_BYTES = 4096, 4
+REPAIR_SUMS = 1000
+"""The file control that repairs the list of checksums. SQLite keeps the codes below 100."""
 _FRAME_HEADER_BYTES = 24
 
 # ruff: noqa: N802 - SQLite names the methods
@@ -28,15 +33,39 @@ def _checksum_of(page: bytes, offset: int) -> bytes:
 
 
 class _DatabaseFile(apsw.VFSFile):
+    def __init__(self, name: str | apsw.URIFilename | None, flags: list[int]) -> None:
+        super().__init__("", name, flags)
+        self._sums = PageSums(name.filename() if isinstance(name, apsw.URIFilename) else str(name))
+
     def xRead(self, amount: int, offset: int) -> bytes:
         page = super().xRead(amount, offset)
-        if amount == PAGE_BYTES and page[-CHECKSUM_BYTES:] != _checksum_of(page, offset):
-            raise apsw.CorruptError(f"page {offset // PAGE_BYTES + 1} has a wrong checksum")
+        if amount != PAGE_BYTES:
+            return page
+        number, checksum = offset // PAGE_BYTES, page[-CHECKSUM_BYTES:]
+        if checksum != _checksum_of(page, offset):
+            raise apsw.CorruptError(f"page {number + 1} has a wrong checksum")
+        if not self._sums.admits(number, checksum):
+            raise apsw.CorruptError(
+                f"page {number + 1} is not the one last written, so the disk has lost a write, or "
+                f"the file was replaced and {self._sums.path.name} must be removed"
+            )
         return page
 
     def xWrite(self, data: Buffer, offset: int) -> None:
         page = bytes(data)
-        super().xWrite(page[:-CHECKSUM_BYTES] + _checksum_of(page, offset), offset)
+        checksum = _checksum_of(page, offset)
+        super().xWrite(page[:-CHECKSUM_BYTES] + checksum, offset)
+        self._sums.note(offset // PAGE_BYTES, checksum)
+
+    def xSync(self, flags: int) -> None:
+        super().xSync(flags)
+        self._sums.save()
+
+    def xFileControl(self, op: int, ptr: int) -> bool:
+        if op != REPAIR_SUMS:
+            return super().xFileControl(op, ptr)
+        self._sums.repair()
+        return True
 
 
 class _LogFile(apsw.VFSFile):
@@ -64,7 +93,7 @@ class _LogFile(apsw.VFSFile):
 class _CheckedPages(apsw.VFS):
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
         if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
-            return _DatabaseFile("", name, flags)
+            return _DatabaseFile(name, flags)
         if flags[0] & apsw.SQLITE_OPEN_WAL:
             return _LogFile(name, flags)
         return apsw.VFSFile("", name, flags)

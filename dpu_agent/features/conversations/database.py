@@ -13,7 +13,7 @@ from typing import Any
 import apsw
 
 from dpu_agent.base.durable_files import reserve_room, sync_directory
-from dpu_agent.features.conversations import checked_pages
+from dpu_agent.features.conversations import checked_pages, page_sums
 from dpu_agent.features.conversations.checked_pages import CHECKSUM_BYTES, PAGE_BYTES
 from kvlane.errors import StorageError, StorageFormatError
 
@@ -98,7 +98,7 @@ def has_copy(directory: Path) -> bool:
 
 def remove_copy(directory: Path, names: Sequence[str] = (FILE, DRAFT)) -> None:
     """Remove the catalogue's files from a directory."""
-    for name, suffix in product(names, ("", "-wal", "-journal")):
+    for name, suffix in product(names, ("", "-wal", "-journal", page_sums.SUFFIX)):
         (directory / f"{name}{suffix}").unlink(missing_ok=True)
 
 
@@ -168,6 +168,7 @@ class Database:
         self._db.release_memory()
         if (found := self.run("PRAGMA integrity_check(1)")[0][0]) != "ok":
             raise apsw.CorruptError(" ".join(found.split()))
+        self._db.file_control("main", checked_pages.REPAIR_SUMS, 0)
 
     # Transactions
 
@@ -270,8 +271,11 @@ class Database:
             with draft.open("rb") as file:
                 os.fsync(file.fileno())
             yield
+            (sums := directory / (FILE + page_sums.SUFFIX)).unlink(missing_ok=True)
             sync_directory(directory)
             draft.replace(directory / FILE)
+            with suppress(FileNotFoundError):  # the disk has refused it
+                (directory / (DRAFT + page_sums.SUFFIX)).replace(sums)
             sync_directory(directory)
         finally:
             remove_copy(directory, [DRAFT])

@@ -1,9 +1,11 @@
 """No damage of a catalogue gives a wrong answer, and files of version 1 gain their checksums."""
 
+import errno
 import itertools
 import os
 import shutil
 import tarfile
+from contextlib import nullcontext
 from pathlib import Path
 
 import apsw
@@ -12,9 +14,11 @@ import pytest
 from dpu_agent.features.conversations import database
 from dpu_agent.features.conversations.checked_pages import PAGE_BYTES
 from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has_checksums
+from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
 from kvlane.errors import StorageError
 from tests.support.catalogues import WAL, commit, opened
 
+SUMS = FILE + SUFFIX
 VERSION_1 = Path(__file__).with_name("catalogues_version_1.tar.xz")
 """Ten commits as ``commit`` makes them, by the release b13381e."""
 QUERIES = (
@@ -102,15 +106,21 @@ def test_a_checkpoint_passes_on_no_damage_of_the_write_ahead_log(tmp_path, parit
             with pytest.raises(StorageError, match="is damaged"), catalogue.explained():
                 catalogue.wipe_journal()
     with opened(tmp_path, parity) as catalogue:
-        assert (answers(catalogue) == right, catalogue.losses) == (bool(parity), 1 - parity)
+        assert catalogue.losses == 1 - parity
+        if parity:
+            assert answers(catalogue) == right
+        else:  # the failed checkpoint has written a part of the lost commit
+            with pytest.raises(StorageError, match="not the one last written"):
+                answers(catalogue)
 
 
 def test_an_older_sound_mirror_outlasts_a_newer_damaged_one_and_the_loss_is_told(tmp_path):
     right = filled(tmp_path, 1)
-    older = (tmp_path / "1" / FILE).read_bytes()
+    older = {path: path.read_bytes() for path in tmp_path.glob(f"1/{FILE}*")}
     with opened(tmp_path, 1) as catalogue:
         commit(catalogue, 10)
-    (tmp_path / "1" / FILE).write_bytes(older)
+    for path, content in older.items():
+        path.write_bytes(content)
     flip(path := tmp_path / "0" / FILE, path.read_bytes().index(b"tokens 0"))
     for _ in range(2):  # an opening erases no evidence
         with opened(tmp_path, 1) as catalogue:
@@ -128,6 +138,95 @@ def test_damage_in_all_mirrors_costs_only_the_calls_that_need_the_page(tmp_path)
                 answers(catalogue)
         assert (len(catalogue.records("1")), catalogue.losses) == (10, 1)
         assert list(catalogue.causes()) == ["conversations_damaged"]
+
+
+def with_stale_pages(tmp_path, parity):
+    """Undo the last write of each page in turn, as an SSD does that drops it."""
+    filled(sound := tmp_path / "sound", parity)
+    older = (sound / "0" / FILE).read_bytes()
+    with opened(sound, parity) as catalogue:
+        commit(catalogue, 10)
+        right = answers(catalogue)
+    newer = (sound / "0" / FILE).read_bytes()
+    pages = [slice(at, at + PAGE_BYTES) for at in range(0, len(older), PAGE_BYTES)]
+    changed = [page for page in pages if older[page] != newer[page]]
+    assert len(changed) > 5
+    for page in changed:
+        root = shutil.copytree(sound, tmp_path / f"stale-{page.start}")
+        (root / "0" / FILE).write_bytes(newer[: page.start] + older[page] + newer[page.stop :])
+        yield root, right
+
+
+def test_without_parity_a_stale_page_is_damage(tmp_path):
+    for root, _ in with_stale_pages(tmp_path, 0):
+        with pytest.raises(StorageError, match="is damaged"), opened(root, 0) as catalogue:  # noqa: PT012
+            catalogue.scrub()
+            raise StorageError(catalogue.damage)
+
+
+def test_a_sound_mirror_stands_in_for_a_stale_page(tmp_path):
+    for root, right in with_stale_pages(tmp_path, 1):
+        with opened(root, 1) as catalogue:
+            assert (answers(catalogue), catalogue.causes()) == (right, {})
+
+
+def test_a_write_that_is_dropped_while_the_catalogue_is_open_is_damage(tmp_path):
+    filled(tmp_path, 0)
+    with opened(tmp_path, 0) as catalogue:
+        older = (path := tmp_path / "0" / FILE).read_bytes()
+        commit(catalogue, 10)
+        catalogue.wipe_journal()
+        with path.open("r+b") as file:
+            file.write(older)
+        catalogue.scrub()
+        assert "not the one last written" in catalogue.causes()["conversations_damaged"]
+
+
+def test_an_earlier_file_serves_once_the_later_checksums_are_removed(tmp_path):
+    right = filled(tmp_path, 0)
+    older = (path := tmp_path / "0" / FILE).read_bytes()
+    with opened(tmp_path, 0) as catalogue:
+        commit(catalogue, 10)
+    path.write_bytes(older)
+    with pytest.raises(StorageError, match=f"{SUMS} must be removed"), opened(tmp_path, 0):
+        pass
+    path.with_name(SUMS).unlink()
+    with opened(tmp_path, 0) as catalogue:
+        assert (answers(catalogue), catalogue.lost_changes) == (right, 1)
+
+
+@pytest.mark.parametrize("harm", ["flipped", "removed", "cut off"])
+def test_damaged_checksums_cost_nothing_and_a_scrub_repairs_them(tmp_path, harm):
+    right = filled(tmp_path, 0)
+    sound = (path := tmp_path / "0" / SUMS).read_bytes()
+    for is_running in False, True:
+        with opened(tmp_path, 0) if is_running else nullcontext() as running:
+            if harm == "flipped":
+                flip(path, 9)
+            elif harm == "removed":
+                path.unlink()
+            else:
+                path.write_bytes(sound[:100])
+            with nullcontext(running) if is_running else opened(tmp_path, 0) as catalogue:
+                catalogue.scrub()
+                assert (answers(catalogue), catalogue.causes()) == (right, {})
+                assert path.read_bytes() == sound
+
+
+@pytest.mark.parametrize("end", ["killed", "refused"])
+def test_a_checkpoint_that_does_not_save_its_checksums_loses_nothing(tmp_path, monkeypatch, end):
+    def full(_):
+        shutil.copytree(tmp_path / "refused", tmp_path / "killed", dirs_exist_ok=True)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    right = filled(tmp_path / "right", 0, 11)
+    filled(tmp_path / "refused", 0)
+    with monkeypatch.context() as patch, opened(tmp_path / "refused", 0) as catalogue:
+        commit(catalogue, 10)
+        patch.setattr(PageSums, "_write_unsaved", full)
+    with opened(tmp_path / end, 0) as catalogue:
+        catalogue.scrub()
+        assert (answers(catalogue), catalogue.causes()) == (right, {})
 
 
 def of_version_1(folder, end, parity):
