@@ -30,6 +30,8 @@ CONSENT = "accept-loss"
 _SYNCED = "segments.synced-0", "segments.synced-1"
 _ACCEPTED = "accepted-damage-"
 """An empty file, named after a segment's incarnation and its damaged pages, keeps that consent."""
+_SPENT = "accepted-aside-"
+"""An empty file, named after one that was renamed as damaged, shows that its consent is spent."""
 _PAGE_BITS = 32
 _log = logging.getLogger(__name__)
 
@@ -78,7 +80,8 @@ class RevisionWitness:
         self.add(sum(each.found for each in heads))
         for directory in self._directories:
             with suppress(OSError):
-                (directory / CONSENT).unlink()
+                (directory / CONSENT).unlink(missing_ok=True)
+                _spend_consents(directory)
         return is_lost
 
     def _require_accepted(self, damaged: Mapping[int, int]) -> None:
@@ -151,12 +154,29 @@ def _lacks(noted: int, heads: Iterable[Revisions]) -> bool:
 
 
 def _require_consent(directories: Sequence[Path], heads: Iterable[Revisions]) -> None:
-    """Renaming a damaged file is consent too, and in a log without records nothing can return."""
-    has_consent = any((each / CONSENT).exists() or set_aside_files(each) for each in directories)
+    """Renaming a damaged file is consent for one start. Without records, nothing can return."""
+    has_consent = any(
+        (each / CONSENT).exists() or not all(map(Path.exists, _marks_of_set_aside(each)))
+        for each in directories
+    )
     if not has_consent and any(each.found for each in heads):
         raise _refusal(
             directories, "are missing, overwritten or older than they were; put them back"
         )
+
+
+def _marks_of_set_aside(directory: Path) -> set[Path]:
+    """The time tells a file from a later one of the same name."""
+    files = set_aside_files(directory)
+    return {directory / f"{_SPENT}{path.name}-{path.stat().st_mtime_ns}" for path in files}
+
+
+def _spend_consents(directory: Path) -> None:
+    wanted, present = _marks_of_set_aside(directory), set(directory.glob(f"{_SPENT}*"))
+    for mark in wanted - present:
+        mark.touch()
+    for mark in present - wanted:
+        mark.unlink()
 
 
 def _refusal(directories: Sequence[Path], fault: str) -> StorageError:

@@ -153,3 +153,13 @@ def test_a_catalogue_that_is_removed_under_its_agent_is_written_again(tmp_path):
         said += say(chat, 1, 40)
     with running(*options) as agent, host(agent) as dpu:
         assert heard(dpu.conversation("a")) == said
+
+
+def test_a_file_that_was_set_aside_is_no_consent_to_a_later_loss(tmp_path, options):
+    path = segment_with(tmp_path / "files", LATE[-1])
+    aside = path.rename(f"{path}.damaged")
+    with running(*options) as agent:
+        store(agent, [99])
+    segment_with(tmp_path / "files", 99).unlink()
+    assert "accept-loss" in refusal_of(options)
+    assert aside.exists()
