@@ -1,7 +1,8 @@
 """The files of a key directory: one for each namespace, and its mirror in the folder ``mirror``.
 
 The mirrors are not in the nvme directories, because ``kvlane keys destroy`` must reach every copy
-of a key, also that of a member which is switched off.
+of a key, also that of a member which is switched off. The folder is no symbolic link, which a saved
+copy of the directory would share with the original.
 """
 
 from __future__ import annotations
@@ -99,7 +100,9 @@ class KeyFiles:
         file.write(_document_of(keys) | {"serial": serial})
         if error := file.failure_at(path):
             raise error
-        if error := file.failure_at(mirror := self._mirror / path.name):
+        if self._mirror.is_symlink():
+            self._behind[path.name] = f"{self._mirror} is a symbolic link, and no folder"
+        elif error := file.failure_at(mirror := self._mirror / path.name):
             self._behind[path.name] = f"{mirror} cannot be written ({error.strerror})"
         else:
             self._behind.pop(path.name, None)
@@ -108,8 +111,8 @@ class KeyFiles:
         """Raise ``StorageError`` if a write has left an earlier state in a mirror."""
         for failure in self.failures():
             raise StorageError(
-                f"{failure}, so it may keep old keys; mount or repair its disk, or remove "
-                f"{self._mirror}, and run the command again"
+                f"the key files have changed, but {failure}, so it may keep old keys; repair the "
+                f"folder or its disk, and run the command again"
             )
 
     def sync(self) -> None:
@@ -195,14 +198,18 @@ class KeyFiles:
         """Return the names of all key files, each with what a write would change."""
         with self.explained():
             found = {name: [stamp] for name, stamp in _stamps_in(self._path)}
-        with suppress(OSError):
-            for name, stamp in _stamps_in(self._mirror):
-                found.setdefault(name, []).append(stamp)
+        for folder in self._folders()[1:]:
+            with suppress(OSError):
+                for name, stamp in _stamps_in(folder):
+                    found.setdefault(name, []).append(stamp)
         return found
+
+    def _folders(self) -> list[Path]:
+        return [self._path] if os.path.islink(self._mirror) else [self._path, self._mirror]
 
     def _file(self, name: str) -> MirroredFile[_Saved]:
         form = FileFormat(name, _FORMATS[-1], first_with_checksum=_FORMATS[-1] + 1)
-        return MirroredFile(form, [str(self._path), str(self._mirror)], partial(self._parse, name))
+        return MirroredFile(form, map(str, self._folders()), partial(self._parse, name))
 
     def _saved(self, name: str) -> list[_Saved]:
         """Return the sound ones of a file and its mirror."""
@@ -212,7 +219,10 @@ class KeyFiles:
         try:
             saved = file.read(paths)
         except StorageFormatError as error:
-            raise StorageError(f"{error}; check its owner and the release, or restore it") from None
+            raise StorageError(
+                f"{error}; check its owner and the release, or restore it. To give its tenant up, "
+                f"remove it and its mirror, and run `kvlane keys destroy TENANT --config FILE`"
+            ) from None
         if saved and not _is_mirrored(saved):
             self._behind.setdefault(name, "")
         return saved

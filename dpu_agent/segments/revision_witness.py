@@ -166,9 +166,7 @@ def _require_consent(directories: Sequence[Path], heads: Iterable[Revisions]) ->
 
 
 def _marks_of_set_aside(directory: Path) -> set[Path]:
-    """The time tells a file from a later one of the same name."""
-    files = set_aside_files(directory)
-    return {directory / f"{_SPENT}{path.name}-{path.stat().st_mtime_ns}" for path in files}
+    return {directory / f"{_SPENT}{path.name}" for path in set_aside_files(directory)}
 
 
 def _spend_consents(directory: Path) -> None:

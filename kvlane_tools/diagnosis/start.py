@@ -115,9 +115,9 @@ def _offload(config: AgentConfig) -> Iterator[Check]:
 def _key_mirror(directory: Path) -> Finding:
     """Parity outlasts a disk only if the keys do."""
     mirror = directory / MIRROR
-    is_apart = mirror.is_dir() and mirror.stat().st_dev != directory.stat().st_dev
+    is_apart = os.path.lexists(mirror) and mirror.lstat().st_dev != directory.stat().st_dev
     found = f"{mirror} is {'on' if is_apart else 'not on'} another file system than the keys"
-    remedy = "make it a link to a folder on another disk, unless the keys' volume is replicated"
+    remedy = "mount a folder of another disk there, unless the keys' volume is replicated"
     return judged(is_apart, WARNING, "key mirror", found, remedy)
 
 

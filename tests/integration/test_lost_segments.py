@@ -161,5 +161,6 @@ def test_a_file_that_was_set_aside_is_no_consent_to_a_later_loss(tmp_path, optio
     with running(*options) as agent:
         store(agent, [99])
     segment_with(tmp_path / "files", 99).unlink()
+    aside.touch()  # as a copy of the directory does
     assert "accept-loss" in refusal_of(options)
     assert aside.exists()

@@ -46,8 +46,8 @@ class _DatabaseFile(apsw.VFSFile):
             raise apsw.CorruptError(f"page {number + 1} has a wrong checksum")
         if not self._sums.admits(number, checksum):
             raise apsw.CorruptError(
-                f"page {number + 1} is not the one last written, so the disk has lost a write, or "
-                f"the file was replaced and {self._sums.path.name} must be removed"
+                f"page {number + 1} is not the one last written, so the disk has lost a write. "
+                f"Only if you have replaced the file yourself, remove {self._sums.path.name}"
             )
         return page
 

@@ -86,6 +86,11 @@ def has_checksums(path: Path) -> bool:
     return version == _VERSION or any(header[20:21])
 
 
+def lacks_sums(path: Path) -> bool:
+    """Return whether a stale page of a file that is not open could pass as sound."""
+    return not page_sums.PageSums(str(path)).covers(path.stat().st_size // PAGE_BYTES)
+
+
 def has_copy(directory: Path) -> bool:
     """Return whether a directory has a file that is not empty."""
     try:

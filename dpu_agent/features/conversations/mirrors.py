@@ -25,6 +25,7 @@ from dpu_agent.features.conversations.database import (
     FILE,
     Database,
     has_copy,
+    lacks_sums,
     remove_copy,
     unusable,
 )
@@ -76,8 +77,9 @@ class MirroredCatalogue(Catalogue):
         return [each for each in self._sound() if has_copy(each)]
 
     def _open(self, paths: Sequence[Path]) -> None:
-        """Take the newest copies without reading them, unless they have no checksums."""
-        self._choose(paths, reads_all=False)
+        """Take the newest copies without reading them, unless some lack checksums."""
+        if not any(map(_is_doubtful, paths)):
+            self._choose(paths, reads_all=False)
         if self._copies and not any(db.lacks_checksums for db in self._copies.values()):
             self._place()
             if not self.losses:  # else a scrub has counted them
@@ -112,6 +114,7 @@ class MirroredCatalogue(Catalogue):
     def _choose(self, paths: Sequence[Path], *, reads_all: bool) -> None:
         """Open the copies anew, and keep those with the best state."""
         self.close()
+        paths = sorted(paths, key=_is_doubtful)  # the first of equal votes wins
         opened = {path: found for path in paths if (found := _examined(path, reads_all=reads_all))}
         votes = Counter(state for _, state in opened.values())
         best = max(votes, key=lambda state: (state.serial, votes[state]), default=None)
@@ -248,6 +251,13 @@ class MirroredCatalogue(Catalogue):
         self._on_sound_copy(lambda: self._db.wipe_log())
         self._on_mirrors(Database.wipe_log)
         self._note_synced()
+
+
+def _is_doubtful(directory: Path) -> bool:
+    try:
+        return lacks_sums(directory / FILE)
+    except OSError:
+        return True
 
 
 def _examined(directory: Path, *, reads_all: bool) -> tuple[Database, _State] | None:

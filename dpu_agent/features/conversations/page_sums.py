@@ -13,6 +13,8 @@ import zlib
 from collections import defaultdict
 from pathlib import Path
 
+import numpy as np
+
 from dpu_agent.base.durable_files import create_private, sync_directory
 
 SUFFIX = "-sums"
@@ -43,6 +45,13 @@ class PageSums:
         if self._sectors[sector][place] == _UNKNOWN:
             self.note(page, checksum)
         return self._sectors[sector][place] == checksum
+
+    def covers(self, pages: int) -> bool:
+        """Return whether each of the first pages has an entry."""
+        whole, rest = divmod(pages, _PAGES_PER_SECTOR)
+        known = [self._sectors[at] for at in range(whole)]
+        known.append(self._sectors[whole][: rest * _SUM_BYTES])
+        return bool(np.frombuffer(b"".join(known), "<u4").all())
 
     def save(self) -> None:
         """Make the changes durable, or else remove the file. Raise ``OSError`` if it stays old."""

@@ -78,6 +78,8 @@ class Scrubbing(Feature):
         lost = _lost_paths(log)
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)
+        for file in parts.agent.mirrored.each if not lost else ():
+            notes += [f"{each}; {REMEDIES['mirror_missing']}." for each in file.failures()[:1]]
         if lacks_segments(_without_parity(parts.config())):
             notes.append(
                 "Segment files are missing or overwritten, so the next start may be refused; "

@@ -130,14 +130,15 @@ def test_destroy_and_rotate_master_leave_no_old_key_in_any_file(keys):
 
 def test_an_absent_mirror_stops_no_new_tenant_but_fails_destroy_and_rotate_master(keys, tmp_path):
     away = keys.mirrors.rename(tmp_path / "away")
-    keys.mirrors.symlink_to(tmp_path / "other disk")
+    keys.mirrors.touch()  # a file refuses every write below it
     frame, master = encoded(keys.start(tenant="b")), keys.master.read_text()
     keys.opened.files.scrub()
     assert "cannot be written" in keys.opened.files.failures()[0]
     for words in ("rotate-master", "destroy a --yes"):
         assert "may keep old keys" in keys.run(*words.split(), exit_code=2)
     assert master in keys.master.read_text()
-    away.rename(tmp_path / "other disk")
+    keys.mirrors.unlink()
+    away.rename(keys.mirrors)
     keys.opened.files.retry()
     assert not keys.opened.files.is_behind
     assert keys.are_equal()
@@ -149,6 +150,16 @@ def test_a_mirror_on_another_disk_brings_a_lost_directory_back(keys, tmp_path):
     elsewhere = keys.mirrors.rename(tmp_path / "other disk")
     shutil.rmtree(keys.directory)
     keys.directory.mkdir()
-    keys.mirrors.symlink_to(elsewhere)
+    elsewhere.rename(keys.mirrors)
     assert decoded(keys.start(""), keys.frame) == PLAIN
     assert keys.are_equal()
+
+
+def test_a_mirror_behind_a_symbolic_link_is_neither_read_nor_written(keys, tmp_path):
+    elsewhere = keys.mirrors.rename(tmp_path / "shared")
+    keys.mirrors.symlink_to(elsewhere)
+    before = keys.both[1].read_bytes()
+    assert "symbolic link" in keys.run("destroy", "a", "--yes", exit_code=2)
+    assert keys.both[1].read_bytes() == before
+    keys.file.unlink()
+    assert not keys.opened.read("a").wrapped

@@ -164,8 +164,11 @@ def test_without_parity_a_stale_page_is_damage(tmp_path):
             raise StorageError(catalogue.damage)
 
 
-def test_a_sound_mirror_stands_in_for_a_stale_page(tmp_path):
+@pytest.mark.parametrize("has_sums", [True, False])
+def test_a_sound_mirror_stands_in_for_a_stale_page(tmp_path, has_sums):
     for root, right in with_stale_pages(tmp_path, 1):
+        if not has_sums:
+            (root / "0" / SUMS).unlink()
         with opened(root, 1) as catalogue:
             assert (answers(catalogue), catalogue.causes()) == (right, {})
 
@@ -188,7 +191,7 @@ def test_an_earlier_file_serves_once_the_later_checksums_are_removed(tmp_path):
     with opened(tmp_path, 0) as catalogue:
         commit(catalogue, 10)
     path.write_bytes(older)
-    with pytest.raises(StorageError, match=f"{SUMS} must be removed"), opened(tmp_path, 0):
+    with pytest.raises(StorageError, match=f"remove {SUMS}"), opened(tmp_path, 0):
         pass
     path.with_name(SUMS).unlink()
     with opened(tmp_path, 0) as catalogue:
