@@ -1,9 +1,11 @@
-"""The clocks, the randomness and the host name that features get from outside."""
+"""The clocks, the randomness, the threads and the host name that features get from outside."""
 
 from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
 from random import Random, SystemRandom
 
 
@@ -27,6 +29,10 @@ class Environment:
     def thread_s(self) -> float:
         """Return the processor time of the calling thread."""
         return time.thread_time()
+
+    def threads(self, count: int, name: str, prepare: Callable[[], None] | None = None) -> Executor:
+        """Return a pool of threads, each of which first calls ``prepare``."""
+        return ThreadPoolExecutor(count, name, prepare)
 
     def host_name(self) -> str:
         """Return the machine's name."""

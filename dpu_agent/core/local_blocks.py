@@ -54,8 +54,8 @@ class LocalBlocks(TierAccess):
     """Lists, reads, stores, moves and deletes blocks. Runs on the loop, with named exceptions."""
 
     def __init__(self, tiers: OpenedTiers, sources: Sources, clock: Clock) -> None:
-        super().__init__(top := tiers.ports[0], tiers.lower)
-        self._tiers, self._sources, self._clock = tiers, sources, clock
+        super().__init__(top := tiers.ports[0], tiers.lower, clock)
+        self._tiers, self._sources = tiers, sources
         self._slots = SlotBytes(top.store, top.pool.arena)
         self.files = tiers.files
         self.has_files = self.files is not None

@@ -19,6 +19,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.seams import Clock
 
 OK, NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 Positions = NDArray[np.intp]
@@ -27,7 +28,10 @@ Positions = NDArray[np.intp]
 class TierAccess:
     """All methods belong to the agent's loop."""
 
-    def __init__(self, blocks: Blocks, lower: LowerTiers | None) -> None:
+    def __init__(
+        self, blocks: Blocks, lower: LowerTiers | None, clock: Clock = time.monotonic_ns
+    ) -> None:
+        self._clock = clock
         self.store = blocks.store
         self.stores = blocks.stores
         self._blocks, self._lower = blocks, lower
@@ -84,7 +88,7 @@ class TierAccess:
             left = keys[rows]
             if self._lower is not None and (self.exist(left) != self.store.exist(left)).any():
                 await self._ask_lower(Opcode.RETRIEVE, left)
-            slots = self.store.pin(left, time.monotonic_ns())
+            slots = self.store.pin(left, self._clock())
             if not (is_pinned := slots >= 0).any():
                 return
             yield rows[is_pinned], slots[is_pinned]
@@ -98,7 +102,7 @@ class TierAccess:
             done(then)
 
         if (lower := self._lower) is not None:
-            now = time.monotonic_ns()
+            now = self._clock()
             lower.take(AwaitedBlocks(Opcode.RETRIEVE, keys, 0, 0, 0, 0, now, False), resume)
 
     def unpin(self, slots: SlotArray) -> None:
@@ -144,7 +148,7 @@ class TierAccess:
             loop.call_soon_threadsafe(deliver, succeeded, then)
 
         assert self._lower is not None
-        waiting = time.monotonic_ns(), bool(room_for), [room_for]
+        waiting = self._clock(), bool(room_for), [room_for]
         awaited = AwaitedBlocks(opcode, keys.copy(), 0, 0, 0, 0, *waiting)
         self._lower.take(awaited, resume)
         return await result

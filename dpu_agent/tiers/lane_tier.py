@@ -13,7 +13,7 @@ from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.thread import TierThread
+from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.seams import Clock
 
@@ -24,7 +24,7 @@ class LaneTier:
     """Passes a lane's deferred commands to the tier thread, and resumes them on the lane."""
 
     def __init__(
-        self, thread: TierThread, low_water_bytes: int, notices: Notices, clock: Clock
+        self, thread: TierWork, low_water_bytes: int, notices: Notices, clock: Clock
     ) -> None:
         self._thread = thread
         self.notices = notices

@@ -23,7 +23,7 @@ from dpu_agent.tiers.nvme import NvmeTier
 from dpu_agent.tiers.prefetch import PrefetchMode
 from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.stacked_mover import Mover, StackedMover
-from dpu_agent.tiers.thread import Resume, TierThread
+from dpu_agent.tiers.thread import Resume, TierThread, TierWork
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Clock
@@ -114,7 +114,7 @@ class LowerTiers:
         self.memory, self.nvme = memory, nvme
         self._top = top
         self._clock = clock
-        self._thread: TierThread | None = None
+        self._thread: TierWork | None = None
         self._tiers = [tier for tier in (memory, nvme) if tier is not None]
         self._notices = max(_NOTICES[tier.mode] for tier in self._tiers)
         self._upper = self._tiers[0].mover
@@ -127,10 +127,14 @@ class LowerTiers:
         media = [self.memory.copies.fileno()] if self.memory is not None else []
         if self.nvme is not None:
             media.append(self.nvme.fileno())
+        self.start_on(lambda mover, slots: TierThread(mover, slots, media, self._clock, on_death))
+
+    def start_on(self, new_work: Callable[[Mover, SlotQueue], TierWork]) -> None:
+        """Start the movers on a thread, or on a simulation's stand-in for one."""
         passed = [self.memory.store] if self.memory is not None and self.nvme is not None else []
         slots = SlotQueue(self._top, self._upper.make_room, self._upper.works, passed)
         self._upper.share_slots_with(slots)
-        self._thread = TierThread(self._mover, slots, media, self._clock, on_death)
+        self._thread = new_work(self._mover, slots)
         self._thread.start()
         if self.nvme is not None:
             self.nvme.start(self._thread.press)

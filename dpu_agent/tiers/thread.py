@@ -10,6 +10,7 @@ import logging
 import os
 import selectors
 import threading
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -46,61 +47,48 @@ class Resume(Protocol):
         """Resume as ``CapsuleServer.resume`` does; afterwards call ``then``, even on failure."""
 
 
-class TierThread:
-    """Runs a mover and a slot queue. Any thread may call the public methods."""
+class TierWork(ABC):
+    """The work of a mover and a slot queue, in turns. Any thread may call the public methods."""
 
-    def __init__(
-        self,
-        mover: Mover,
-        slots: SlotQueue,
-        media: Sequence[int],
-        clock: Clock,
-        on_death: Callable[[BaseException], None],
-    ) -> None:
-        """``media`` are descriptors that signal completions. A failure calls ``on_death``."""
+    def __init__(self, mover: Mover, slots: SlotQueue, clock: Clock) -> None:
         self._mover = mover
         self._slots = slots
         self._clock = clock
-        self._on_death = on_death
         self._inbox: deque[Callable[[], None]] = deque()
-        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._selector = selectors.DefaultSelector()
-        self._selector.register(self._wake_fd, selectors.EVENT_READ)
-        for medium in media:
-            self._selector.register(medium, selectors.EVENT_READ)
-        self._open = True
-        self._thread = threading.Thread(target=self._run, name="kvlane-tiers", daemon=True)
 
+    @abstractmethod
     def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
+        """Begin to take turns."""
 
+    @abstractmethod
     def stop(self) -> None:
-        """Stop the thread; deferred commands stay unanswered."""
-        self.call(self._end)
-        self._thread.join()
-        self._selector.close()
-        os.close(self._wake_fd)
+        """Take no more turns; deferred commands stay unanswered."""
+
+    @abstractmethod
+    def press(self) -> None:
+        """Ask for a turn, to check for work such as a shortage of room."""
 
     def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
         """Accept a deferred command."""
         self.call(partial(self._begin, awaited, resume))
-
-    def press(self) -> None:
-        """Wake the thread to check for work, such as a shortage of room."""
-        os.eventfd_write(self._wake_fd, 1)
 
     def notice(self, chain: KeyArray) -> None:
         """Report a MATCH's chain for prefetching."""
         self.call(lambda: self._mover.notice(chain, self._clock()))
 
     def call(self, function: Callable[[], None]) -> None:
-        """Run a function in the thread, between two steps."""
+        """Run a function in the next turn."""
         self._inbox.append(function)
-        os.eventfd_write(self._wake_fd, 1)
+        self.press()
 
-    def _end(self) -> None:
-        self._open = False
+    def _take_turn(self) -> None:
+        while self._inbox:
+            self._inbox.popleft()()
+        self._mover.step(self._clock())
+        self._slots.step(self._clock())
+
+    def _next_turn_in_ns(self) -> int | None:
+        return soonest(self._mover.next_step_in_ns(self._clock()), self._slots.next_step_in_ns())
 
     def _begin(self, awaited: AwaitedBlocks, resume: Resume) -> None:
         now = self._clock()
@@ -141,18 +129,55 @@ class TierThread:
         refusals = np.array([wish.refusals.get(name, KeyStatus.OK) for name in names], np.uint8)
         resume(awaited, partial(self.call, partial(self._mover.end, wish)), refusals=refusals)
 
+
+class TierThread(TierWork):
+    """Takes the turns in a thread of its own."""
+
+    def __init__(
+        self,
+        mover: Mover,
+        slots: SlotQueue,
+        media: Sequence[int],
+        clock: Clock,
+        on_death: Callable[[BaseException], None],
+    ) -> None:
+        """``media`` are descriptors that signal completions. A failure calls ``on_death``."""
+        super().__init__(mover, slots, clock)
+        self._on_death = on_death
+        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._wake_fd, selectors.EVENT_READ)
+        for medium in media:
+            self._selector.register(medium, selectors.EVENT_READ)
+        self._open = True
+        self._thread = threading.Thread(target=self._run, name="kvlane-tiers", daemon=True)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread."""
+        self.call(self._end)
+        self._thread.join()
+        self._selector.close()
+        os.close(self._wake_fd)
+
+    def press(self) -> None:
+        """Wake the thread."""
+        os.eventfd_write(self._wake_fd, 1)
+
+    def _end(self) -> None:
+        self._open = False
+
     def _run(self) -> None:
         try:
             while self._open:
-                mover_ns = self._mover.next_step_in_ns(self._clock())
-                wait_ns = soonest(mover_ns, self._slots.next_step_in_ns())
+                wait_ns = self._next_turn_in_ns()
                 self._selector.select(None if wait_ns is None else wait_ns / 1e9)
                 with suppress(BlockingIOError):
                     os.eventfd_read(self._wake_fd)
-                while self._inbox:
-                    self._inbox.popleft()()
-                self._mover.step(self._clock())
-                self._slots.step(self._clock())
+                self._take_turn()
         except BaseException as error:
             _log.critical("the thread that moves blocks between tiers has died", exc_info=True)
             self._on_death(error)

@@ -58,7 +58,7 @@ def create(
     former_key_ids: set[bytes] = set()
     with ExitStack() as stack:
         renew = stack.enter_context(repository.locked("shared"))
-        workers = stack.enter_context(closing(PackWorkers()))
+        workers = stack.enter_context(closing(PackWorkers(parts.environment)))
 
         def told(done: int, total: int) -> None:
             renew(False)

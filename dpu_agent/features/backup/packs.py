@@ -6,13 +6,14 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from hashlib import sha256
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.core.block_entries import Bytes, Entries
 from dpu_agent.features.backup.known_blocks import KnownBlocks, add_digests
 from dpu_agent.features.backup.manifests import Backup
@@ -39,8 +40,8 @@ def _yield_to_hosts() -> None:
 class PackWorkers:
     """A few threads of low priority, each with the memory of one pack. One thread may call."""
 
-    def __init__(self) -> None:
-        self._threads = ThreadPoolExecutor(_AT_ONCE, "kvlane-packs", _yield_to_hosts)
+    def __init__(self, environment: Environment = THIS_MACHINE) -> None:
+        self._threads = environment.threads(_AT_ONCE, "kvlane-packs", _yield_to_hosts)
         self._busy: deque[tuple[Future[object], Bytes]] = deque()
         self._free: list[Bytes] = []
 

@@ -265,7 +265,7 @@ class _Copier:
         """Store the blocks of these entries, and mark the damaged packs."""
         packs = list(backup.packs.items())
         done, total = 0, int(entries["stored_length"].sum(dtype=np.uint64))
-        with closing(PackWorkers()) as workers:
+        with closing(PackWorkers(self._parts.environment)) as workers:
             for number, some in by_pack(entries):
                 memory = workers.memory(packs[number][1])
                 workers.start(partial(self._copy_pack, *packs[number], some, memory), memory)

@@ -14,8 +14,8 @@ from dpu_agent.data._tier_kernels import PUT_OFF
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.holder import Holder
 from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
@@ -31,8 +31,8 @@ _AWAIT_WRITER_NS = 50 * MS
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: LocalBlocks, holder: Holder, copies: Copies) -> None:
-        self._edge, self._own, self._holder, self._copies = edge, own, holder, copies
+    def __init__(self, edge: Edge, own: LocalBlocks, deletions: Deletions, copies: Copies) -> None:
+        self._edge, self._own, self._deletions, self._copies = edge, own, deletions, copies
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_bytes = 0
 
@@ -83,7 +83,7 @@ class Commands:
 
     async def _delete(self, keys: KeyArray) -> Statuses:
         """Delete here first, so that no member copies a block while the others are searched."""
-        here = await self._holder.delete(keys)
+        here = await self._deletions.delete(keys)
         statuses = (await self._edge.search(Search.delete, keys)).statuses
         return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 

@@ -14,8 +14,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 import numpy as np
 
 from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
+from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.fetcher import Fetcher
 from dpu_agent.features.cluster.heads import Heads, has_seen
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.conversations import parcels
@@ -46,9 +46,9 @@ class ConversationCopies:
     """Lives on the agent's loop."""
 
     def __init__(
-        self, edge: Edge, keeper: Keeper, fetcher: Fetcher, sources: Sources, heads: Heads | None
+        self, edge: Edge, keeper: Keeper, path: DataPath, sources: Sources, heads: Heads | None
     ) -> None:
-        self._edge, self._keeper, self._fetcher, self._sources = edge, keeper, fetcher, sources
+        self._edge, self._keeper, self._path, self._sources = edge, keeper, path, sources
         self._node, self._ledger, self._heads = edge.node, keeper.ledger, heads
         self.uncompared: set[str] = set()
         """The members that may have a second side of a conversation that is here."""
@@ -194,7 +194,7 @@ class ConversationCopies:
             for pause_s in FETCH_PAUSES_S if len(left) else ():
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
-                    fetching = self._fetcher.fetch(holder, owner, left.tobytes())
+                    fetching = self._path.fetch(holder, owner, left.tobytes())
                     found = (await asyncio.wait_for(fetching, TCP_TIMEOUT_S)).found
                     is_there = np.frombuffer(found, np.uint8) != KeyStatus.NOT_FOUND
                     if not len(left := left[is_there & ~blocks.is_readable(left)]):

@@ -11,7 +11,6 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
-from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.conversation_calls import (
     LONG_CALL_S,
     ask,
@@ -24,8 +23,8 @@ from dpu_agent.features.cluster.conversation_calls import (
     while_alive,
 )
 from dpu_agent.features.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies, Found
+from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.fetcher import Fetcher
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.conversations import parcels
@@ -77,16 +76,16 @@ class ConversationMembers(Members):
     """Lives on the agent's loop."""
 
     def __init__(
-        self, config: ClusterConfig, edge: Edge, keeper: Keeper, fetcher: Fetcher, sources: Sources
+        self, heads: Heads | None, edge: Edge, keeper: Keeper, path: DataPath, sources: Sources
     ) -> None:
         super().__init__()
         self._edge, self._keeper, self._sources = edge, keeper, sources
         self._roster, self.address = edge.node.roster, edge.node.mail.address
-        self._heads = Heads(config) if config.etcd else None
+        self._heads = heads
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
         self.serves_soon: Callable[[], bool] = lambda: True
-        self.copies = ConversationCopies(edge, keeper, fetcher, sources, self._heads)
+        self.copies = ConversationCopies(edge, keeper, path, sources, self._heads)
         self.uncompared = self.copies.uncompared
         edge.handlers["conversation"] = self._on_call
 

@@ -8,10 +8,13 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
+from kvlane.capsule import KeyArray
 from kvlane.cluster.deletions import Standing
+from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.errors import ConfigError, DrainingError, KvlaneError
@@ -28,17 +31,18 @@ class Deletions:
         self,
         edge: Edge,
         file: JournalFile | None,
+        delete: Callable[[KeyArray], Awaitable[Statuses]],
         apply: Callable[[Deletion], Awaitable[None]],
         drop_all: Callable[[], Awaitable[int]],
     ) -> None:
         self._edge, self._node, self._journal, self._file = edge, edge.node, edge.node.journal, file
-        self._apply, self._drop_all = apply, drop_all
+        self.delete, self._apply, self._drop_all = delete, apply, drop_all
         self._saving, self._learning = asyncio.Lock(), asyncio.Lock()
         self._began_s, self._asking = self._edge.now_s(), 0
         self.changed, self.serves = asyncio.Event(), asyncio.Event()
         if not self._node.roster.me.member.withholds:
             self.serves.set()
-        edge.handlers["journal"] = self._on_question
+        edge.handlers |= {"journal": self._on_question, "remove": self._on_remove}
 
     @property
     def is_settled(self) -> bool:
@@ -75,6 +79,15 @@ class Deletions:
         self._node.follow_journal(self._edge.now_ns())
         has_custody = self._journal.note(deletion)
         return await self.save() and has_custody
+
+    async def _on_remove(self, packet: Packet, channel: Channel) -> None:
+        answer = Packet(found=b"")
+        if packet.remove:
+            answer.found = (await self.delete(rows_of(packet.remove))).tobytes()
+        if packet.HasField("deletion"):
+            packet.deletion.keys = packet.remove
+            answer.has_custody = await self.note(packet.deletion)
+        channel.send(answer)
 
     async def _on_question(self, packet: Packet, channel: Channel) -> None:
         if (asker := await self._edge.meet(packet)) is None:

@@ -1,4 +1,4 @@
-"""Reach etcd and read the settings there, with TLS and a password if they are set.
+"""The client of etcd, with TLS and a password if they are set.
 
 aetcd's client has no TLS, so only its generated stubs are used. No error names the password.
 """
@@ -6,12 +6,13 @@ aetcd's client has no TLS, so only its generated stubs are used. No error names 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 from cryptography import x509
@@ -28,6 +29,7 @@ _LOGIN_TIMEOUT_S = 10
 """etcd hashes the password, which is slow on purpose."""
 _DIRECT = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 """A new channel does not wait out the backoff of an earlier one."""
+_NO_SPACE = "database space exceeded"
 _OUT_OF_REACH = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -44,7 +46,107 @@ def require_etcd_client(config: ClusterConfig) -> None:
     _read_access(config)
 
 
-async def open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:
+class EtcdFullError(AgentUnreachableError):
+    """etcd has reached its quota, and refuses writes."""
+
+
+class Etcd(Protocol):
+    """The calls that members make. A failure raises ``AgentUnreachableError`` with its cause."""
+
+    async def get(self, key: bytes) -> tuple[int, bytes]:
+        """Read a key's revision and value linearizably; 0 and nothing if it is absent."""
+
+    async def replace(self, key: bytes, revision: int, value: bytes | None) -> bool:
+        """Write a key, or delete it, if it still has this revision."""
+
+    def poll(self, address: str, every_s: float) -> AsyncGenerator[tuple[int, bytes], None]:
+        """Yield the settings' revision and document from one server, again and again."""
+
+
+class EtcdClient:
+    """The real ``Etcd``. A call tries each server once."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self._config, self._addresses = config, itertools.cycle(config.etcd)
+        self._open: tuple[Any, list[tuple[str, str]]] | None = None
+        self._opening = asyncio.Lock()
+
+    async def get(self, key: bytes) -> tuple[int, bytes]:
+        """Read a key."""
+        from aetcd import rpc
+
+        return _first_of(await self._call("Range", rpc.RangeRequest(key=key)))
+
+    async def replace(self, key: bytes, revision: int, value: bytes | None) -> bool:
+        """Write or delete a key in a transaction."""
+        from aetcd import rpc
+
+        change = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
+        if value is not None:
+            change = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
+        same = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)
+        answer = await self._call("Txn", rpc.TxnRequest(compare=[same], success=[change]))
+        # The first try may have succeeded without an answer.
+        return bool(answer.succeeded or (value is not None and (await self.get(key))[1] == value))
+
+    async def poll(self, address: str, every_s: float) -> AsyncGenerator[tuple[int, bytes], None]:
+        """A linearizable read fails on a server without quorum, where a watch would be silent."""
+        from aetcd import rpc
+
+        config = self._config
+        channel, password = await _open_channel(config, address)
+        read, request = rpc.KVStub(channel).Range, rpc.RangeRequest(key=config.etcd_key.encode())
+        try:
+            token = await _log_in(channel, config.etcd_user, password)
+            while True:
+                try:
+                    answer = await read(request, timeout=TIMEOUT_S, metadata=token)
+                except grpc.aio.AioRpcError as error:
+                    if error.code() in _OUT_OF_REACH or not config.etcd_user:
+                        raise
+                    token = await _log_in(channel, config.etcd_user, password)  # it may expire
+                    answer = await read(request, timeout=TIMEOUT_S, metadata=token)
+                yield _first_of(answer)
+                await asyncio.sleep(every_s)
+        except grpc.aio.AioRpcError as error:
+            raise AgentUnreachableError(_cause_of(error)) from None
+        finally:
+            await channel.close(None)
+
+    async def _call(self, method: str, request: Any) -> Any:
+        from aetcd import rpc
+
+        cause = ""
+        for _ in range(len(self._config.etcd) + (self._open is not None)):
+            opened = None
+            try:
+                channel, token = opened = await self._connect()
+                call = getattr(rpc.KVStub(channel), method)
+                return await call(request, timeout=TIMEOUT_S, metadata=token)
+            except grpc.aio.AioRpcError as error:
+                if _NO_SPACE in (cause := _cause_of(error)):
+                    raise EtcdFullError(cause) from None
+                if self._open is opened:  # its token may have expired too
+                    self._open = None
+        raise AgentUnreachableError(cause)
+
+    async def _connect(self) -> tuple[Any, list[tuple[str, str]]]:
+        async with self._opening:
+            if self._open is None:
+                channel, password = await _open_channel(self._config, next(self._addresses))
+                self._open = channel, await _log_in(channel, self._config.etcd_user, password)
+            return self._open
+
+
+def _first_of(answer: Any) -> tuple[int, bytes]:
+    return next(((each.mod_revision, each.value) for each in answer.kvs), (0, b""))
+
+
+def _cause_of(error: grpc.aio.AioRpcError) -> str:
+    return str(error.details()).rpartition("last error: ")[2]
+
+
+async def _open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:
     """Return a channel to one server, and the present password."""
     access = await asyncio.to_thread(_read_access, config)
     if access.tls is None:
@@ -52,36 +154,7 @@ async def open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:
     return grpc.aio.secure_channel(address, access.tls, _DIRECT), access.password
 
 
-async def poll(
-    config: ClusterConfig, address: str, every_s: float
-) -> AsyncGenerator[tuple[int, bytes], None]:
-    """Yield the key's revision and value, or 0 and nothing, until a ``KvlaneError``.
-
-    A linearizable read fails on a server without quorum, where a watch would be silent.
-    """
-    from aetcd import rpc
-
-    channel, password = await open_channel(config, address)
-    read, request = rpc.KVStub(channel).Range, rpc.RangeRequest(key=config.etcd_key.encode())
-    try:
-        token = await log_in(channel, config.etcd_user, password)
-        while True:
-            try:
-                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
-            except grpc.aio.AioRpcError as error:
-                if error.code() in _OUT_OF_REACH or not config.etcd_user:
-                    raise
-                token = await log_in(channel, config.etcd_user, password)  # it may expire
-                answer = await read(request, timeout=TIMEOUT_S, metadata=token)
-            yield next(((each.mod_revision, each.value) for each in answer.kvs), (0, b""))
-            await asyncio.sleep(every_s)
-    except grpc.aio.AioRpcError as error:
-        raise AgentUnreachableError(str(error.details()).rpartition("last error: ")[2]) from None
-    finally:
-        await channel.close(None)
-
-
-async def log_in(channel: Any, user: str, password: str) -> list[tuple[str, str]]:
+async def _log_in(channel: Any, user: str, password: str) -> list[tuple[str, str]]:
     """The metadata of later calls."""
     from aetcd import rpc
 

@@ -75,10 +75,14 @@ class Cluster(Feature):
         self._is_open = False
 
     async def open(self) -> None:
-        from dpu_agent.features.cluster.member import ClusterMember
+        from dpu_agent.features.cluster.etcd import EtcdClient
+        from dpu_agent.features.cluster.member import ClusterMember, Outside
+        from dpu_agent.features.cluster.rdma_path import RdmaPath
 
-        keeper = self.parts.feature(Conversations).keeper
-        self._member = ClusterMember(self.parts, self._resources, keeper)
+        parts, resources = self.parts, self._resources
+        etcd, open_path = EtcdClient(parts.config().cluster), partial(RdmaPath, parts, resources)
+        outside = Outside(resources.sockets, resources.secrets, etcd, open_path)
+        self._member = ClusterMember(parts, outside, parts.feature(Conversations).keeper)
         self._is_open = True
         self.parts.offload.on_unreadable = self._member.purge_elsewhere
 

@@ -5,21 +5,18 @@ A key ends in the conversation's id, which is a hash. No name, token or block ke
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-from typing import Any, NamedTuple
-
-import grpc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.etcd import TIMEOUT_S, log_in, open_channel
+from dpu_agent.features.cluster.etcd import Etcd, EtcdFullError
 from dpu_agent.features.conversations.ledger import stamp_of
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
-from kvlane.errors import ConversationUnavailableError
+from kvlane.errors import AgentUnreachableError, ConversationUnavailableError
 
 _FULL = "etcd has reached its quota"
-_NO_SPACE = "database space exceeded"
 
 
 class Head(NamedTuple):
@@ -47,12 +44,10 @@ def has_seen(record: ConversationRecord, head: bytes) -> bool:
 
 
 class Heads:
-    """A call tries each server once, and then raises ``ConversationUnavailableError``."""
+    """A call that etcd fails raises ``ConversationUnavailableError``."""
 
-    def __init__(self, config: ClusterConfig) -> None:
-        self._config, self._addresses = config, itertools.cycle(config.etcd)
-        self._open: tuple[Any, list[tuple[str, str]]] | None = None
-        self._opening = asyncio.Lock()
+    def __init__(self, config: ClusterConfig, etcd: Etcd) -> None:
+        self._config, self._etcd = config, etcd
         self.is_full = False
         """True from a write that etcd has refused for its quota, until it would take one."""
 
@@ -61,26 +56,16 @@ class Heads:
 
     async def get(self, conversation: bytes) -> Head:
         """Read a head, linearizably."""
-        from aetcd import rpc
-
-        for each in (await self._call("Range", rpc.RangeRequest(key=self._key(conversation)))).kvs:
-            stamp, _, member = each.value.decode(errors="replace").partition(" ")
-            return Head(stamp.encode(), member, each.mod_revision)
-        return Head()
+        with self._explained():
+            revision, value = await self._etcd.get(self._key(conversation))
+        stamp, _, member = value.decode(errors="replace").partition(" ")
+        return Head(stamp.encode(), member, revision)
 
     async def replace(self, conversation: bytes, former: Head, new: Head | None) -> bool:
         """Write a head, or delete it, unless it has changed since ``former`` was read."""
-        from aetcd import rpc
-
-        key = self._key(conversation)
-        change = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-        if new is not None:
-            value = b"%s %s" % (new.stamp, new.member.encode())
-            change = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
-        same = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=former.revision)
-        answer = await self._call("Txn", rpc.TxnRequest(compare=[same], success=[change]))
-        # The first try may have succeeded without an answer.
-        return bool(answer.succeeded or (new and (await self.get(conversation))[:2] == new[:2]))
+        value = None if new is None else b"%s %s" % (new.stamp, new.member.encode())
+        with self._explained():
+            return await self._etcd.replace(self._key(conversation), former.revision, value)
 
     async def require_room(self) -> None:
         """Raise if etcd is still full. It then refuses even a put whose condition is false."""
@@ -92,33 +77,17 @@ class Heads:
         """Return the present conditions."""
         return {"etcd_full": f"{_FULL}, so no conversation commits"} if self.is_full else {}
 
-    async def _call(self, method: str, request: Any) -> Any:
-        from aetcd import rpc
-
-        cause = ""
-        for _ in range(len(self._config.etcd) + (self._open is not None)):
-            opened = None
-            try:
-                channel, token = opened = await self._connect()
-                call = getattr(rpc.KVStub(channel), method)
-                return await call(request, timeout=TIMEOUT_S, metadata=token)
-            except grpc.aio.AioRpcError as error:
-                cause = str(error.details()).rpartition("last error: ")[2]
-                if _NO_SPACE in cause:
-                    self.is_full = True
-                    raise ConversationUnavailableError(
-                        f"{_FULL}, so nothing is committed; {REMEDIES['etcd_full']}"
-                    ) from None
-                if self._open is opened:  # its token may have expired too
-                    self._open = None
-        raise ConversationUnavailableError(
-            f"etcd fails ({cause}), so nothing is committed; check etcd, and that "
-            f"cluster.etcd_user may write below {self._config.etcd_key}/heads/"
-        )
-
-    async def _connect(self) -> tuple[Any, list[tuple[str, str]]]:
-        async with self._opening:
-            if self._open is None:
-                channel, password = await open_channel(self._config, next(self._addresses))
-                self._open = channel, await log_in(channel, self._config.etcd_user, password)
-            return self._open
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except EtcdFullError:
+            self.is_full = True
+            raise ConversationUnavailableError(
+                f"{_FULL}, so nothing is committed; {REMEDIES['etcd_full']}"
+            ) from None
+        except AgentUnreachableError as error:
+            raise ConversationUnavailableError(
+                f"etcd fails ({error}), so nothing is committed; check etcd, and that "
+                f"cluster.etcd_user may write below {self._config.etcd_key}/heads/"
+            ) from None

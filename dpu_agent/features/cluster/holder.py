@@ -1,9 +1,9 @@
-"""A holder's side of TCP requests: it sends blocks to other members, and deletes for them."""
+"""A holder's side of peer sessions, over which it sends blocks to other members."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -12,7 +12,6 @@ from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
-from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.fetcher import IDLE_S
 from dpu_agent.features.cluster.sender import MOST_SESSIONS, Sender
@@ -21,7 +20,7 @@ from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of
-from kvlane.cluster.v1.gossip_pb2 import Attach, Deletion, Packet
+from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
 
@@ -31,22 +30,12 @@ _LOOK_AGAIN_S = 0.001
 class Holder:
     """A peer session lives as long as its TCP connection, and no pin outlasts a call's time."""
 
-    def __init__(
-        self,
-        edge: Edge,
-        own: LocalBlocks,
-        sender: Sender,
-        worker: DataWorker,
-        announcer: BlockAnnouncer,
-    ) -> None:
-        self._announcer = announcer
-        self.note: Callable[[Deletion], Awaitable[bool]] | None = None
-        """Notes a deletion for members that are away, and says whether they will ask here."""
+    def __init__(self, edge: Edge, own: LocalBlocks, sender: Sender, worker: DataWorker) -> None:
         self._edge, self._own, self._sender, self._worker = edge, own, sender, worker
         self._channels: dict[int, Channel] = {}
         """The sessions' connections, in the order of their last use."""
         self._answers: set[asyncio.Task[None]] = set()
-        edge.handlers |= {"attach": self._on_attach, "remove": self._on_remove}
+        edge.handlers["attach"] = self._on_attach
         loop = asyncio.get_running_loop()
         sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
         if len(own.stores) > 1:
@@ -70,12 +59,8 @@ class Holder:
         for number, channel in list(self._channels.items()):
             self._end(number, channel)
 
-    async def delete(self, keys: KeyArray) -> Statuses:
-        """Delete blocks, and wait for the sends that began before: a search then sees all copies.
-
-        The wait ends within a call's time, after which overdue sends are broken off.
-        """
-        statuses = await self._own.delete(keys)
+    async def await_sends(self) -> None:
+        """Wait for the sends that have begun. Overdue ones are broken off after a call's time."""
         is_sending = partial(self._sender.has_wants_before, self._edge.now_ns())
         if self._answers:
             await asyncio.wait(self._answers)
@@ -83,17 +68,6 @@ class Holder:
             if not await asyncio.wrap_future(self._worker.call(is_sending)):
                 break
             await asyncio.sleep(_LOOK_AGAIN_S)
-        await self._announcer.withdraw(keys)
-        return statuses
-
-    async def _on_remove(self, packet: Packet, channel: Channel) -> None:
-        answer = Packet(found=b"")
-        if packet.remove:
-            answer.found = (await self.delete(rows_of(packet.remove))).tobytes()
-        if packet.HasField("deletion") and self.note is not None:
-            packet.deletion.keys = packet.remove
-            answer.has_custody = await self.note(packet.deletion)
-        channel.send(answer)
 
     async def _on_attach(self, _packet: Packet, channel: Channel) -> None:
         number, room = self._sender.new_number(), asyncio.Semaphore(SEARCH_FETCHES)

@@ -19,7 +19,7 @@ from typing import Any
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.etcd import poll
+from dpu_agent.features.cluster.etcd import Etcd
 from dpu_agent.features.cluster.known_members import EtcdSettings, KnownMembers
 from dpu_agent.features.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.tenants.table import Tenants
@@ -96,11 +96,11 @@ class LiveSettings:
                 self._edge.troubles.end(SETTINGS_STALE, "keys")
             self._choose_key()
 
-    async def follow_etcd(self) -> None:
+    async def follow_etcd(self, etcd: Etcd) -> None:
         """Read the settings from one server until it fails, then from the next."""
         for address in itertools.cycle(self._config.etcd):
             try:
-                async with aclosing(poll(self._config, address, _LOOK_EVERY_S)) as documents:
+                async with aclosing(etcd.poll(address, _LOOK_EVERY_S)) as documents:
                     async for revision, document in documents:
                         self.has_etcd = True
                         self._edge.troubles.end(ETCD_FAILED, "")

@@ -6,43 +6,36 @@ import asyncio
 import logging
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
+from typing import NamedTuple
 
 from dpu_agent.base.supervisor import Loop
-from dpu_agent.config import AgentConfig, SessionsConfig
+from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.core.lane import Lane
-from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.data.deferred import DeferredCommand, Execute
-from dpu_agent.data.wants import WantBoard
-from dpu_agent.data.worker import DataWorker
 from dpu_agent.features.cluster.advisor import Advisor
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
-from dpu_agent.features.cluster.checkup import Checkup
 from dpu_agent.features.cluster.commands import Commands
 from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.counters import COUNTERS
+from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.fetcher import DEPTH, Fetcher
+from dpu_agent.features.cluster.etcd import Etcd
 from dpu_agent.features.cluster.handover import HandedOver, Handover
-from dpu_agent.features.cluster.holder import Holder
+from dpu_agent.features.cluster.heads import Heads
 from dpu_agent.features.cluster.journal_file import JournalFile
 from dpu_agent.features.cluster.known_members import KnownMembers
 from dpu_agent.features.cluster.live_settings import LiveSettings
 from dpu_agent.features.cluster.offers import Offers, OfferTerms
-from dpu_agent.features.cluster.opening import Resources, fetched_into
-from dpu_agent.features.cluster.path_check import PathCheck
 from dpu_agent.features.cluster.purges import Purges
-from dpu_agent.features.cluster.routes import Routes
-from dpu_agent.features.cluster.sender import Sender
-from dpu_agent.features.cluster.sockets import Secure, endpoint_text
+from dpu_agent.features.cluster.sockets import Secure, Sockets, endpoint_text
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.security.guard import Guard
-from dpu_agent.security.upkeep import follow_rejections
 from dpu_agent.tiers.nvme import readable_directories
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.key_ring import KeyRing
@@ -71,42 +64,50 @@ def _secure_of(guard: Guard) -> Secure | None:
     return MemberTls(guard.tls, guard).secure
 
 
+class Outside(NamedTuple):
+    """A member's ways to other machines, which a simulation replaces."""
+
+    sockets: Sockets
+    secrets: Mapping[int, bytes]
+    etcd: Etcd
+    """Is used only if the settings name a server."""
+    open_path: Callable[[Edge], DataPath]
+
+
 class ClusterMember:
     """Lives on the agent's loop; the methods for other threads say so."""
 
-    def __init__(self, parts: AgentParts, resources: Resources, keeper: Keeper) -> None:
+    def __init__(self, parts: AgentParts, outside: Outside, keeper: Keeper) -> None:
         config, agent, tiers, sources = parts.config(), parts.agent, parts.tiers, parts.sources
         self._environment = parts.environment
-        self._config, self._agent, self._host = config, agent, resources.sockets.host
+        self._config, self._agent, self._host = config, agent, outside.sockets.host
         self._loop, self._keeper = asyncio.get_running_loop(), keeper
         cluster, files = config.cluster, tiers.files
         self.own = own = parts.blocks
         self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
         self._known = KnownMembers(config)
         file = JournalFile(files.directories, self._files_id) if files else None
-        self.node = node = self._new_node(resources, self._saved_journal(file) if file else [])
+        self.node = node = self._new_node(outside, self._saved_journal(file) if file else [])
         node.on_change, node.keeps = self._note_member, own.keeps
         node.may_return = files.may_return if files else None
         agent.mirrored.each += [self._known.file, file] if file else [self._known.file]
         node.roster.hear(self._known.rumors, self._environment.now_ns())
         secure = _secure_of(agent.guard)
-        self.edge = edge = Edge(node, resources.sockets, self._transfer, secure, parts.environment)
+        self.edge = edge = Edge(node, outside.sockets, self._transfer, secure, parts.environment)
         self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
         self._announcer = announcer = BlockAnnouncer(edge, own)
-        self._open_data_path(resources, tiers)
-        offers = Offers(edge, own, self._fetcher, sources, agent.purge)
+        self._etcd, self._path = outside.etcd, outside.open_path(edge)
+        offers = Offers(edge, own, self._path, sources, agent.purge)
         self._copies = Copies(edge, own, offers, announcer)
         self._handover = Handover(edge, own, offers, self._copies, announcer)
-        self.deletions = Deletions(edge, file, self._apply, self._drop_all)
-        self._holder.note = self.deletions.note
-        self._conversations = ConversationMembers(cluster, edge, keeper, self._fetcher, sources)
+        self.deletions = Deletions(edge, file, self._delete, self._apply, self._drop_all)
+        heads = Heads(cluster, outside.etcd) if cluster.etcd else None
+        self._conversations = ConversationMembers(heads, edge, keeper, self._path, sources)
         self._conversations.serves_soon = self.deletions.serves_soon
         self._conversations.copies.are_settings_current = lambda: self._settings.are_current
         keeper.members = self._conversations
         self._purges = Purges(edge, agent.purge)
-        self._commands = Commands(edge, own, self._holder, self._copies)
-        path = PathCheck(self._lane, protects=config.security.requires_psp())
-        self._checkup = Checkup(edge, path, cluster.seeds, TIMINGS[cluster.network])
+        self._commands = Commands(edge, own, self.deletions, self._copies)
         self.advisor = Advisor(edge, agent.load, self._kept_bytes, self._known)
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
@@ -118,32 +119,10 @@ class ClusterMember:
             return [Journal(current_until_ms=-1)]  # it is lost, so any deletion may be missed
         return saved
 
-    def _open_data_path(self, resources: Resources, tiers: OpenedTiers) -> None:
-        blocks, agent, most = tiers.ports[0], self._agent, self._config.cluster.max_peer_sessions
-        self._sending_nic, protects = resources.sending, self._config.security.requires_psp()
-        agent.nic_ports.add(resources.sending)
-        agent.nic_ports.add(resources.fetching)
-        self._sender = sender = Sender(resources.sending, blocks, protects=protects)
-        self._lane = Lane(
-            fetched_into(blocks, resources.fetching),
-            SessionsConfig(most, DEPTH),
-            boot_id=agent.boot_id,
-            spin_ns=0,
-            on_failure=self._note_failure,
-            on_death=agent.report_worker_death,
-            tier=tiers.lower.new_lane() if tiers.lower else None,
-        )
-        self._sending = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
-        self._holder = Holder(self.edge, self.own, sender, self._sending, self._announcer)
-        self._sending.start()
-        self._routes = Routes(self.node, WantBoard(most), blocks.store.shape.capacity_bytes)
-        self.edge.before_flush = lambda: self._routes.follow(self._environment.now_ns())
-        self._fetcher = Fetcher(self.edge, self._lane, self._routes, most, protects=protects)
-
-    def _new_node(self, resources: Resources, saved: Sequence[Journal]) -> Node:
+    def _new_node(self, outside: Outside, saved: Sequence[Journal]) -> Node:
         cluster, events = self._config.cluster, self._config.events
         me = Member(
-            address=endpoint_text(self._host, resources.sockets.tcp.getsockname()[1]),
+            address=endpoint_text(self._host, outside.sockets.tcp.getsockname()[1]),
             boot=int.from_bytes(self._agent.boot_id[:8], "big") or 1,
             capacity_blocks=sum(store.shape.nominal_blocks for store in self.own.stores),
             capacity_bytes=sum(store.shape.capacity_bytes for store in self.own.stores),
@@ -159,7 +138,7 @@ class ClusterMember:
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         random = self._environment.random
-        ring, timing = KeyRing(resources.secrets, random), TIMINGS[cluster.network]
+        ring, timing = KeyRing(outside.secrets, random), TIMINGS[cluster.network]
         parts = ring, timing, cluster.seeds, self.own.exist, Random(random.getrandbits(128))
         return Node(me, *parts, self._environment.now_ns(), cluster=cluster.name, saved=saved)
 
@@ -174,9 +153,7 @@ class ClusterMember:
         if await self.deletions.save():
             self._known.journal_of = self._files_id
         await edge.start()
-        lane, board = self._lane, self._routes.board
-        lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
-        await self._agent.defer_to(self._defer, board)
+        await self._path.start(self._defer)
         for name, loop in self._loops().items():
             edge.spawn(self._agent.supervisor.keep(name, loop))
         _log.info("member %s of a cluster", self.node.mail.address)
@@ -191,18 +168,16 @@ class ClusterMember:
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
         repairs = lambda: deletions.is_settled, conversations.copies.repair
-        rejections = self._agent.guard, self._packet_counters, Counter[str]()
         return {
             "announcements": self._announcer.keep_announcing,
             "recommended size": self.advisor.keep_advising,
-            "checkup": self._checkup.keep_checking,
             "cluster keys": self._settings.follow_key_file,
-            "etcd": self._settings.follow_etcd,
+            "etcd": partial(self._settings.follow_etcd, self._etcd),
             "forked conversations": conversations.keep_comparing,
             "list of members": partial(self._known.follow, self.node.roster),
             "deletions": partial(deletions.keep_learning, conversations.compare_first),
             "repairs": partial(self._copies.keep_repairing, *repairs),
-            "rejected gossip": partial(follow_rejections, *rejections),
+            **self._path.loops(),
         }
 
     async def stop(self) -> None:
@@ -210,8 +185,7 @@ class ClusterMember:
         await self.edge.stop()
         self.node.follow_journal(self._environment.now_ns())
         await self.save_members()
-        await asyncio.to_thread(self._sending.stop)
-        await asyncio.to_thread(self._lane.stop)
+        await self._path.stop()
 
     async def hand_over(self, *, may_evict: bool = True, leaves: bool = False) -> HandedOver:
         """Give directory entries, conversations and blocks to others.
@@ -266,7 +240,7 @@ class ClusterMember:
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         causes = self._away()
-        for part in self._checkup, self.deletions, self._copies, self._conversations:
+        for part in self._path, self.deletions, self._copies, self._conversations:
             causes |= part.causes()
         return causes
 
@@ -283,7 +257,7 @@ class ClusterMember:
         node, now = self.node, self._environment.now_ns()
         return {
             **COUNTERS.zeros(),
-            **(node.mail.counts + self._want_counts()),
+            **(node.mail.counts + self._path.counts()),
             **{f"{name}_members": count for name, count in self.count_members().items()},
             "awareness": node.roster.awareness,
             "held_blocks": len(node.publisher.held),
@@ -307,23 +281,6 @@ class ClusterMember:
         states = Counter(member.state for member in self.node.roster.members.values())
         return {name: states[state] for state, name in STATE_NAMES.items()}
 
-    def _want_counts(self) -> Counter[str]:
-        board = self._routes.board.record
-        return Counter(
-            wants_total=int(board["sent_wants"]),
-            fetched_blocks_total=int(board["fetched_blocks"]),
-            hits_total=int(board["hits"]),
-            misses_total=int(board["misses"]),
-            sent_blocks_total=self._sender.wanted_blocks,
-        )
-
-    async def _packet_counters(self) -> Counter[str]:
-        """The counters of the member's port and of its two NICs."""
-        counters, lane = Counter(self.node.mail.counts), self._lane
-        for worker, nic in ((lane.worker, lane.device), (self._sending, self._sending_nic)):
-            counters.update(await asyncio.wrap_future(worker.call(nic.counters)))
-        return counters
-
     def purge_elsewhere(self, keys: KeyArray) -> None:
         """Have all holders check blocks that were unreadable here; any thread may call."""
         self._loop.call_soon_threadsafe(lambda: self.edge.spawn(self._purges.ask_holders(keys)))
@@ -331,12 +288,9 @@ class ClusterMember:
     def _defer(self, command: DeferredCommand, execute: Execute) -> None:
         self._loop.call_soon_threadsafe(self._commands.take, command, execute)
 
-    def _note_failure(self, session_id: int, reason: str) -> None:
-        self._loop.call_soon_threadsafe(self._fetcher.note_failure, session_id, reason)
-
     async def _transfer(self, request: MemberRequest) -> Packet:
         if request.packet.fetch:
-            return await self._fetcher.fetch(request.peer, request.owner or 0, request.packet.fetch)
+            return await self._path.fetch(request.peer, request.owner or 0, request.packet.fetch)
         return await self.edge.ask(request.peer.address, request.packet)
 
     def _away(self) -> dict[str, str]:
@@ -357,7 +311,7 @@ class ClusterMember:
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
-            self._checkup.doubt(new.address)
+            self._path.doubt(new.address)
         has_changed = old is None or (old.boot, old.state) != (new.boot, new.state)
         if new.state < DEAD and (has_changed or (old is not None and old.member.withholds)):
             self._conversations.uncompared.add(new.address)
@@ -370,14 +324,21 @@ class ClusterMember:
         """Stop serving, because the cluster has forgotten this member while it ran."""
         self.deletions.serves.clear()
         self._announcer.is_withdrawn = True
-        self._holder.end_sessions()
+        self._path.end_sessions()
         reason = "the cluster has forgotten this agent, which withholds its blocks"
         self.edge.spawn(self._agent.close_sessions(reason))
         self.on_withholding()
 
+    async def _delete(self, keys: KeyArray) -> Statuses:
+        """Delete blocks, and wait for earlier sends, so that a search then sees all copies."""
+        statuses = await self.own.delete(keys)
+        await self._path.await_sends()
+        await self._announcer.withdraw(keys)
+        return statuses
+
     async def _apply(self, deletion: Deletion) -> None:
         """Carry out a deletion that this member has missed."""
-        if deletion.keys and _ABORTED in await self._holder.delete(rows_of(deletion.keys)):
+        if deletion.keys and _ABORTED in await self._delete(rows_of(deletion.keys)):
             raise StorageError("the files take no deletion; see the conditions")
         await self._conversations.copies.remove(deletion.conversations)
 

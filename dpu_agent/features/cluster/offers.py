@@ -13,8 +13,8 @@ from dpu_agent.cache._source_kernels import owner_number
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
+from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.fetcher import Fetcher
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.access import OK
@@ -56,13 +56,13 @@ class Offers:
         self,
         edge: Edge,
         own: LocalBlocks,
-        fetcher: Fetcher,
+        path: DataPath,
         sources: Sources,
         purge: Callable[[KeyArray], Awaitable[bool]] | None = None,
     ) -> None:
         """``purge`` is ``FramePurge.purge``, if the agent has keys."""
         self._purge = purge
-        self._edge, self._own, self._fetcher, self._sources = edge, own, fetcher, sources
+        self._edge, self._own, self._path, self._sources = edge, own, path, sources
         self._failed_at_s: dict[int, float] = {}
         edge.handlers["offer"] = self._on_offer
 
@@ -139,7 +139,7 @@ class Offers:
         if offer.HasField("namespace"):
             owner = self._sources.owner_of(namespace_from_message(offer.namespace))
         if len(wanted) and holder is not None:
-            fetching = self._fetcher.fetch(holder, owner, wanted.tobytes())
+            fetching = self._path.fetch(holder, owner, wanted.tobytes())
             await asyncio.wait_for(fetching, self._edge.call_timeout_s)
         persists = offer.persistent and len(keys)
         statuses[rows] = await self._own.persist(keys) if persists else self._own.exist(keys)

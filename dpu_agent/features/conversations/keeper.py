@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -84,7 +83,7 @@ class Keeper:
         catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.collection = Collection(self.ledger, self.blocks.discard)
-        self._thread = ThreadPoolExecutor(1, "kvlane-conversations")
+        self._thread = environment.threads(1, "kvlane-conversations")
         self._failure = ""
         self.on_outside: dict[str, Callable[[KeyArray], None]] = {}
         """By a tenant's name, the function that is told of its blocks outside a window."""
