@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import json
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
 
 import click
 
@@ -35,6 +37,27 @@ def faults(seed: int, seeds: int) -> None:
         if verdict.faults or seeds == 1:
             click.echo(verdict)
     click.echo(f"{calls} calls, {hits} remote hits\n{seeds - failed} passed, {failed} failed")
+    raise click.exceptions.Exit(bool(failed))
+
+
+@main.command()
+@_seed
+@click.option("--seeds", type=click.IntRange(1), default=100, show_default=True)
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, help="Processes that play seeds.")
+def agents(seed: int, seeds: int, jobs: int) -> None:
+    """Play stories of whole agents with blocks, values and conversations, and check the claims."""
+    from kvlane_tools.world.agents import story
+
+    failed = calls = 0
+    with ExitStack() as undo:
+        each = undo.enter_context(ProcessPoolExecutor(jobs)).map if jobs > 1 else map
+        for verdict in each(story.run_seed, range(seed, seed + seeds)):
+            failed, calls = failed + bool(verdict.faults), calls + verdict.calls
+            if seeds == 1:
+                click.echo(verdict)
+            elif verdict.faults:
+                click.echo(f"seed {verdict.seed}: {verdict.faults[0].strip()}")
+    click.echo(f"{calls} calls\n{seeds - failed} passed, {failed} failed")
     raise click.exceptions.Exit(bool(failed))
 
 

@@ -39,6 +39,12 @@ class Network:
             function(*arguments)
         self.now = end
 
+    def run_until(self, holds: Callable[[], object]) -> None:
+        """Let time pass until a condition holds. An event may call this too."""
+        while not holds():
+            self.now, _, function, arguments = heapq.heappop(self._events)
+            function(*arguments)
+
     def datagram(self, sender: str, receiver: str, *call: Any) -> None:
         """Make a call when a datagram arrives: never, once or twice."""
         if self._rng.random() < self.loss or (self.cuts and self._is_cut(sender, receiver)):
@@ -47,11 +53,13 @@ class Network:
         if self.duplication and self._rng.random() < self.duplication:
             self.at(self._arrival(), *call)
 
-    def message(self, sender: str, receiver: str, *call: Any) -> None:
-        """Make a call when a message arrives over TCP, which needs both directions."""
-        if not (self._is_cut(sender, receiver) or self._is_cut(receiver, sender)):
-            late_ns = _TCP_RETRY_NS if self._rng.random() < self.loss else 0
-            self.at(self._arrival() + late_ns, *call)
+    def message(self, sender: str, receiver: str, *call: Any) -> bool:
+        """Make a call when a message arrives over TCP; False if either direction is cut."""
+        if self._is_cut(sender, receiver) or self._is_cut(receiver, sender):
+            return False
+        late_ns = _TCP_RETRY_NS if self._rng.random() < self.loss else 0
+        self.at(self._arrival() + late_ns, *call)
+        return True
 
     def _arrival(self) -> int:
         return self.now + self.delay_ns + int(self._rng.random() * self.jitter_ns)

@@ -217,6 +217,18 @@ class ClusterMember:
         await self._known.save(self.node.roster)
         await self.deletions.save()
 
+    async def forget(self, address: str) -> None:
+        """Write off a member that is away, or raise ``ConfigError``."""
+        self.node.write_off(address, self.edge.now_ns())
+        self.edge.flush()
+        await asyncio.shield(self.edge.spawn(self.save_members()))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the member has learnt its deletions, and has nothing to repair or compare."""
+        is_busy = self._copies.is_repairing or self._conversations.uncompared
+        return self.deletions.is_settled and not is_busy
+
     def require_heir(self) -> None:
         """Raise ``CapacityError`` if this agent has blocks, and no member could take them."""
         roster = self.node.roster

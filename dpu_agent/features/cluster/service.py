@@ -120,9 +120,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> messages.ForgetResponse:
         """Write a member off."""
         async with errors_as_status(context):
-            self._node.write_off(request.address, self._member.edge.now_ns())
-        self._member.edge.flush()
-        await asyncio.shield(self._member.edge.spawn(self._member.save_members()))
+            await self._member.forget(request.address)
         return messages.ForgetResponse()
 
     async def HandOver(

@@ -1,0 +1,1 @@
+"""Whole agents in virtual time. Only network, clocks, storage and etcd are stand-ins."""

@@ -1,0 +1,272 @@
+"""One run of a simulated agent: the real member, keeper, tiers and backups, put together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, TypeVar, cast
+
+from dpu_agent.base.mirrored_file import MirroredFiles
+from dpu_agent.base.supervisor import Supervisor
+from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.cache.shape import StoreShape
+from dpu_agent.config import AgentConfig
+from dpu_agent.core.load_meter import RecentLoad
+from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.long_tasks import LongTasks
+from dpu_agent.core.open_tiers import OpenedTiers, open_store
+from dpu_agent.data.arena import plain_arena
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.features.backup.checkpoint import create
+from dpu_agent.features.backup.known_blocks import Origin
+from dpu_agent.features.backup.parts import BackupParts
+from dpu_agent.features.backup.repository import Repository
+from dpu_agent.features.backup.restore import restore
+from dpu_agent.features.backup.sparing_duty import SparingDuty
+from dpu_agent.features.backup.targets import FolderTarget
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.member import ClusterMember, Outside
+from dpu_agent.features.cluster.sockets import Sockets
+from dpu_agent.features.conversations.caller import SessionCaller
+from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.service import ConversationService
+from dpu_agent.offload.opening import Offload
+from dpu_agent.offload.purge import FramePurge
+from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.lower_tier import key_rows
+from dpu_agent.tiers.lower_tiers import LowerTiers
+from dpu_agent.tiers.policy_memory import PolicyMemory
+from kvlane.capsule import BOOT_ID_BYTES
+from kvlane.control.conversations import blocks_message, conversation_id
+from kvlane.control.v1.conversations_pb2 import ConversationName, ConversationRecord
+from kvlane.namespace import Namespace
+from kvlane.settings.key_file import read_keys
+from kvlane_tools.world.agents.disk import (
+    CAPACITY_BYTES,
+    Disk,
+    SimulatedFiles,
+    SimulatedLog,
+    TiersOnLoop,
+)
+from kvlane_tools.world.agents.etcd import EtcdConnection, SimulatedEtcd
+from kvlane_tools.world.agents.lanes import BLOCK_BYTES, Session, SimulatedLane, SimulatedPath
+from kvlane_tools.world.agents.loop import MachineClock, VirtualEnvironment, VirtualLoop
+from kvlane_tools.world.agents.nvme import NAMESPACE, SimulatedTarget
+from kvlane_tools.world.agents.sockets import ConnectedLoop
+from kvlane_tools.world.network import Network
+
+T = TypeVar("T")
+_SHARED_KEYS = False, 0, 0
+_MEMORY_BYTES = 64 * BLOCK_BYTES
+
+
+@dataclass
+class Site:
+    """All that the machines of one story share."""
+
+    network: Network
+    config: AgentConfig
+    etcd: SimulatedEtcd = field(default_factory=SimulatedEtcd)
+    loops: dict[str, ConnectedLoop] = field(default_factory=dict)
+    paths: dict[int, SimulatedPath] = field(default_factory=dict)
+
+
+class _Parts(BackupParts):
+    def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        return cast(VirtualLoop, self.loop).wait_for(work)
+
+
+class _Core:
+    """The part of ``Agent`` that the features use."""
+
+    def __init__(self, environment: VirtualEnvironment) -> None:
+        self.boot_id = environment.random.randbytes(BOOT_ID_BYTES)
+        self.mirrored, self.supervisor = MirroredFiles(), Supervisor(environment.now_s)
+        self.guard = SimpleNamespace(tls=None)
+        idle = partial(RecentLoad, 0, 1, 0, 0, 0)
+        self.load = SimpleNamespace(recent=idle, room_bytes=CAPACITY_BYTES, count_sessions=int)
+        self.purge: Any = None
+
+    async def end_sessions(self, _reason: str) -> None:
+        """Let the running calls end by themselves; ``serves`` keeps new ones out."""
+
+    close_sessions = end_sessions
+
+
+class _Calls(ConversationService):
+    """The service without gRPC. A request names its namespace as its session."""
+
+    def __init__(self, agent: SimulatedAgent) -> None:
+        super().__init__(agent.parts.agent, agent.keeper, agent.parts.fairness)
+        self._session = agent.session
+        self.read, self.write = self._read, self._write
+        self.change = partial(self._change, identity="")
+
+    def _caller(self, named: ConversationName, _operation: str) -> tuple[SessionCaller, bytes]:
+        caller = SessionCaller(1, *self._session(named.session), _SHARED_KEYS)
+        return caller, conversation_id(named.session, named.scope, named.name)
+
+
+class SimulatedAgent:
+    """Runs on its own loop from ``open`` until it is killed."""
+
+    parts: BackupParts
+    keeper: Keeper
+    member: ClusterMember
+    lane: SimulatedLane
+    conversations: _Calls
+    nvme: SimulatedTarget
+
+    def __init__(self, site: Site, host: str, disk: Disk, clock: MachineClock, rng: Random) -> None:
+        self._site, self._disk, self._rng = site, disk, rng
+        self.loop = ConnectedLoop(site.network, clock, rng, host, site.loops)
+        self._environment = VirtualEnvironment(clock, rng)
+        nvme = replace(site.config.nvme, directories=str(disk.folder))
+        self._config = replace(site.config, nvme=nvme)
+        self._core = _Core(self._environment)
+        self._undo, self.has_started = ExitStack(), False
+        self._sessions: dict[str, Session] = {}
+
+    @property
+    def serves(self) -> bool:
+        """Whether a host could open a session."""
+        if not (self.has_started and self.loop.is_alive):
+            return False
+        return (
+            self.member.deletions.serves.is_set() and not self.member.node.roster.me.member.draining
+        )
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has learnt its deletions, and no repair is due."""
+        return self.member.is_idle
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        return self.member.causes() | self.keeper.causes() | self._core.supervisor.causes()
+
+    def session(self, namespace: str) -> Session:
+        """Return a host's session."""
+        if namespace not in self._sessions:
+            pipeline = self.parts.offload.pipeline_for(Namespace(name=namespace), "", BLOCK_BYTES)
+            owner = self.parts.sources.owner_of_name(namespace)
+            self._sessions[namespace] = Session(namespace, owner, pipeline)
+        return self._sessions[namespace]
+
+    async def join(self) -> None:
+        """Become a member, as the features ``Cluster`` and ``Nvmeof`` do."""
+        port: Any = self.loop
+        secrets = read_keys(Path(self._config.cluster.key_file))
+        etcd = EtcdConnection(self._site.etcd, self.loop.host, self._rng)
+        outside = Outside(Sockets(port, port, self.loop.host), secrets, etcd, self._open_path)
+        self.member = ClusterMember(self.parts, outside, self.keeper)
+        self.parts.offload.on_unreadable = self.member.purge_elsewhere
+        self.conversations = _Calls(self)
+        self.nvme = SimulatedTarget(self.lane, self.session(NAMESPACE))
+        await self.member.start("")
+        self._core.supervisor.start("collection", partial(self.keeper.keep_collecting, bool))
+        self.has_started = True
+
+    def open(self) -> None:
+        """Open the tiers and the conversations."""
+        config, environment, sources = self._config, self._environment, Sources()
+        tiers = self._open_tiers(sources)
+        blocks = LocalBlocks(tiers, sources, environment.now_ns)
+        offload = Offload(config.offload, config.nvme.directories)
+        self.keeper = Keeper(config, blocks, environment)
+        self._undo.callback(self.keeper.close)
+        if offload.key_directory is not None:
+            self._core.purge = FramePurge(offload.key_directory, tiers.ports[0], tiers.lower).purge
+            self.keeper.ledger.destroyed_ids = offload.key_directory.destroyed_ids
+        self.parts = _Parts(
+            agent=cast(Any, self._core),
+            tiers=tiers,
+            blocks=blocks,
+            learnt=PolicyMemory(""),
+            offload=offload,
+            sources=sources,
+            fairness=cast(Any, None),
+            tasks=LongTasks(),
+            config=lambda: config,
+            environment=environment,
+            loop=self.loop,
+            after_stop=self._undo,
+            features=[],
+            keeper=self.keeper,
+        )
+
+    def _open_tiers(self, sources: Sources) -> OpenedTiers:
+        shape = StoreShape.of_tier(_MEMORY_BYTES, BLOCK_BYTES, BLOCK_BYTES)
+        arena, clock = plain_arena(shape.capacity_bytes), self._environment.now_ns
+        top = open_store(shape, arena, make_policy("lru", shape.slots), 0, is_lowest=False)
+        log = SimulatedLog(self._disk, self.loop, self._rng)
+        files: Any = SimulatedFiles(self._disk, log, top, arena.address, sources)
+        lower = LowerTiers(top, None, files, clock)
+        lower.start_on(partial(TiersOnLoop, self.loop, clock))
+        pool: Any = SimpleNamespace(arena=arena)
+        return OpenedTiers([Blocks(top, pool, None, files.store, files.unreadable)], lower)
+
+    def _open_path(self, edge: Edge) -> SimulatedPath:
+        path = SimulatedPath(self.loop, self.parts.blocks, self._site.paths, edge)
+        self.lane = SimulatedLane(self.parts, path, lambda: edge.node.settings.copies)
+        return path
+
+    async def back_up(self, target: Path) -> None:
+        """Make a backup."""
+        origin = Origin(self._disk.log_id, self._core.boot_id)
+        rest = self._repository(target), SparingDuty((), 0), lambda: None, _ignore
+        await asyncio.to_thread(create, self.parts, origin, *rest)
+
+    async def restore(self, target: Path) -> None:
+        """Restore the newest backup."""
+        await asyncio.to_thread(restore, self.parts, self._repository(target), "", "", _ignore)
+
+    def _repository(self, target: Path) -> Repository:
+        return Repository(FolderTarget(str(target)), "simulated", self._environment)
+
+    async def scrub(self) -> int:
+        """Have the damaged blocks written again, as a scrub does, and count them."""
+        damaged = [key for key, saved in self._disk.blocks.items() if not saved.is_sound]
+        if damaged:
+            await self.parts.blocks.renew(key_rows(damaged))
+        return len(damaged)
+
+    async def forget(self, address: str) -> None:
+        """Do as ``kvlane cluster forget``."""
+        await self.member.forget(address)
+
+    async def leave(self) -> bool:
+        """Do as ``kvlane cluster leave``; return whether the member may be removed."""
+        self.member.require_heir()
+        await self.member.hand_over(leaves=True)
+        if not (has_left := self.member.node.journal.has_left):
+            self.member.cancel_drain()
+        return has_left
+
+    async def stop(self) -> None:
+        """Leave the cluster for now."""
+        self.has_started = False
+        await self.member.stop()
+
+    def tokens_of(self, record: ConversationRecord) -> list[int]:
+        """Return the tokens of a record's newest version."""
+        blocks = blocks_message(self.keeper.ledger.tree.listed(record.tips[-1], -1))
+        SessionCaller(1, *self.session(record.facts.namespace), _SHARED_KEYS).open_tokens(blocks)
+        return [int.from_bytes(each, "little") for each in blocks.tokens]
+
+    def kill(self, *, loses_power: bool = False) -> None:
+        """End the process, or the whole machine."""
+        if self.loop.is_alive:
+            self.loop.has_power = not loses_power
+            self.loop.kill()
+            self._undo.close()
+
+
+def _ignore(_done: int, _total: int) -> None:
+    pass

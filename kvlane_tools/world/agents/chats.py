@@ -1,0 +1,151 @@
+"""The hosts' calls on conversations, as the driver makes them, each checked against the history."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from typing import NamedTuple
+
+from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
+from kvlane.control.v1 import conversations_pb2 as messages
+from kvlane.errors import KvlaneError, StaleVersionError, TransferError
+from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.history import Call, ConversationHistory, Turn
+from kvlane_tools.world.agents.hosts import Hosts
+
+PROMPT = 0
+"""The token with which every conversation begins."""
+_ROW_BYTES, _TRIES, _DAY_MS = 32, 3, 86_400_000
+
+
+class Chat(NamedTuple):
+    """A conversation's name, and how its hosts keep it."""
+
+    namespace: str
+    name: str
+    is_held: bool = True
+    idle_s: int = 0
+
+    @property
+    def named(self) -> messages.ConversationName:
+        """The name for a request."""
+        return messages.ConversationName(
+            session=self.namespace, scope=bytes(ID_BYTES), name=self.name
+        )
+
+    def blocks(self, tokens: Sequence[int]) -> list[ListedBlock]:
+        """Return one block for each token. Its key is also its row."""
+        return [
+            ListedBlock(
+                sha256(repr((self.namespace, [*tokens[: at + 1]])).encode()).digest(),
+                at,
+                1,
+                _ROW_BYTES,
+                token.to_bytes(TOKEN_BYTES, "little"),
+            )
+            for at, token in enumerate(tokens)
+        ]
+
+
+class Chats:
+    """Appends, reads and drops. No token is appended twice."""
+
+    def __init__(self, hosts: Hosts, choose_agent: Callable[[], SimulatedAgent | None]) -> None:
+        self._hosts, self._choose_agent = hosts, choose_agent
+        self._tokens = itertools.count(PROMPT + 1)
+        self.histories: dict[Chat, ConversationHistory] = defaultdict(ConversationHistory)
+        self.void: set[Chat] = set()
+        """Those of which nothing is promised, because they expire or their keys are destroyed."""
+
+    async def read(
+        self, agent: SimulatedAgent, chat: Chat
+    ) -> tuple[list[int], messages.ReadConversationResponse]:
+        """Return the tokens and the answer. With etcd, an answer is never outdated."""
+        hosts, begin = self._hosts, self._hosts.now
+        request = messages.ReadConversationRequest(conversation=chat.named)
+        answer = await hosts.call(agent, agent.conversations.read(request))
+        tokens = [int.from_bytes(each, "little") for each in answer.blocks.tokens]
+        if chat not in self.void and hosts.has_agreement and not answer.unheard:
+            self.judge(chat, [tokens], begin, f"a read at {agent.loop.host}")
+        return tokens, answer
+
+    def judge(self, chat: Chat, sides: Sequence[Sequence[int]], begin: int, where: str) -> None:
+        """Complain unless a conversation and its forks have just the tokens that they should."""
+        hosts, history, found = self._hosts, self.histories[chat], set[int]().union(*sides)
+        what = f"{chat.name} in {where} has {sides}"
+        if any(len(set(tokens)) < len(tokens) for tokens in sides):
+            hosts.complain("a commit counts twice", what)
+        if lost := sorted(set(history.owed(begin)) - found):
+            hosts.complain("an acknowledged commit is lost", f"{what}, without {lost}")
+        if back := sorted(found.intersection(history.dropped(begin, hosts.restores))):
+            hosts.complain("a confirmed drop is undone", f"{what}, with {back}")
+
+    async def append(self, agent: SimulatedAgent, chat: Chat) -> bool:
+        """Commit one token, if need be at other members; return whether that is acknowledged."""
+        hosts, history, token = self._hosts, self.histories[chat], next(self._tokens)
+        tokens, answer = await self.read(agent, chat)
+        if chat in self.void and not chat.idle_s:
+            return False
+        turn = history.turns[token] = Turn(hosts.now)
+        turn.first = history.turns.get(tokens[1]) if tokens else None
+        blocks = chat.blocks([*(tokens or [PROMPT]), token])[len(tokens) :]
+        request = messages.WriteConversationRequest(
+            conversation=chat.named,
+            blocks=blocks_message(blocks),
+            base=answer.conversation.versions[-1].stamp if tokens else b"",
+            kept_tokens=len(tokens),
+            row_bytes=_ROW_BYTES,
+            terms=messages.ConversationTerms(idle_s=chat.idle_s),
+            commit_id=token,
+        )
+        holds = chat.is_held and not answer.conversation.leases
+        for _ in range(_TRIES):
+            request.draft += token
+            try:
+                facts = await hosts.call(agent, _commit(agent, request, holds=holds))
+                turn.is_acknowledged, turn.is_held, outcome = True, bool(facts.leases), "OK"
+                break
+            except KvlaneError as error:
+                outcome, request.repeated_tokens = str(error), blocks[-1].end
+                if isinstance(error, StaleVersionError) or not (other := self._choose_agent()):
+                    break
+                hosts.tell(f"{agent.loop.host} fails {token}: {outcome}")
+                agent = other
+        turn.end = hosts.now
+        hosts.tell(f"{agent.loop.host} appends {token} to {chat.name} {tokens}: {outcome}")
+        return turn.is_acknowledged
+
+    async def drop(self, agent: SimulatedAgent, chat: Chat) -> None:
+        """Drop a conversation."""
+        hosts = self._hosts
+        self.histories[chat].drops.append(drop := Call(hosts.now))
+        request = messages.ChangeConversationRequest(conversation=chat.named, drop=True)
+        try:
+            await hosts.call(agent, agent.conversations.change(request))
+            drop.is_acknowledged, outcome = True, "OK"
+        except KvlaneError as error:
+            outcome = str(error)
+        drop.end = hosts.now
+        hosts.tell(f"{agent.loop.host} drops {chat.name}: {outcome}")
+
+
+async def _commit(
+    agent: SimulatedAgent, asked: messages.WriteConversationRequest, *, holds: bool
+) -> messages.Conversation:
+    """List the blocks in a draft, store them, and commit."""
+    calls, request = agent.conversations, messages.WriteConversationRequest()
+    request.CopyFrom(asked)
+    if holds:
+        hold = messages.ConversationHold(ttl_ms=_DAY_MS)
+        await calls.change(
+            messages.ChangeConversationRequest(conversation=request.conversation, hold=hold)
+        )
+    await calls.write(request)
+    rows = {key: key for key in request.blocks.keys}
+    await agent.lane.store(agent.session(request.conversation.session), rows, persistent=False)
+    request.commits = request.needs_all = True
+    if (answer := await calls.write(request)).missing:
+        raise TransferError("the rows were not stored")
+    return answer.conversation

@@ -1,0 +1,195 @@
+"""The claims that must hold once the faults have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.offload.frames import data_key_id
+from dpu_agent.offload.key_directory import KeyDirectory
+from kvlane.cluster.roster import ALIVE
+from kvlane.errors import KvlaneError
+from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.cluster import Cluster
+from kvlane_tools.world.agents.hosts import PLAIN, Blocks, Hosts, Values
+from kvlane_tools.world.agents.nvme import NAMESPACE
+
+Forget = Callable[[SimulatedAgent, str], Awaitable[None]]
+_SETTLING_S, _PATIENCE_S, _QUIET_S, _SILENCE_S = 420, 45, 2, 7
+"""The first covers the grace of a member that has stopped in order."""
+
+
+class Claims:
+    """Plays the operator, who ends what faults have left, and then checks."""
+
+    def __init__(
+        self, cluster: Cluster, hosts: Hosts, blocks: Blocks, values: Values, chats: Chats
+    ) -> None:
+        self._cluster, self._hosts = cluster, hosts
+        self._blocks, self._values, self._chats = blocks, values, chats
+
+    async def check_all(self, forget: Forget) -> None:
+        """Check everything, once before and once after a member is silent."""
+        hosts = self._hosts
+        if not await self.settle(forget):
+            return
+        damaged = [await hosts.call(agent, agent.scrub()) for agent in self._cluster.running()]
+        if any(damaged) and not await self.settle(forget):
+            return
+        self._check_copies()
+        self._check_advice()
+        await self._check_reads()
+        if not hosts.faults and len(self._cluster.machines) > hosts.copies:
+            await self._check_writers()
+            if await self.settle(forget):
+                await self._check_reads()
+
+    # Settling
+
+    async def settle(self, forget: Forget) -> bool:
+        """Wait until all members serve and are idle; return False if that does not happen."""
+        quiet_s = 0
+        for waited_s in range(_SETTLING_S):
+            await self._operate(forget, is_impatient=waited_s >= _PATIENCE_S)
+            await asyncio.sleep(1)
+            unsettled = next(self._unsettled(), "")
+            quiet_s = 0 if unsettled else quiet_s + 1
+            if quiet_s == _QUIET_S:
+                self._hosts.tell("the cluster has settled")
+                return True
+        self._hosts.complain("the cluster does not settle", unsettled)
+        return False
+
+    async def _operate(self, forget: Forget, *, is_impatient: bool) -> None:
+        """Start all machines, and forget the files that none of them has."""
+        cluster = self._cluster
+        for machine in cluster.machines:
+            if not machine.agent.loop.is_alive:
+                cluster.restart(machine)
+        running = cluster.running()
+        present = {each.member.node.roster.me.member.files_id for each in running}
+        for agent in running if len(running) == len(cluster.machines) else ():
+            roster = agent.member.node.roster
+            for address in roster.away():
+                # Only a list on the disk may name the files of a member that has left.
+                if roster.members[address].member.files_id not in present:
+                    await forget(agent, address)
+            if is_impatient and "blocks_withheld" in agent.causes() and not roster.away():
+                self._hosts.complain("a member withholds in vain", repr(agent.causes()))
+                await self._hosts.call(agent, agent.member.deletions.admit(drops=False))
+
+    def _unsettled(self) -> Iterator[str]:
+        running = self._cluster.running()
+        if len(running) < len(self._cluster.machines):
+            yield "an agent does not start"
+        boots = {each.member.node.mail.boot: ALIVE for each in running}
+        for agent in running:
+            roster, causes = agent.member.node.roster, agent.causes()
+            causes.pop("conversation_forked", None)
+            if {boot: each.state for boot, each in roster.by_boot.items()} != boots:
+                yield f"{agent.loop.host} knows other members"
+            if causes or not agent.serves:
+                yield f"{agent.loop.host} has {causes}"
+            if not agent.is_idle:
+                yield f"{agent.loop.host} is repairing"
+
+    # Claims
+
+    def _check_copies(self) -> None:
+        """No member has a condition now, so all that must exist has its copies."""
+        hosts, places_of = self._hosts, KeyMap(NAMESPACE).places_of
+        owed = [[key] for key in self._blocks.owed()]
+        for key, history in self._values.histories.items():
+            owed += [places_of(key)] if None not in history.possible(hosts.now, ()) else []
+        for chat, history in self._chats.histories.items():
+            held = {token for token in history.owed(hosts.now) if history.turns[token].is_held}
+            for tokens in self._sides_of(chat) if chat not in self._chats.void else ():
+                if held.intersection(tokens):
+                    owed += [[block.key] for block in chat.blocks(tokens)]
+        for keys in owed:
+            if (count := max(map(self._count_readable, keys))) < hosts.copies:
+                hosts.complain(
+                    "a copy is missing without a condition", f"{keys[0].hex()[:8]}: {count}"
+                )
+
+    def _count_readable(self, key: bytes) -> int:
+        destroyed = KeyDirectory(self._cluster.site.config.offload).destroyed_ids()
+        disks = [each.disk for each in self._cluster.machines]
+        sound = [saved for disk in disks if (saved := disk.blocks.get(key)) and saved.is_sound]
+        frames = [np.frombuffer(each.content, np.uint8) for each in sound]
+        return sum(data_key_id(key, frame) not in destroyed for frame in frames)
+
+    def _check_advice(self) -> None:
+        copies = self._hosts.copies
+        for agent in self._cluster.running():
+            if agent.member.node.settings.copies != copies:
+                self._hosts.complain("the number of copies has changed", agent.loop.host)
+            if agent.member.advisor.advice.members <= copies > 1:
+                self._hosts.complain("the recommended size bears no restart", agent.loop.host)
+
+    async def _check_reads(self) -> None:
+        hosts, agents = self._hosts, self._cluster.running()
+        hosts.is_sound = True
+        try:
+            for namespace in sorted({namespace for namespace, _ in self._blocks.histories}):
+                numbers = [number for name, number in self._blocks.histories if name == namespace]
+                for agent in agents:
+                    await self._blocks.retrieve(agent, namespace, numbers)
+            for key in self._values.histories:
+                # A read finishes a Store that has failed halfway, so the second round must agree.
+                found = [await self._values.retrieve(agent, key) for agent in agents * 2]
+                if len(set(found[len(agents) :])) > 1:
+                    hosts.complain("members do not converge", f"{key!r} is {found}")
+            for chat in self._chats.histories:
+                await self._check_chat(chat, agents)
+        except KvlaneError as error:
+            hosts.complain("a sound cluster refuses a read", str(error))
+        hosts.is_sound = False
+
+    async def _check_chat(self, chat: Chat, agents: list[SimulatedAgent]) -> None:
+        hosts, chats = self._hosts, self._chats
+        if chat in chats.void:
+            return
+        found = [(await chats.read(agent, chat))[0] for agent in agents]
+        if any(tokens != found[0] for tokens in found):
+            hosts.complain("members do not converge", f"{chat.name} is {found}")
+        chats.judge(chat, [found[0], *self._sides_of(chat, only_forks=True)], hosts.now, "the end")
+
+    def _sides_of(self, chat: Chat, *, only_forks: bool = False) -> list[list[int]]:
+        """Return the tokens of a conversation and its forks, from the members' catalogues."""
+        sides = []
+        for agent in self._cluster.running():
+            for record in agent.keeper.ledger.catalogue.records(OWN):
+                name, mark, _ = record.facts.name.partition("~fork-")
+                if name == chat.name and record.tips and (mark or not only_forks):
+                    sides.append(agent.tokens_of(record))
+        return sides
+
+    async def _check_writers(self) -> None:
+        """One silent member stops no writer."""
+        hosts = self._hosts
+        silent, writer = hosts.rng.sample(self._cluster.running(), 2)
+        hosts.tell(f"{silent.loop.host} is paused")
+        silent.loop.pause()
+        await asyncio.sleep(_SILENCE_S)
+        calls: dict[str, Coroutine[Any, Any, bool]] = {
+            "a persistent STORE": self._blocks.store(writer, PLAIN, [0], persistent=True),
+            "an NVMe Store": self._values.store(writer, b"k0"),
+        }
+        if hosts.has_agreement and hosts.copies > 1:
+            calls["a commit"] = self._chats.append(writer, Chat(PLAIN, "held"))
+        for name, call in calls.items():
+            is_done = False
+            with suppress(KvlaneError):
+                is_done = await call
+            if not is_done:
+                hosts.complain("one silent member stops a writer", name)
+        hosts.tell(f"{silent.loop.host} goes on")
+        silent.loop.resume()

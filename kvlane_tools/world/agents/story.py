@@ -1,0 +1,207 @@
+"""One seed's story: hosts write through all kinds of faults; then the claims are checked."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from dpu_agent.config import AgentConfig
+from dpu_agent.offload.key_directory import KeyDirectory
+from kvlane.cluster.limits import SECOND
+from kvlane.errors import KvlaneError
+from kvlane.settings.config import load_mapping
+from kvlane.settings.key_file import add_key
+from kvlane_tools.world.agents.agent import SimulatedAgent, Site
+from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.claims import Claims
+from kvlane_tools.world.agents.cluster import Cluster, host_of
+from kvlane_tools.world.agents.faults import Faults
+from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
+from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
+from kvlane_tools.world.agents.sockets import PORT
+from kvlane_tools.world.network import Network
+
+_TROUBLE_S, _FAULTS, _CALLS = 25, 6, 120
+_BLOCKS, _VALUES, _CONTESTED = 8, 6, 2
+_LONGEST_STORY_NS = 3600 * SECOND
+_MEMORY_FOLDER = "/dev/shm"
+
+
+@dataclass
+class Verdict:
+    """The result of one seed."""
+
+    seed: int
+    story: list[str] = field(default_factory=list)
+    faults: list[str] = field(default_factory=list)
+    calls: int = 0
+
+    def __str__(self) -> str:
+        replay = f"replay it: python -m kvlane_tools.world agents --seed {self.seed} --seeds 1"
+        return "\n".join([*self.story, *self.faults, *([replay] if self.faults else [])])
+
+
+def run_seed(seed: int) -> Verdict:
+    """Play and judge one story. An exception in an agent is a fault too."""
+    parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
+    with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
+        story = _Story(seed, Path(folder))
+        with _errors_into(story.verdict.faults):
+            story.run()
+    return story.verdict
+
+
+@contextmanager
+def _without_collector() -> Iterator[None]:
+    """The moment of a collection would change when a conversation's lock goes."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.collect(0)  # all objects of the story are still young
+        if was_enabled:
+            gc.enable()
+
+
+@contextmanager
+def _errors_into(faults: list[str]) -> Iterator[None]:
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            faults.append(f"an agent has logged an error: {self.format(record)}")
+
+    logger, handler = logging.getLogger("dpu_agent"), Handler()
+    former = logger.level, logger.propagate
+    logger.setLevel(logging.ERROR)
+    logger.propagate = False
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(former[0])
+        logger.propagate = former[1]
+
+
+def _config_of(rng: Random, folder: Path) -> AgentConfig:
+    add_key(folder / "cluster.keys")
+    shared = {"copies": rng.choice((1, 2, 2, 2, 3)), "mirror_members": rng.choice((0, 16, 16))}
+    cluster = {
+        "listen": f"{host_of(0)}:{PORT}",
+        "seeds": [f"{host_of(number)}:{PORT}" for number in range(2)],
+        "key_file": str(folder / "cluster.keys"),
+        "network": "local",
+        "etcd": rng.choice(([], ["etcd:2379"])),
+        "shared": shared,
+    }
+    offload = {
+        "master_key_file": str(folder / "master.key"),
+        "key_directory": str(folder / "keys"),
+        "pipelines": {SECRET: "aes-256-gcm"},
+    }
+    nvmeof = {"listen": "tcp://127.0.0.1:4420", "namespaces": {"kv": {"hosts": "any"}}}
+    config = load_mapping(AgentConfig, {"cluster": cluster, "offload": offload, "nvmeof": nvmeof})
+    KeyDirectory(config.offload).prepare(may_create_master=True)
+    return config
+
+
+class _Story:
+    def __init__(self, seed: int, folder: Path) -> None:
+        self._rng = rng = Random(seed)
+        self._network = network = Network(Random(rng.random()))
+        config = _config_of(rng, folder)
+        copies, has_etcd = config.cluster.shared.copies, bool(config.cluster.etcd)
+        self._size = max(3, copies + rng.randint(1, 2))
+        heading = f"{self._size} machines, {copies} copies, {'with' if has_etcd else 'no'} etcd"
+        self._hosts = hosts = Hosts(network, rng, copies, has_etcd=has_etcd)
+        self.verdict = Verdict(seed, [heading], hosts.faults)
+        hosts.tell = self._tell
+        self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
+        self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
+        self._chats = Chats(hosts, cluster.choose_agent)
+        self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
+        self._claims = Claims(cluster, hosts, self._blocks, self._values, self._chats)
+        self._names = [Chat(PLAIN, "held"), Chat(PLAIN, "other"), Chat(PLAIN, "unheld", False)]
+        self._names += Chat(PLAIN, "brief", False, idle_s=4), Chat(SECRET, "secret")
+        self._chats.void.add(self._names[-2])
+        self._loop = VirtualLoop(network, MachineClock(network, rng), rng)
+
+    def run(self) -> None:
+        playing = self._loop.create_task(self._play())
+        try:
+            self._network.run_until(lambda: playing.done() or self._network.now > _LONGEST_STORY_NS)
+            if playing.done():
+                playing.result()
+            else:
+                self._hosts.complain("a call never ends", "the story has lasted an hour")
+        finally:
+            for agent in self._cluster.runs:
+                self.verdict.faults += agent.loop.errors
+                agent.kill(loses_power=True)
+            self._loop.kill()
+            self._network.run(0)
+
+    def _tell(self, text: str) -> None:
+        self.verdict.story.append(f"{self._network.now / SECOND:7.2f} s: {text}")
+
+    def _note_destroyed_keys(self) -> None:
+        self._blocks.note_destroyed_keys()
+        self._chats.void.add(former := self._names.pop())
+        self._names.append(former._replace(name=f"{former.name}+"))
+
+    async def _play(self) -> None:
+        for _ in range(self._size):
+            self._cluster.add()
+        if not await self._claims.settle(self._faults.forget):
+            return
+        steps = [self._fault] * _FAULTS + [self._call] * _CALLS
+        await asyncio.gather(*map(self._at_any_time, steps))
+        await self._claims.check_all(self._faults.forget)
+
+    async def _at_any_time(self, step: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        await asyncio.sleep(self._rng.uniform(0, _TROUBLE_S))
+        await step()
+
+    async def _fault(self) -> None:
+        await self._faults.choose()(self._rng.choice(self._cluster.machines))
+
+    async def _call(self) -> None:
+        """Sometimes two hosts make the same kind of call on the same key at once."""
+        call = self._choose_call()
+        agents = [self._cluster.choose_agent() for _ in range(self._rng.choice((1, 1, 1, 2)))]
+
+        async def make(agent: SimulatedAgent) -> None:
+            self.verdict.calls += 1
+            with suppress(KvlaneError):
+                await call(agent)
+
+        await asyncio.gather(*map(make, filter(None, agents)))
+
+    def _choose_call(self) -> Callable[[SimulatedAgent], Coroutine[Any, Any, object]]:
+        rng, blocks, values, chats = self._rng, self._blocks, self._values, self._chats
+        some = rng.choice((PLAIN, PLAIN, SECRET)), sorted(rng.sample(range(_BLOCKS), 2))
+        key, chat = b"k%d" % rng.randrange(_VALUES), rng.choice(self._names)
+        contested, persistent = rng.randrange(_CONTESTED), rng.random() < 0.8
+        weights: dict[Callable[[SimulatedAgent], Coroutine[Any, Any, object]], int] = {
+            (lambda at: blocks.store(at, *some, persistent=persistent)): 5,
+            (lambda at: blocks.retrieve(at, *some)): 3,
+            (lambda at: blocks.delete(at, *some)): 2,
+            (lambda at: blocks.contest(at, contested, persistent=persistent)): 1,
+            (lambda at: values.store(at, key)): 4,
+            (lambda at: values.store(at, key, if_absent=True)): 2,
+            (lambda at: values.retrieve(at, key)): 2,
+            (lambda at: values.delete(at, key)): 1,
+            (lambda at: chats.append(at, chat)): 7,
+            (lambda at: chats.read(at, chat)): 2,
+            (lambda at: chats.drop(at, chat)): 1,
+        }
+        return rng.choices(list(weights), list(weights.values()))[0]
