@@ -37,7 +37,9 @@ class Pending:
     held: Segment | None = None
     """The segment of a tombstone's record. If it were freed early, a copy could reappear."""
     marks: bytes = b""
-    """The key of a mark, which makes the record with that key and ``sequence`` persistent."""
+    """The key of a mark, which gives the record with that key and ``sequence`` what it has here."""
+    flags: int = 0
+    stamp: int = 0
 
     def finish(self, status: ItemStatus, location: int = NOWHERE, length: int = 0) -> None:
         """Report the item's result to its ticket, and release the held segment."""
@@ -86,9 +88,10 @@ def entries_of(placed: Sequence[Placed], next_sequence: int) -> Any:
                 row["tag"], row["length"] = np.void(record.tag), record.length
                 row["checksum"], row["encoding"] = record.checksum, record.encoding
                 row["tenant"], row["flags"] = record.tenant, record.flags
+                row["stamp"] = record.stamp
             elif each.item.marks:
                 row["kind"], row["key"] = layout.EntryKind.MARK, np.void(each.item.marks)
-                row["flags"] = layout.EntryFlags.PERSISTENT
+                row["flags"], row["stamp"] = each.item.flags, each.item.stamp
             at += 1
     return entries
 

@@ -178,18 +178,21 @@ class Compactor:
         appender = self._appenders[victim.directory]
         with self._log.lock:
             ordinals = [ordinal for ordinal, _ in self._log.table.needed_marks(victim)]
-            marks = victim.entries.rows[ordinals][["key", "sequence"]].tolist()
+            marks = victim.entries.rows[ordinals][["key", "sequence", "flags", "stamp"]].tolist()
 
         def put(ticket: Ticket) -> None:
-            for index, (key, sequence) in enumerate(marks):
-                appender.put(Pending(ticket, index, True, exact=True, sequence=sequence, marks=key))
+            for index, (key, sequence, flags, stamp) in enumerate(marks):
+                item = Pending(ticket, index, True, exact=True, sequence=sequence, marks=key)
+                item.flags, item.stamp = flags, stamp
+                appender.put(item)
             appender.pump()
 
         statuses = self._await(len(marks), put).statuses if marks else ()
         with self._log.lock:
-            for ordinal, status in zip(ordinals, statuses, strict=True):
-                if status is ItemStatus.OK:
-                    victim.entries.rows["kind"][ordinal] = layout.EntryKind.TOMBSTONE
+            kinds = victim.entries.rows["kind"]
+            refused = [o for o, s in zip(ordinals, statuses, strict=True) if s is not ItemStatus.OK]
+            kinds[kinds == layout.EntryKind.MARK] = layout.EntryKind.TOMBSTONE
+            kinds[refused] = layout.EntryKind.MARK
 
     def _write(
         self, victim: Segment, items: Sequence[tuple[int, Record | None, int]]

@@ -23,11 +23,13 @@ from kvlane.errors import StorageFormatError
 from kvlane.limits import KEY_BYTES
 
 PAGE_BYTES = 4096
-FORMAT_VERSION = 2
-READ_VERSIONS = (1, FORMAT_VERSION)
-"""Version 1 has zeros in the fields that version 2 has added. One segment may have both."""
+FORMAT_VERSION = 3
+READ_VERSIONS = (1, 2, FORMAT_VERSION)
+"""Each version has zeros in the fields that later ones have added. One segment may have all."""
+MANIFEST_VERSIONS = (1, 2)
+"""The versions in the manifests of a log without parity."""
 STRIPED_VERSION = 3
-"""The version in the manifests of a log with parity. Its segments have version 2."""
+"""The version in the manifests of a log with parity."""
 SUPERBLOCK_MAGIC = int.from_bytes(b"KVSG", "little")
 BATCH_MAGIC = int.from_bytes(b"KVSB", "little")
 LOG_ID_BYTES = 16
@@ -62,7 +64,7 @@ class EntryKind(IntEnum):
     TOMBSTONE = 2
     """An entry without payload, which only ends the record that it shadows."""
     MARK = 3
-    """An entry without payload, which adds its flags to the record of its key and sequence."""
+    """An entry without payload. It gives flags or a stamp to the record of its key and sequence."""
 
 
 class EntryFlags(IntFlag):
@@ -135,7 +137,7 @@ ENTRY = np.dtype(
         ("encoding", "<u2"),
         ("reserved", "<u4"),
         ("tenant", "<u8"),  # 0 = not known
-        ("expires_ms", "<u8"),  # room for a time since 1970; 0 = never
+        ("stamp", "<i8"),  # the write's place in a cluster's order; 0 = none
     ]
 )
 _NEWER = "was written by a newer kvlane ({}); use that, or another directory"
@@ -357,8 +359,8 @@ def parse_batch(header: bytes, place: BatchPlace) -> Batch | None:
     if row["version"] == 1:
         entries = entries.copy()
         entries["flags"] = EntryFlags.UNSURE
-    elif entries["expires_ms"].any() or entries["kind"].max(initial=0) > max(EntryKind):
-        raise StorageFormatError(_NEWER.format("it has expiries or other kinds of records"))
+    elif entries["kind"].max(initial=0) > max(EntryKind):
+        raise StorageFormatError(_NEWER.format("it has other kinds of records"))
     return Batch(
         offset=place.offset,
         nbytes=nbytes,

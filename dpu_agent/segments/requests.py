@@ -46,6 +46,8 @@ class Record:
     """64 bits that name the block's tenant; 0 if it is not known."""
     flags: int = 0
     """``EntryFlags``."""
+    stamp: int = 0
+    """The write's place in the order of a cluster; 0 if it has none."""
 
     def validate(self, max_block_bytes: int) -> None:
         """Raise ``ConfigError`` if the key, tag or payload has an invalid length."""
@@ -78,6 +80,7 @@ class Kept:
     encoding: int
     tenant: int = 0
     flags: int = 0
+    stamp: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -190,16 +190,24 @@ class SegmentLog:
 
     def mark(self, keys: Sequence[bytes]) -> int:
         """Start to note durably that the records of these keys are persistent; return a ticket."""
+        return self._mark(keys, EntryFlags.PERSISTENT, [0] * len(keys))
+
+    def restamp(self, keys: Sequence[bytes], stamps: Sequence[int]) -> int:
+        """Start to raise the stamps of these keys' records durably; return a ticket."""
+        return self._mark(keys, EntryFlags.NONE, stamps)
+
+    def _mark(self, keys: Sequence[bytes], flags: int, stamps: Sequence[int]) -> int:
         with self._log.lock:
             self._require_open()
             ticket = self._log.desk.open(len(keys))
-            for index, key in enumerate(keys):
+            for index, (key, stamp) in enumerate(zip(keys, stamps, strict=True)):
                 if (found := self._log.table.find(self._log.index.get(key, NOWHERE))) is None:
                     ticket.finish(index, ItemStatus.NOT_FOUND)
                     continue
                 segment, entry = found
-                entry["flags"] = EntryFlags.PERSISTENT
+                _apply_mark(entry, flags, stamp)
                 item = Pending(ticket, index, True, sequence=int(entry["sequence"]), marks=key)
+                item.flags, item.stamp = flags, stamp
                 self._put_tombstone(item, segment.directory)
             self._kick()
             return ticket.number
@@ -465,8 +473,8 @@ def _recovered(
         state.index.update(zip(*table.live_keys(segment), strict=True))
     state.next_sequence += secrets.randbits(_SEQUENCE_GAP_BITS)
     for segment in segments:
-        for _, entry in table.needed_marks(segment):
-            entry["flags"] = EntryFlags.PERSISTENT
+        for ordinal, entry in table.needed_marks(segment):
+            _apply_mark(entry, *segment.entries.rows[["flags", "stamp"]][ordinal].item())
     log = SegmentLog(state)
     log._resume(opening.reopen(state, segments))
     if witness is not None:
@@ -477,6 +485,11 @@ def _recovered(
         log.stripes.directories.on_change = log._follow_losses
         log._follow_losses()
     return log
+
+
+def _apply_mark(entry: Any, flags: int, stamp: int) -> None:
+    entry["flags"] = flags or entry["flags"]
+    entry["stamp"] = max(entry["stamp"], stamp)
 
 
 def _kept_in(table: SegmentTable, segment: Segment) -> Iterator[Kept]:

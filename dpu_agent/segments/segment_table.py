@@ -34,6 +34,7 @@ HELD_ENTRY = np.dtype(
         ("sequence", "<u8"),
         ("shadow", "<u8"),
         ("tenant", "<u8"),
+        ("stamp", "<i8"),
         ("page", "<u4"),
         ("length", "<u4"),
         ("checksum", "<u4"),
@@ -43,8 +44,8 @@ HELD_ENTRY = np.dtype(
         ("life", "u1"),
     ]
 )
-"""89 bytes of memory for each entry; ``page`` is where the payload begins."""
-DESCRIBING = ["length", "checksum", "tag", "encoding", "tenant", "flags"]
+"""97 bytes of memory for each entry; ``page`` is where the payload begins."""
+DESCRIBING = ["length", "checksum", "tag", "encoding", "tenant", "flags", "stamp"]
 """The last fields of ``Record`` and ``Kept``, in their order."""
 _FROM_FILE = [name for name in HELD_ENTRY.names or () if name not in ("page", "life")]
 
@@ -203,9 +204,15 @@ class SegmentTable:
         return found
 
     def needed_marks(self, segment: Segment) -> list[tuple[int, Any]]:
-        """Return the ordinal of each mark of a segment whose record lives, with that record."""
+        """Return the ordinal of each mark of a segment whose record lives, with that record.
+
+        Of several stamps for one record, only the highest is needed.
+        """
         rows, needed = segment.entries.rows, []
-        for ordinal in np.flatnonzero(rows["kind"] == layout.EntryKind.MARK).tolist():
+        marks = np.flatnonzero(rows["kind"] == layout.EntryKind.MARK)
+        marks = marks[np.argsort(rows["stamp"][marks], kind="stable")]
+        names = rows[["key", "sequence", "flags"]][marks].tolist()
+        for ordinal in dict(zip(names, marks.tolist(), strict=True)).values():
             found = self.find(self.index.get(rows["key"][ordinal].tobytes(), NOWHERE))
             if found is not None and found[1]["sequence"] == rows["sequence"][ordinal]:
                 needed.append((ordinal, found[1]))

@@ -16,10 +16,9 @@ from typing import Protocol
 
 from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer
 from dpu_agent.segments.layout import (
-    FORMAT_VERSION,
     LOG_ID_BYTES,
+    MANIFEST_VERSIONS,
     PAGE_BYTES,
-    READ_VERSIONS,
     STRIPED_VERSION,
 )
 from kvlane.errors import ConfigError, StorageError, StorageFormatError
@@ -33,7 +32,7 @@ _PROBE = "probe"
 _MANIFEST_KIND = "kvlane segment log"
 _STRIPE_FIELDS = ("parity", "position", "generation", "lost")
 _CHECKED_VERSION = 4
-"""The format of a manifest with parity and a checksum. Its segments have ``STRIPED_VERSION``."""
+"""The format of a manifest with parity and a checksum. It is read as ``STRIPED_VERSION``."""
 MOVE_BY_BACKUP = "keep the former settings, or make a backup, empty the directories and restore it"
 
 
@@ -45,7 +44,7 @@ class Manifest:
     """In hexadecimal."""
     directories: int
     """The number of the log's directories, so that an unmounted one is noticed."""
-    format: int = FORMAT_VERSION
+    format: int = MANIFEST_VERSIONS[-1]
     kind: str = _MANIFEST_KIND
     parity: int = 0
     """Without parity, the file lacks this field and the following ones."""
@@ -330,9 +329,9 @@ def _parse_manifest(text: bytes, path: Path) -> Manifest:
         raise StorageFormatError(f"{path}: not a manifest of kvlane ({error})") from error
     if not ours or not known:
         raise StorageFormatError(f"{path}: not a manifest of kvlane; name another directory")
-    if manifest.format not in ((STRIPED_VERSION,) if manifest.parity else READ_VERSIONS):
+    if manifest.format not in ((STRIPED_VERSION,) if manifest.parity else MANIFEST_VERSIONS):
         raise StorageFormatError(
-            f"{path}: format {manifest.format}, this kvlane has {FORMAT_VERSION}; use the kvlane "
-            f"that wrote it, or another directory"
+            f"{path}: format {manifest.format}, this kvlane has {MANIFEST_VERSIONS[-1]}; use the "
+            f"kvlane that wrote it, or another directory"
         )
     return manifest

@@ -1,4 +1,4 @@
-"""Version 2 of the log keeps tenants and persistence, and files of version 1 open whole."""
+"""The log keeps tenants, persistence and stamps, and files of earlier versions open whole."""
 
 from __future__ import annotations
 
@@ -49,10 +49,32 @@ def compact(log: SegmentLog) -> int:
     return freed
 
 
-def test_files_of_version_1_open_whole_and_take_new_records(tmp_path: Path) -> None:
-    old = json.loads(Path(__file__).with_name("segment_log_version_1.json").read_text())
+def stamps(log: SegmentLog) -> dict[bytes, int]:
+    return {each.key: each.stamp for each in log.records()}
+
+
+def unpack(version: int, folder: Path) -> None:
+    old = json.loads(Path(__file__).with_name(f"segment_log_version_{version}.json").read_text())
     for name, lines in old["files"].items():
-        (tmp_path / name).write_bytes(lzma.decompress(base64.b64decode("".join(lines))))
+        (folder / name).write_bytes(lzma.decompress(base64.b64decode("".join(lines))))
+
+
+def test_files_of_version_2_open_whole_and_take_stamps(tmp_path: Path) -> None:
+    unpack(2, tmp_path)
+    blocks = {bytes([n]) * 32: bytes([n]) * 100 * n for n in range(7, 31)}
+    expected = {key: (key[0], EntryFlags.PERSISTENT * (key[0] in (8, 9))) for key in blocks}
+    with opened(tmp_path) as log:
+        assert (described(log), stamps(log)) == (expected, dict.fromkeys(blocks, 0))
+        log.wait(log.restamp([bytes([8]) * 32], [5]))
+        assert compact(log) > 0
+    with opened(tmp_path) as log:
+        assert {k.key: fetch(log, k.location, BLOCK_BYTES)[1] for k in log.records()} == blocks
+        assert described(log) == expected
+        assert stamps(log) == dict.fromkeys(blocks, 0) | {bytes([8]) * 32: 5}
+
+
+def test_files_of_version_1_open_whole_and_take_new_records(tmp_path: Path) -> None:
+    unpack(1, tmp_path)
     blocks = {bytes([n]) * 32: bytes([77 if n == 7 else n]) * 100 * n for n in range(7, 31)}
     with opened(tmp_path) as log:
         assert {k.key: fetch(log, k.location, BLOCK_BYTES)[1] for k in log.records()} == blocks
@@ -86,20 +108,38 @@ def test_tenants_and_marks_outlive_the_compaction_of_any_segment(
     assert [key for key in before if before[key][1]] == [key_of(0), key_of(36)]
 
 
+@pytest.mark.parametrize("dying", [range(1, 9), range(9, 36), range(1, 36)], ids=str)
+def test_the_highest_stamp_outlives_the_compaction_of_any_segment(
+    tmp_path: Path, dying: range
+) -> None:
+    with opened(tmp_path) as log:
+        places = [put(log, n, stamp=100 + n) for n in range(24)]
+        log.wait(log.restamp([key_of(0)] * 3, [300, 500, 400]))
+        log.wait(log.mark([key_of(0)]))
+        places += [put(log, n, stamp=100 + n) for n in range(24, 37)]
+        log.wait(log.restamp([key_of(0), key_of(36)], [200, 1]))
+        delete(log, [places[n] for n in dying])
+        assert compact(log) > 0
+    with opened(tmp_path) as log:
+        expected = {key_of(n): 100 + n for n in range(37) if n not in dying}
+        assert stamps(log) == expected | {key_of(0): 500}
+        assert described(log)[key_of(0)] == (0, EntryFlags.PERSISTENT)
+
+
 def test_a_mark_ends_with_its_record(tmp_path: Path) -> None:
     with opened(tmp_path) as log:
         place = put(log, 1)
         log.wait(log.mark([key_of(1)]))
+        log.wait(log.restamp([key_of(1)], [7]))
         delete(log, [place])
         put(log, 1)
     with opened(tmp_path) as log:
-        assert described(log) == {key_of(1): (0, 0)}
+        assert (described(log), stamps(log)) == ({key_of(1): (0, 0)}, {key_of(1): 0})
 
 
-@pytest.mark.parametrize("field", ["expires_ms", "kind"])
-def test_entries_that_only_a_newer_release_knows_are_refused(field: str) -> None:
+def test_entries_that_only_a_newer_release_knows_are_refused() -> None:
     place, entries = layout.BatchPlace(bytes(16), 1, 8192, 0, 1 << 20, 0), np.zeros(1, layout.ENTRY)
-    entries[field] = 9
+    entries["kind"] = 9
     with pytest.raises(StorageFormatError, match="newer kvlane"):
         layout.parse_batch(layout.emit_header(place, entries, 0), place)
 
