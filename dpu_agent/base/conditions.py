@@ -58,6 +58,7 @@ REMEDIES = {
     "cluster_refused": "give all members the same cluster.key_file, cluster.name and TLS authority",
     "cluster_address_shared": "give each member its own address in cluster.advertise",
     "cluster_port_blocked": "check firewalls, cluster.advertise and both ends' NIC settings",
+    "cluster_clock_refused": "check the time service on both members",
     "cluster_settings_differ": "give all members the same values",
     "cluster_settings_stale": "correct the key file, or the document in etcd",
     "etcd_failed": "the last shared settings stay in force, and no conversation commits; check "

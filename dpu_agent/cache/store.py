@@ -31,6 +31,7 @@ from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
 from dpu_agent.cache.shape import StoreShape
+from dpu_agent.cache.stamps import SlotStamps
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
@@ -121,6 +122,7 @@ class BlockStore:
             sources=np.empty(0, np.uint16),
             extents=extents.address if extents else 0,
         )
+        self.stamps = SlotStamps(self.arrays.table)
 
     @classmethod
     def of_shape(

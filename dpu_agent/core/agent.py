@@ -36,6 +36,7 @@ from dpu_agent.core import part_figures as parts
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
+from dpu_agent.core.replicas import Replicas
 from dpu_agent.core.sessions import HostSession, SessionTable
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer
@@ -124,6 +125,8 @@ class Agent:
         self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
+        self.replicas = Replicas()
+        """A member of a cluster puts its own here."""
         self.mirrored = MirroredFiles()
         self.mirrored.each.append(self._offload.needed_keys.file)
         if (key_directory := self._offload.key_directory) is not None:

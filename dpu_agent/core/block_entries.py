@@ -36,6 +36,7 @@ ENTRY = np.dtype(
         ("pack", "<u4"),
         ("offset", "<u4"),
         ("digest", "V16"),  # zeros until a backup has read the block
+        ("stamp", "<i8"),  # 0 until a backup has listed the block, and outside of a cluster
     ]
 )
 """One block. Backups store these rows, so a change needs a new version of the manifest."""

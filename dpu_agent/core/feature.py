@@ -29,6 +29,7 @@ from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.nvme import NvmeTier
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from kvlane.capsule import KeyArray
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 T = TypeVar("T")
@@ -66,6 +67,12 @@ class AgentParts:
     def feature(self, kind: type[F]) -> F:
         """Return a feature that is always on, and comes earlier in the list."""
         return next(each for each in self.features if isinstance(each, kind))
+
+    async def renew(self, keys: KeyArray) -> None:
+        """Write damaged blocks again, from memory or from other members, or else drop them."""
+        facts = self.blocks.owners(keys), self.blocks.may_be_persistent(keys)
+        await self.blocks.renew(keys)
+        await self.agent.replicas.rescue(keys, *facts)
 
     def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         """Run work on the agent's loop from another thread, and wait for it."""

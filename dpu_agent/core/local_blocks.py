@@ -11,18 +11,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.index import key_words
-from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.policy.base import ANYBODY, SlotArray
+from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers
+from dpu_agent.offload.frames import BODY_AT, data_key_id
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.access import OK, Positions, TierAccess
+from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
 from dpu_agent.tiers.eviction import reserve_blocks, rooms_in
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, key_rows, reserve_for
 from dpu_agent.tiers.lower_tiers import published_keys
+from dpu_agent.tiers.versioned_access import VersionedAccess
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.cluster.stamps import ABSENT
 from kvlane.errors import StorageError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.seams import Clock
@@ -50,7 +55,7 @@ class NewBlocks(NamedTuple):
     """Takes published blocks out of the top tier, so that the next ones find room."""
 
 
-class LocalBlocks(TierAccess):
+class LocalBlocks(VersionedAccess):
     """Lists, reads, stores, moves and deletes blocks. Runs on the loop, with named exceptions."""
 
     def __init__(self, tiers: OpenedTiers, sources: Sources, clock: Clock) -> None:
@@ -74,6 +79,17 @@ class LocalBlocks(TierAccess):
         """Return a pinned block, which is valid until it is unpinned."""
         return self._slots.read(slot)
 
+    async def data_key_ids(self, keys: KeyArray) -> list[bytes]:
+        """Return the id of the data key that each block needs; empty for none."""
+        ids = [b""] * len(keys)
+        async for rows, slots in self.pinned_pieces(keys):
+            try:
+                for row, slot in zip(rows.tolist(), slots.tolist(), strict=True):
+                    ids[row] = data_key_id(keys[row].tobytes(), self._slots.read(slot, BODY_AT))
+            finally:
+                self.unpin(slots)
+        return ids
+
     @property
     def spare_blocks(self) -> int:
         """The number of copies that fit without an eviction. Files evict before they are full."""
@@ -85,10 +101,10 @@ class LocalBlocks(TierAccess):
         """The bytes of the persistent blocks."""
         return await asyncio.to_thread(self.files.persistent_bytes) if self.files else 0
 
-    async def spare_persistent_blocks(self) -> int:
-        """The number of further persistent blocks that displace none of the present ones."""
+    async def spare_persistent_bytes(self) -> int:
+        """The room for further persistent blocks that displace none of the present ones."""
         room = int(_MOST_PERSISTENT * self.files.usable_bytes()) if self.files else 0
-        return max(0, room - await self.persistent_bytes()) // self.usual_bytes
+        return max(0, room - await self.persistent_bytes())
 
     def keeps(self, keys: KeyArray) -> Mask:
         """True for each block that the files have as persistent, and can read."""
@@ -110,6 +126,11 @@ class LocalBlocks(TierAccess):
         """True for each block that was stored as persistent, or stems from files of version 1."""
         return self.files.may_be_persistent(keys) if self.files else np.zeros(len(keys), np.bool_)
 
+    def owners(self, keys: KeyArray) -> NDArray[np.int64]:
+        """The owner of each block in the lowest tier."""
+        slots = peek(self.stores[-1].arrays, key_words(keys))[:, 0]
+        return np.where(slots >= 0, self.stores[-1].owners(np.maximum(slots, 0)), ANYBODY)
+
     # Writing
 
     async def put(self, new: NewBlocks) -> None:
@@ -128,7 +149,7 @@ class LocalBlocks(TierAccess):
                 passing = asyncio.ensure_future(self._fill(new, reserved, slots[slots >= 0]))
                 self._passing.add(passing)
                 passing.add_done_callback(self._passing.discard)
-                await passing
+                await asyncio.shield(passing)  # or a cancellation would leave the slots reserved
             elif self._passing and len(rows):  # another call has the room
                 await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
                 tries = 0
@@ -191,6 +212,19 @@ class LocalBlocks(TierAccess):
         except futures.TimeoutError:
             raise StorageError("the tiers do not answer; see the agent's log") from None
 
+    async def delete_older(self, keys: KeyArray, floors: Stamps) -> Statuses:
+        """Delete the blocks whose stamps lie below their floors, with the statuses of a DELETE."""
+        stamps, statuses = self.versions(keys)["stamp"], np.full(len(keys), NOT_FOUND, np.uint8)
+        is_older = (stamps != ABSENT) & (stamps < floors)
+        if self.files is not None:  # an evicted block may return after a crash
+            is_older |= (stamps == ABSENT) & self.files.may_return(keys)
+        rows = np.flatnonzero(is_older)
+        for first in range(0, len(rows), MAX_KEYS_PER_CAPSULE):
+            some = rows[first : first + MAX_KEYS_PER_CAPSULE]
+            some = some[self.versions(keys[some])["stamp"] < floors[some]]
+            statuses[some] = await self.delete(keys[some])
+        return statuses
+
     async def delete_all(self) -> int:
         """Delete and count all blocks, or raise ``StorageError``."""
         count = 0
@@ -208,7 +242,8 @@ class LocalBlocks(TierAccess):
     async def try_to_keep(self, keys: KeyArray) -> Mask:
         """Copy blocks to the lowest tier, and return which have found room there."""
         assert self._lower is not None
-        return await asyncio.wrap_future(self._lower.keep(keys))
+        is_kept = await asyncio.wrap_future(self._lower.keep(keys))
+        return is_kept & ~await self.sync_stamps(keys)
 
     @property
     def piece_blocks(self) -> int:

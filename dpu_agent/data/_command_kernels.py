@@ -136,7 +136,7 @@ def _pin(
     elif action == Action.PIN_PROMOTED.value:
         event = _outcome(pins.pin_promoted(serving, connection, command, now))
     elif action == Action.TAKE_REFUSALS.value:
-        pins.take_refusals(connection, command, reported)
+        pins.take_refusals(serving, connection, command, reported)
     elif action == Action.NEXT_PIECE.value:
         has_more = server_at(serving.server, 0).defers != 0 and pins.next_piece(command, now)
         event = Input.NEEDS_CLUSTER.value if has_more else Input.COMPLETE.value
@@ -241,7 +241,7 @@ def _board_answers(server: Any, opcode: int) -> bool:
 def _persist(server: Any, command: Any) -> int:
     if command.command_flags & _PERSISTENT == 0 or capsules.count_succeeded(command) == 0:
         return Input.COMPLETE.value
-    if server.board != 0 and board_at(server.board, 0).copies > 1:
+    if server.defers:  # a member stamps the blocks, and gives them their copies
         return Input.NEEDS_CLUSTER.value
     return _outcome(server.has_tiers != 0)
 
@@ -319,14 +319,17 @@ def _delete(serving: Serving, command: Any, reported: int) -> bool:
     """Delete from the top tier; return whether there are lower tiers to wait for.
 
     Lower tiers get even the keys that they lack: a copy may be on its way to them, and a block that
-    they have just evicted could return after a crash.
+    they have just evicted could return after a crash. A cluster has deleted here too, and a second
+    deletion could take a newer block.
     """
     keys, statuses = capsules.keys_of(command), capsules.statuses_of(command)
+    if reported != 0:
+        copy_elements(statuses, bytes_at(reported, len(keys)))
+        return False
     deleted = store_kernels.delete(serving.store, keys)
     depths = tiers.depths_of(serving, keys, Depth.WARM.value)
     for i in range(len(keys)):
         statuses[i] = _OK if depths[i] != NOWHERE else deleted[i]
-    _merge(command, reported)
     return bool(server_at(serving.server, 0).has_tiers)
 
 

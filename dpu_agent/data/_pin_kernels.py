@@ -114,12 +114,15 @@ def pin_searched(serving: Serving, connection: Any, command: Any, reported: int,
 
 @kernel
 def _with_room(connection: Any, command: Any, positions: Words, searched: Any) -> Words:
-    """Mark the keys that a search has put off or found no room for; return the others."""
+    """Mark the keys that a search has put off, given up or found no room for; return the others."""
     results, count = results_of(command), 0
     for i in range(len(positions)):
         if searched[i] in (tiers.PUT_OFF, NO_SPACE):
             results[positions[i]]["status"] = searched[i]
             count_keys(connection, command, NOWHERE, int(searched[i] == NO_SPACE))
+        elif searched[i] == tiers.GIVEN_UP:
+            results[positions[i]]["status"] = _NOT_FOUND
+            count_keys(connection, command, NOWHERE, 1)
         else:
             positions[count] = positions[i]
             count += 1
@@ -137,14 +140,26 @@ def next_piece(command: Any, now: int) -> bool:
 
 
 @kernel
-def take_refusals(connection: Any, command: Any, reported: int) -> None:
+def _end_unread(serving: Serving, connection: Any, command: Any, position: int) -> None:
+    """A lower tier could not read a block. A member searches for a copy, as for a later piece."""
+    if server_at(serving.server, 0).defers:
+        results_of(command)[position]["status"] = tiers.PUT_OFF
+    else:
+        results_of(command)[position]["status"] = _NOT_FOUND
+        count_keys(connection, command, NOWHERE, 1)
+
+
+@kernel
+def take_refusals(serving: Serving, connection: Any, command: Any, reported: int) -> None:
     """End each awaited key for which the lower tiers report another status than OK."""
     if reported == 0:
         return
     awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITED_COLD)
     results, refusals = results_of(command), bytes_at(reported, len(awaited))
     for i in range(len(awaited)):
-        if refusals[i] != _OK:
+        if refusals[i] == _NOT_FOUND and command.opcode == Opcode.RETRIEVE.value:
+            _end_unread(serving, connection, command, awaited[i])
+        elif refusals[i] != _OK:
             results[awaited[i]]["status"] = refusals[i]
             if command.opcode == Opcode.RETRIEVE.value:
                 count_keys(connection, command, NOWHERE, 1)
@@ -198,8 +213,7 @@ def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> b
             come[count], sources[count] = awaited[i], results[awaited[i]]["status"]
             count += 1
         elif depths[i] == NOWHERE:
-            results[awaited[i]]["status"] = _NOT_FOUND
-            count_keys(connection, command, NOWHERE, 1)
+            _end_unread(serving, connection, command, awaited[i])
     mark(command, come[:count], _OK)
     _pin(serving, command, come[:count], now)
     for i in range(count):

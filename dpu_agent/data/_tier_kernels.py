@@ -33,7 +33,9 @@ WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""
 PUT_OFF = 0xFB
 """The internal status of a key that a search has left for the next piece of its RETRIEVE."""
-assert max(KeyStatus) < PUT_OFF < WANTED
+GIVEN_UP = 0xFA
+"""A search reports this for a key whose block is unreadable here, and has not come from others."""
+assert max(KeyStatus) < GIVEN_UP < PUT_OFF < WANTED
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")

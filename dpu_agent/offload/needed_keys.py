@@ -44,6 +44,7 @@ class NeededKeys:
             for name in set().union(*lists)
         }
         self._lock = threading.Lock()
+        self._copied: set[bytes] = set()
         self._refused: dict[str, KeyDirectory] = {}
 
     def require_none(self) -> None:
@@ -79,6 +80,18 @@ class NeededKeys:
         if key_id not in self.ids.get(namespace, ()):
             self.add({namespace: [key_id]})
             _log.info("%r uses a new data key; save the key directory again", namespace)
+
+    def unknown_among(self, ids: set[bytes]) -> set[bytes]:
+        """Return the ids that ``note_copied`` has not recorded yet."""
+        return ids - self._copied
+
+    def note_copied(self, directory: KeyDirectory | None, ids: set[bytes]) -> set[bytes]:
+        """Record the keys of other members' blocks, and return those that this agent lacks."""
+        for keys in directory.tenants() if directory else ():
+            if own := ids & {*keys.wrapped, *keys.destroyed}:
+                self.add({keys.tenant: own})
+                self._copied |= own
+        return self.unknown_among(ids)
 
     def require(self, directory: KeyDirectory, namespace: str) -> None:
         """Raise ``StorageError`` if a namespace has lost keys, which a new key would conceal."""

@@ -53,6 +53,9 @@ class _Memory:
 
     mark = bury
 
+    def restamp(self, keys: Sequence[bytes], stamps: Sequence[int]) -> int:  # noqa: ARG002
+        return self._complete([])
+
     def _complete(self, locations: list[int]) -> int:
         self._tickets += 1
         lengths = tuple(len(self._blocks[location]) for location in locations)

@@ -57,6 +57,7 @@ class _Copy(NamedTuple):
     length: int
     checksum: int
     is_promised: bool
+    stamp: int
 
 
 class TenantIds(NamedTuple):
@@ -93,6 +94,8 @@ class ColdTier(LowerTier):
         self._full = full
         self._removals = DurableNotes(medium.bury, self._make_room_for_removal)
         self._marks = DurableNotes(medium.mark, full)
+        self._restamps = DurableNotes(self._restamp, full)
+        self._notes = self._removals, self._marks, self._restamps
         self.tenants = TenantIds()
         self._is_short = is_short
         self._takes_blocks = takes_blocks
@@ -188,6 +191,8 @@ class ColdTier(LowerTier):
         )
         self._had_promised |= bool((flags & _PERSISTENT).any())
         self._locations[slots[has_slot]] = np.array([each.location for each in fits])[has_slot]
+        stamps = np.array([each.stamp for each in fits], np.int64)
+        self.store.stamps.assign(slots[has_slot], stamps[has_slot])
         checksums = np.array([each.checksum for each in fits], np.uint32)
         self.store.publish(slots[has_slot], checksums[has_slot], now)
         known = set(self._locations[slots[has_slot]].tolist())
@@ -310,11 +315,13 @@ class ColdTier(LowerTier):
     def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
         """Append blocks to the medium durably, with their tenants; return a ticket."""
         described, owners = [], self.store.owners(np.array(slots)).tolist()
-        for record, slot, owner in zip(records, slots, owners, strict=True):
+        stamps = self.store.stamps.of(np.array(slots)).tolist()
+        for record, slot, owner, stamp in zip(records, slots, owners, stamps, strict=True):
             was_promised = slot in self._former and self._former[slot].is_promised
             self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
             self._had_promised |= bool(flags & _PERSISTENT)
-            described.append(replace(record, tenant=self.tenants.id_of(owner), flags=flags))
+            tenant = self.tenants.id_of(owner)
+            described.append(replace(record, tenant=tenant, flags=flags, stamp=stamp))
         turn = self._moves.begin()
         ticket = self._medium.append(described, durable=True)
         self._turns[ticket] = turn
@@ -337,6 +344,7 @@ class ColdTier(LowerTier):
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
                 self._promised[slot], self.unreadable[slot] = former.is_promised, True
+                self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
                 self._publish(slot, former.location, former.checksum, now)
             else:
                 if former is not None:  # it has no slot, so ``remove`` missed it
@@ -393,6 +401,25 @@ class ColdTier(LowerTier):
         else:
             tell()
 
+    def sync_stamps(self, keys: KeyArray, told: Told) -> None:
+        """Write the raised stamps of blocks to the files, and then call ``told(succeeded)``."""
+        stamps = self._stamps_of(keys)
+
+        def end(is_durable: bool) -> None:
+            slots = self._slots_of(keys)
+            if is_durable:
+                self.store.stamps.note_synced(slots[slots >= 0], stamps[slots >= 0])
+            told(is_durable)
+
+        self._restamps.begin(key_names(keys), end)
+
+    def _restamp(self, names: Sequence[bytes]) -> int:
+        return self._medium.restamp(names, self._stamps_of(key_rows(names)).tolist())
+
+    def _stamps_of(self, keys: KeyArray) -> NDArray[np.int64]:
+        slots = self._slots_of(keys)
+        return self.store.stamps.of(slots) * (slots >= 0)
+
     def outdate(self, keys: KeyArray, *, are_outdated: bool) -> None:
         """Have the next write of blocks replace their sound copies, or take that back."""
         slots = self._slots_of(keys)
@@ -405,9 +432,9 @@ class ColdTier(LowerTier):
         return found
 
     def kept_bytes(self) -> int:
-        """Return the bytes of the persistent blocks. Thread-safe."""
+        """Return the room of the persistent blocks. Thread-safe."""
         lengths = self.store.used_table["length"]
-        return int(lengths[self._promised[: len(lengths)]].sum())
+        return int(self.store.shape.rooms_of(lengths[self._promised[: len(lengths)]]).sum())
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
@@ -425,7 +452,8 @@ class ColdTier(LowerTier):
         for position, slot in zip(positions.tolist(), slots.tolist(), strict=True):
             length, checksum = self.store.arrays.table[slot][["length", "checksum"]].item()
             is_promised = bool(self._promised[slot])
-            aside[position] = _Copy(self.location(slot), length, checksum, is_promised)
+            stamp = int(self.store.stamps.of(np.array([slot]))[0])
+            aside[position] = _Copy(self.location(slot), length, checksum, is_promised, stamp)
         self.store.delete(keys[positions])
         self._clear(slots)
         return aside
@@ -453,7 +481,7 @@ class ColdTier(LowerTier):
 
     def next_try_in_ns(self) -> int | None:
         """Return the delay until notes are retried; compaction may never wake the thread."""
-        return soonest(self._removals.next_try_in_ns(), self._marks.next_try_in_ns())
+        return soonest(*(each.next_try_in_ns() for each in self._notes))
 
     def poll(self, finish: Callable[[Completion], bool], now: int) -> bool:
         """Retry notes, report completions and follow compaction's moves.
@@ -461,15 +489,15 @@ class ColdTier(LowerTier):
         A block may move before its write is reported, so moves are fetched before completions and
         applied after them. Only the next fetch acknowledges moves, hence the loop.
         """
-        self._removals.try_again(now)
-        self._marks.try_again(now)
+        for notes in self._notes:
+            notes.try_again(now)
         worked = False
         while True:
             moved = self._medium.moved()
             for done in self._medium.poll():
                 worked = True
-                if not (finish(done) or self._removals.finish(done)):
-                    self._marks.finish(done)
+                if not finish(done):
+                    any(notes.finish(done) for notes in self._notes)
             if not moved:
                 return worked
             self._follow(moved)

@@ -91,8 +91,8 @@ def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
         if stored:
             tag = target[:HEADER_BYTES].tobytes()
             checksum = crc32(0, base + at, stored)
-            record = Record(
-                record.key, base + at, stored, checksum, tag, ZSTD, record.tenant, record.flags
+            record = replace(
+                record, address=base + at, length=stored, checksum=checksum, tag=tag, encoding=ZSTD
             )
             at += padded(stored)
         records.append(record)
@@ -201,6 +201,10 @@ class CompressedMedium:
     def mark(self, keys: Sequence[bytes]) -> int:
         """Forward marks to the log and return a ticket."""
         return self._pass_on(self._medium.mark(keys))
+
+    def restamp(self, keys: Sequence[bytes], stamps: Sequence[int]) -> int:
+        """Forward stamps to the log and return a ticket."""
+        return self._pass_on(self._medium.restamp(keys, stamps))
 
     def _pass_on(self, inner: int) -> int:
         """Return a ticket that completes with the log's ticket ``inner``."""

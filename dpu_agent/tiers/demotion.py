@@ -189,6 +189,7 @@ class Demotions:
         if not fits.any():
             return None
         copying = _Copying(select(blocks, fits), slots[fits], evicts, flags)
+        self._lower.store.stamps.assign(slots[fits], self._upper.stamps.of(blocks.slots[fits]))
         self._copying_of.update(dict.fromkeys(copying.keys, copying))
         if self._refused:
             self._refused.append(copying)
@@ -270,6 +271,7 @@ class Demotions:
             WrittenBlock(at, int(slots[at]), int(blocks.checksums[at]), not exists[at])
             for at in np.flatnonzero(~waits).tolist()
         ]
+        self._lower.store.stamps.lift(slots, self._upper.stamps.of(blocks.slots))  # if they rose
         self._lower.end_write(done, ended, now)
         written = np.array([status is ItemStatus.OK for status in done.statuses])
         self._figures.demoted += int((written & exists).sum())

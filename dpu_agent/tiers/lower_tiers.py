@@ -184,6 +184,31 @@ class LowerTiers:
         self._thread.call(begin)
         return renewed
 
+    def outdate(self, keys: KeyArray, *, are_outdated: bool) -> Future[None]:
+        """Let a STORE replace the lower copies of blocks, or take that back for those in files."""
+        done: Future[None] = Future()
+        done.set_running_or_notify_cancel()
+
+        def change() -> None:
+            if self.memory is not None and are_outdated:
+                self.memory.store.delete(keys)
+            if self.nvme is not None:
+                self.nvme.outdate(keys, are_outdated=are_outdated)
+            done.set_result(None)
+
+        assert self._thread is not None
+        self._thread.call(change)
+        return done
+
+    def sync_stamps(self, keys: KeyArray) -> Future[bool]:
+        """Write the raised stamps of blocks to the files; give whether that has succeeded."""
+        synced: Future[bool] = Future()
+        synced.set_running_or_notify_cancel()
+        assert self._thread is not None
+        assert self.nvme is not None
+        self._thread.call(partial(self.nvme.sync_stamps, keys, synced.set_result))
+        return synced
+
     def discard(self, keys: KeyArray) -> Future[int]:
         """Delete the blocks that are not persistent, and give their number.
 

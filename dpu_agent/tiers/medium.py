@@ -37,6 +37,9 @@ class Medium(Protocol):
     def mark(self, keys: Sequence[bytes]) -> int:
         """Note durably that the blocks of these keys are persistent."""
 
+    def restamp(self, keys: Sequence[bytes], stamps: Sequence[int]) -> int:
+        """Raise the stamps of these keys' blocks durably."""
+
     def poll(self) -> Sequence[Completion]:
         """Return the completions since the last call."""
 
@@ -64,10 +67,10 @@ class _Note:
 
 class DurableNotes:
     """Writes entries without payload, retrying while the medium is full: the removals of DELETEs,
-    whose blocks must not reappear after a crash, or the marks of persistent blocks."""
+    whose blocks must not reappear after a crash, or the marks of persistent blocks and stamps."""
 
     def __init__(self, write: Callable[[Sequence[bytes]], int], full: Callable[[], None]) -> None:
-        """``write`` is a medium's ``bury`` or ``mark``; ``full()`` follows a lack of space."""
+        """``write`` starts a medium's request; ``full()`` follows a lack of space."""
         self._write = write
         self._full = full
         self._tickets: dict[int, _Note] = {}

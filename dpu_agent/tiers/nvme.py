@@ -228,6 +228,7 @@ class NvmeTier:
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
+        self.sync_stamps = self._tier.sync_stamps
         self.discarded_blocks = self._tier.discarded_promised
         """The persistent and held blocks that did not fit at the start."""
         self.discarded_ever = self.discards.count
@@ -298,6 +299,12 @@ class NvmeTier:
     def evicted_persistent(self) -> int:
         """The number of persistent blocks evicted since the start. Thread-safe."""
         return self._tier.evicted_promised
+
+    @property
+    def losses(self) -> int:
+        """A count that grows whenever a persistent block may have been lost. Thread-safe."""
+        figures = self.mover.figures
+        return figures.damaged + figures.unread + self.evicted_persistent + self.log.losses
 
     @property
     def guesses(self) -> Guesses:

@@ -75,7 +75,7 @@ MAX_STRIPED_DIRECTORIES = 16
 PACK_BYTES = 16 << 20
 """A pack of a backup has at most this size, or one block."""
 MAX_BACKUP_MANIFEST_BYTES = (1 << 31) - 1
-"""The limit of protobuf. A block takes 92 bytes, and the catalogue about its own size."""
+"""The limit of protobuf. A block takes 100 bytes, and the catalogue about its own size."""
 MAX_BACKUPS = 10_000
 """The most backups in one target."""
 

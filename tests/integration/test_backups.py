@@ -333,8 +333,9 @@ def test_other_bytes_with_an_equal_checksum_replace_the_former_ones(tmp_path, ha
 
 
 @pytest.mark.slow
-def test_a_backup_of_version_1_opens_whole_and_outlasts_repacking(tmp_path):
-    saved = json.loads(Path(__file__).with_name("backup_version_1.json").read_text())
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_backup_of_an_earlier_version_opens_whole_and_outlasts_repacking(tmp_path, version):
+    saved = json.loads(Path(__file__).with_name(f"backup_version_{version}.json").read_text())
     for name, lines in saved["files"].items():
         (path := tmp_path / "target" / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(lzma.decompress(base64.b64decode("".join(lines))))
@@ -365,7 +366,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
             whole[:-1],
             whole + b"!",
             b"PK" * 99,
-            whole[:4] + b"\3" + whole[5:],
+            whole[:4] + b"\4" + whole[5:],
         ):
             manifest.write_bytes(harmed)
             for command in ("verify", "restore", "prune"):

@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.capsule import KeyStatus
+from kvlane.cluster import search
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.world import experiments
 from kvlane_tools.world.__main__ import main
@@ -17,6 +18,8 @@ SEEDS = 100 if JIT_ENABLED else 4
 RARE_SEEDS = 621, 817, 4993
 """An outdated rumor lists lost files as back; a keeper drains during a partition; the only journal
 with a deletion is destroyed."""
+LIKELY_SEEDS = {"after its DELETE": 54}
+"""These have found a rare planted bug before, and are tried first."""
 
 
 @pytest.mark.slow
@@ -35,8 +38,9 @@ def nothing(*_: Any, **__: Any) -> None:
     pass
 
 
-def believe_everything(request: Any) -> list[tuple[int, int]]:
-    return [(position, KeyStatus.OK) for position in request.positions]
+def believe_every_fetch(request: Any, answers: Any = search._answers) -> Any:
+    believed = [(position, KeyStatus.OK) for position in request.positions]
+    return believed if request.packet.fetch else answers(request)
 
 
 @pytest.mark.slow
@@ -51,7 +55,7 @@ def believe_everything(request: Any) -> list[tuple[int, int]]:
         ("directory.Directory._retire", nothing, "are stale"),
         ("stream.Outbox._repeat", nothing, "directory has not converged"),
         ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
-        ("search._answers", believe_everything, "wrong bytes"),
+        ("search._answers", believe_every_fetch, "wrong bytes"),
         ("search.Search._look_up_here", nothing, "longest prefix"),
         ("publisher.Publisher.may_be_listed", lambda _, keys: keys < 0, "after its DELETE"),
         ("deletions.DeletionJournal.missed", lambda *_: [], "a deleted block is back"),
@@ -64,7 +68,8 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
     part: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"kvlane.cluster.{part}", bug)
-    told = next(text for text in map(str, map(run_seed, range(200))) if complaint in text)
+    seeds = sorted(range(200), key=LIKELY_SEEDS.get(complaint, 0).__ne__)
+    told = next(text for text in map(str, map(run_seed, seeds)) if complaint in text)
     replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output

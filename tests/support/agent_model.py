@@ -122,6 +122,8 @@ class Entry:
     """The blocks that a read may return; each member has a first writer of its own."""
     kept: dict[Member, set[bytes]] = field(default_factory=dict)
     """The members that have promised to keep it, each with the blocks that it may have."""
+    newer: dict[Member, set[bytes]] = field(default_factory=dict)
+    """For each of those, the blocks of later persistent STOREs, which a copy may bring there."""
     held: set[int] = field(default_factory=set)
     """The runs of members that have acknowledged it."""
     is_handed_over: bool = False
@@ -202,6 +204,11 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
                 entry.held.add(member.run)
                 if member in entry.kept or (persistent and status == KeyStatus.OK):
                     entry.kept[member] = {block}
+            if persistent:
+                written = {block} if status == KeyStatus.OK else entry.right
+                for other in entry.kept:
+                    entry.newer[other] = entry.newer.get(other, set()) | written
+                entry.newer.pop(member, None)
 
     def store_persistent(self) -> None:
         self.store(persistent=True)
@@ -246,7 +253,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         run(member.agent, "backup restore")
         for number in numbers:
             former = self._entries[host, number]
-            self._entries[host, number] = Entry(former.right, {member: former.kept[member]})
+            kept = former.kept[member] | former.newer.get(member, set())
+            self._entries[host, number] = Entry(former.right, {member: kept})
             self._require(host, number, [member])
 
     # Upheavals
@@ -386,7 +394,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
             assert ok or member.run not in entry.held, f"{name} is lost while its member runs"
             if ok:
                 assert entry.right, f"{name} is back after its deletion or its key's destruction"
-                assert block in entry.kept.get(member, entry.right), f"{name} has wrong bytes"
+                possible = entry.kept.get(member, entry.right) | entry.newer.get(member, set())
+                assert block in possible, f"{name} has wrong bytes"
                 if member in entry.kept:
                     entry.kept[member] = {block}
         return blocks

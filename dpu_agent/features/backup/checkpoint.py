@@ -14,7 +14,7 @@ from dataclasses import asdict
 import numpy as np
 
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.core.block_entries import Entries, TierReader, keys_in
+from dpu_agent.core.block_entries import Entries, TierReader, key_array, keys_in
 from dpu_agent.features.backup.kept_tables import send_tables
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.manifests import Backup
@@ -22,7 +22,6 @@ from dpu_agent.features.backup.packs import Packer, PackWorkers
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import BACKUPS, Repository
 from dpu_agent.features.backup.sparing_duty import SparingDuty
-from dpu_agent.features.conversations.catalogue import OWN
 from dpu_agent.features.conversations.database import Database
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
@@ -135,6 +134,10 @@ def _spared(parts: BackupParts) -> Iterator[None]:
 def _wanted(parts: BackupParts, origin: Origin, reader: TierReader, db: Database | None) -> Entries:
     entries, statement = reader.entries(), "SELECT stored_key FROM nodes"
     origin.stamp(entries)
+    if parts.blocks.highest_stamp:
+        versions = parts.blocks.versions(key_array(entries))
+        is_same = (versions["checksum"] == entries["checksum"]) & (versions["stamp"] > 0)
+        entries["stamp"] = versions["stamp"] * is_same
     restored = np.array([*parts.once_persistent], keys_in(entries).dtype)
     entries["flags"][np.isin(keys_in(entries), restored)] = EntryFlags.PERSISTENT
     if parts.config().backup.ordinary_blocks:
@@ -156,7 +159,7 @@ def _contents(parts: BackupParts, db: Database) -> BackupContents:
         tenants=tenant_settings(config),
         has_policy=bool(config.security.policy_file),
     )
-    for (record,) in db.execute(f"SELECT record FROM conversations WHERE {OWN}"):
+    for (record,) in db.execute("SELECT record FROM conversations"):
         contents.conversations.add().ParseFromString(record)
     for row in db.execute(f"SELECT {', '.join(_NODE_FIELDS)} FROM nodes"):
         contents.nodes.add(**dict(zip(_NODE_FIELDS, row, strict=True)))

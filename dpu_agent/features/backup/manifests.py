@@ -20,7 +20,7 @@ from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import CapacityError, StorageFormatError
 from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 2, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 3, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
@@ -37,6 +37,7 @@ _ENTRY_OF_VERSION_1 = np.dtype(
         ("offset", "<u4"),
     ]
 )
+_ENTRY_OF_VERSION_2 = np.dtype(ENTRY.descr[:-1])
 
 
 @dataclass(slots=True)
@@ -113,8 +114,8 @@ def parse_backup(raw: memoryview) -> Backup:
 
 
 def _entries_in(table: bytes, version: int) -> Entries:
-    """Those of version 1 get zeros as write and digest, so no later backup builds on them."""
-    row = _ENTRY_OF_VERSION_1 if version == 1 else ENTRY
+    """Earlier versions get zeros in the new fields, so no later backup builds on version 1."""
+    row = {1: _ENTRY_OF_VERSION_1, 2: _ENTRY_OF_VERSION_2}.get(version, ENTRY)
     if len(table) % row.itemsize:
         raise StorageFormatError("its manifest contradicts itself")
     saved = np.frombuffer(table, row)

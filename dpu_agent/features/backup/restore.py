@@ -38,6 +38,7 @@ from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.stamps import OLDEST
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
@@ -52,7 +53,7 @@ class NewerValues:
     """Finds the NVMe values of a backup that would hide present ones. Any thread may call."""
 
     def __init__(self, parts: BackupParts, entries: Entries) -> None:
-        self._tiers = parts.blocks
+        self._parts, self._tiers = parts, parts.blocks
         self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
         saved = keys_in(entries)
         is_twin = self._in_other_place(
@@ -65,6 +66,14 @@ class NewerValues:
         """Return which values have another in the agent, even one whose last read has failed."""
         return self._in_other_place(entries, lambda keys: self._tiers.exist(keys) == KeyStatus.OK)
 
+    def are_elsewhere(self, entries: Entries) -> Mask:
+        """Return which values are of keys that have a value on other members, or may have one."""
+        found, parts = np.zeros(len(entries), np.bool_), self._parts
+        for each in self._maps:
+            rows, places = each.places_among(key_array(entries))
+            found[rows] = ~parts.on_loop(parts.agent.replicas.are_absent(places))
+        return found
+
     def have_overtaken(self, entries: Entries) -> Mask:
         """Return which values a host has superseded, while the restore itself adds others."""
         return self.supersede(entries) & ~np.isin(keys_in(entries), self._twins)
@@ -76,6 +85,23 @@ class NewerValues:
         return found
 
 
+def _stamped(parts: BackupParts, entries: Entries) -> Entries:
+    """Give entries the stamps with which they come back.
+
+    A member that restores before it joins keeps the backup's, and so undoes nothing.
+    """
+    if parts.config().cluster.listen:
+        stamps = np.maximum(entries["stamp"], OLDEST)
+        entries["stamp"] = parts.agent.replicas.restored_stamps(key_array(entries), stamps)
+    return entries
+
+
+def _are_wanted(parts: BackupParts, entries: Entries, newer: NewerValues) -> Mask:
+    """Return which blocks no host has deleted or overwritten since the restore began."""
+    is_admitted = parts.agent.replicas.admit(key_array(entries), entries["stamp"])
+    return is_admitted & ~newer.have_overtaken(entries)
+
+
 async def _put(
     parts: BackupParts, entries: Entries, contents: Sequence[Bytes], newer: NewerValues
 ) -> None:
@@ -83,9 +109,10 @@ async def _put(
     blocks, keys = parts.blocks, key_array(entries)
 
     def are_wanted(rows: Positions) -> Mask:
-        return ~newer.have_overtaken(entries[rows])
+        return _are_wanted(parts, entries[rows], newer)
 
     async def move_on(rows: Positions) -> None:
+        blocks.stamp(keys[rows], entries["stamp"][rows])
         await _secure(blocks, entries[rows])
         if blocks.has_files:
             # A block without room goes too, because its demotion could evict a persistent one.
@@ -116,10 +143,11 @@ def restore(
     directory = parts.offload.key_directory
     destroyed_ids = directory.destroyed_ids() if directory else frozenset()
     chats = RestoredConversations(backup.contents, tenant, parts.keeper, destroyed_ids)
+    chats.keeps_copies = bool(parts.config().cluster.listen) and not parts.keeper.members.address
     held, entries = chats.blocks(only_held=True), backup.entries
     newer = NewerValues(parts, entries)
     blocks = parts.blocks
-    entries = entries[~newer.supersede(entries)]
+    entries = _stamped(parts, entries[~(newer.supersede(entries) | newer.are_elsewhere(entries))])
     is_listed = _are_among(entries, chats.blocks(only_held=False))
     if tenant:
         is_own = is_listed | np.isin(entries["tenant"], _ids_of(tenant, backup.contents))
@@ -143,17 +171,13 @@ def restore(
             parts.on_loop(chats.add(record))
             advance(0, 0)
     parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
+    parts.loop.call_soon_threadsafe(parts.agent.replicas.ask_for_repair)
     if lost_tables:
         raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
     _require_whole(name, copier, locked_chats)
-    is_wanted = ~newer.have_overtaken(entries)
+    is_wanted = _are_wanted(parts, entries, newer)
     entries, is_needed = entries[is_wanted], is_needed[is_wanted]
-    is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
-    if lost := int(np.count_nonzero(~is_kept(key_array(entries[is_needed])))):
-        raise CapacityError(
-            f"{lost} persistent or held blocks have found no room, and all else is restored; see "
-            f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
-        )
+    _require_kept(blocks, entries[is_needed])
     if not tenant and not chats.hidden:
         with suppress(StorageError):  # the target may be read-only
             repository.target.delete(SPARED, name)
@@ -169,6 +193,15 @@ def restore(
             f"begun anew; a spared backup stays spared for them."
         )
     return TaskOutcome(backup=name, figures=figures, notes=notes)
+
+
+def _require_kept(blocks: LocalBlocks, needed: Entries) -> None:
+    is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
+    if lost := int(np.count_nonzero(~is_kept(key_array(needed)))):
+        raise CapacityError(
+            f"{lost} persistent or held blocks have found no room, and all else is restored; see "
+            f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
+        )
 
 
 def _require_whole(name: str, copier: _Copier, locked_chats: int) -> None:

@@ -9,6 +9,8 @@ import numpy as np
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.ledger import stamp_of
+from dpu_agent.features.conversations.parcels import supersedes
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
@@ -17,7 +19,8 @@ from kvlane.errors import OverQuotaError, StorageFormatError
 
 
 class RestoredConversations:
-    """Adds those of one tenant or of all. One that exists, here or elsewhere, stays as it is."""
+    """Adds those of one tenant or of all. One that exists, here or elsewhere, stays as it is,
+    unless it stems from an older backup."""
 
     def __init__(
         self, contents: BackupContents, tenant: str, keeper: Keeper, destroyed_ids: Container[bytes]
@@ -31,6 +34,8 @@ class RestoredConversations:
             if not tenant or tenant in names_of(each.facts.namespace)
         ]
         self.counts = Counter(conversations=0, present_conversations=0, ended_holds=0)
+        self.keeps_copies = False
+        """Whether a copy stays one. Otherwise it counts as its conversation."""
         self.hidden = 0
         """The conversations that stay out for a present one that does not continue them."""
         self._placed: dict[int, int] = {}
@@ -86,9 +91,13 @@ class RestoredConversations:
     async def add(self, record: ConversationRecord) -> None:
         """Add one conversation, without its hold if that exceeds the tenant's limit."""
         keeper = self._keeper
-        async with keeper.members.alone_with(record.facts.id, takes=False) as found:
-            present = None if found.is_elsewhere else await keeper.load(record.facts.id)
-            if found.is_elsewhere or present:
+        if record.copy_of and not self.keeps_copies:
+            record.facts.id, record.copy_of = record.copy_of, b""
+        conversation = record.facts.id
+        is_newer = _is_newer(record, await keeper.members.record_elsewhere(conversation))
+        async with keeper.members.alone_with(conversation, takes=is_newer) as found:
+            present = None if found.is_elsewhere else await keeper.load(conversation)
+            if found.is_elsewhere or (present and not _is_newer(record, present)):
                 self.counts["present_conversations"] += 1
                 if present and not _continues(present, record):
                     self.hidden += 1
@@ -110,6 +119,11 @@ class RestoredConversations:
             name for name, end in record.facts.leases.items() if end <= self._keeper.now_ms()
         ]:
             del record.facts.leases[name]
+        former = ledger.catalogue.load(record.facts.id)
+        if former is not None:
+            record.born, record.keepers[:] = former.born, former.keepers
+        elif ledger.order is not None:
+            ledger.order.note_birth(record)  # an operator's restore undoes the drops
         # A failed transaction and collection both give the numbers of nodes to others.
         placed = self._placed if self._collected == ledger.tree.collected else {}
         self._placed, root = {}, root_of(record)
@@ -123,9 +137,18 @@ class RestoredConversations:
                     placed[node.id] = ledger.tree.extend(root, parent, [block], self._destroyed_ids)
             record.tips[:] = [placed.get(tip, root) for tip in saved.tips]
             ledger.refer(record, record.tips, 1)
+            if former is not None:
+                ledger.refer(former, former.tips, -1)
         self._placed, self._collected = placed, ledger.tree.collected
         if record.facts.is_rival:
             ledger.list_rivals()
+
+
+def _is_newer(saved: ConversationRecord, present: ConversationRecord | None) -> bool:
+    """Return whether another backup has brought an earlier version, which has no commit since."""
+    if present is None or not present.is_restored or stamp_of(saved) == stamp_of(present):
+        return False
+    return saved.facts.created_ms == present.facts.created_ms and supersedes(saved, present)
 
 
 def _continues(present: ConversationRecord, saved: ConversationRecord) -> bool:

@@ -10,12 +10,13 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.data._tier_kernels import PUT_OFF
+from dpu_agent.data._tier_kernels import GIVEN_UP, PUT_OFF
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
@@ -31,7 +32,10 @@ _AWAIT_WRITER_NS = 50 * MS
 class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
-    def __init__(self, edge: Edge, own: LocalBlocks, deletions: Deletions, copies: Copies) -> None:
+    def __init__(
+        self, edge: Edge, own: LocalBlocks, deletions: Deletions, copies: Copies, intake: Intake
+    ) -> None:
+        self._intake = intake
         self._edge, self._own, self._deletions, self._copies = edge, own, deletions, copies
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_bytes = 0
@@ -73,19 +77,14 @@ class Commands:
                 if command.opcode is Opcode.RETRIEVE:
                     await self._gather(command, pins, elsewhere)
                 elif command.opcode is Opcode.DELETE:
-                    elsewhere = await self._delete(command.keys)
+                    elsewhere[:] = KeyStatus.ABORTED
+                    elsewhere = await self._deletions.delete(command.keys)
                 else:
                     stored = command.keys, command.owner, command.buffer_bytes
                     elsewhere[await self._copies.keep(*stored)] = OK
             finally:
                 unpin = pins.pop_all()
                 execute(command, elsewhere, None).add_done_callback(lambda _: unpin.close())
-
-    async def _delete(self, keys: KeyArray) -> Statuses:
-        """Delete here first, so that no member copies a block while the others are searched."""
-        here = await self._deletions.delete(keys)
-        statuses = (await self._edge.search(Search.delete, keys)).statuses
-        return np.where((statuses == NOT_FOUND) | (here == int(KeyStatus.ABORTED)), here, statuses)
 
     async def _gather(
         self, command: DeferredCommand, pins: contextlib.ExitStack, statuses: Statuses
@@ -101,6 +100,7 @@ class Commands:
         room = max(room, store.usual_bytes) if store.evictable_blocks else room
         keys = piece = command.keys[: max(1, store.shape.capacity_bytes // room // 2)]
         statuses[len(piece) :] = PUT_OFF
+        await self._replace_unreadable(command, piece, statuses)
         while self._is_crowded(len(piece) * room) and self._edge.now_ns() < deadline:
             await asyncio.sleep(_LOOK_AGAIN_S)
         self._wanted_bytes += len(piece) * room
@@ -124,6 +124,16 @@ class Commands:
                 statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
         finally:
             self._wanted_bytes -= len(piece) * room
+
+    async def _replace_unreadable(
+        self, command: DeferredCommand, keys: KeyArray, statuses: Statuses
+    ) -> None:
+        """Fetch the blocks whose last read here has failed, and give up those that do not come."""
+        own = self._own
+        if len(rows := np.flatnonzero((own.exist(keys) == OK) & ~own.is_readable(keys))):
+            survey = await self._edge.search(Search.survey, keys[rows])
+            await self._intake.take_newest(keys[rows], command.owner, survey)
+            statuses[rows[~own.is_readable(keys[rows])]] = GIVEN_UP
 
     def _is_crowded(self, nbytes: int) -> bool:
         """True while other commands need the room that this one wants."""

@@ -13,25 +13,30 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import numpy as np
 
+from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
-from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.heads import Heads, has_seen
+from dpu_agent.features.cluster.heads import Head, Heads, has_seen
+from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
-from dpu_agent.features.conversations.ledger import is_cold, number_of, stamp_of
+from dpu_agent.features.conversations.ledger import Ledger, is_cold, number_of, stamp_of
+from dpu_agent.features.conversations.order import has_ended
+from dpu_agent.features.conversations.tree import root_of
 from dpu_agent.tenants.sources import Sources
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying
 from kvlane.cluster.limits import FINGERPRINT_BITS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.settings import differing_names
+from kvlane.cluster.stamps import Versions, versions_in
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
-from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError
@@ -39,6 +44,7 @@ from kvlane.errors import ConversationUnavailableError, KvlaneError
 _COMPARED_AT_ONCE = 1024
 FETCH_PAUSES_S = 0, 0, 0.05, 0.5
 """A block may be on its way for another command, or wait for room."""
+_NOT_COME = KeyStatus.NO_SPACE, KeyStatus.ABORTED
 Found = Sequence[tuple[Rumor, ConversationRecord]]
 
 
@@ -46,12 +52,15 @@ class ConversationCopies:
     """Lives on the agent's loop."""
 
     def __init__(
-        self, edge: Edge, keeper: Keeper, path: DataPath, sources: Sources, heads: Heads | None
+        self, edge: Edge, keeper: Keeper, intake: Intake, sources: Sources, heads: Heads | None
     ) -> None:
-        self._edge, self._keeper, self._path, self._sources = edge, keeper, path, sources
-        self._node, self._ledger, self._heads = edge.node, keeper.ledger, heads
+        self._edge, self._keeper, self._intake, self._sources = edge, keeper, intake, sources
+        self._node, self._ledger, self.heads = edge.node, keeper.ledger, heads
         self.uncompared: set[str] = set()
         """The members that may have a second side of a conversation that is here."""
+        self.replicas = Replicas()
+        self.on_ended: Callable[[Sequence[ConversationRecord]], None] = lambda _records: None
+        """Is told of the records that deletions have removed."""
         self.are_settings_current: Callable[[], bool] = lambda: True
 
     @property
@@ -110,6 +119,10 @@ class ConversationCopies:
         if keepers != former:
             await keeper.run(self._note_keepers, conversation, keepers)
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
+            # A surplus copy may have the last sound block of a held conversation.
+            if surplus and record.facts.leases and await self._rescue(await self._held_by(record)):
+                node.repairs.ask(self._edge.now_ns())
+                return True
             call = ConversationCall(discard=conversation, originals=[record])
             await ask_each(self._edge, surplus, call, self._edge.call_timeout_s)
         return True
@@ -122,34 +135,29 @@ class ConversationCopies:
     async def _offer(self, taker: Rumor, record: ConversationRecord, has_former: bool) -> bool:
         try:
             for pack in (parcels.pack_newest, parcels.pack)[not has_former :]:
-                call = ConversationCall(copy=await self._keeper.run(pack, self._ledger, record))
+                call = ConversationCall(copy=await self.pack(pack, record))
                 if (await ask(self._edge, taker, call, LONG_CALL_S)).has:
                     return True
         except KvlaneError as error:
             self._edge.warn("%s keeps no copy of a conversation: %s", taker.address, error)
         return False
 
-    async def remove_everywhere(self, conversation: bytes) -> None:
-        """Remove all copies, and note that for the members that are away; or raise."""
-        edge, deletion = self._edge, self._node.new_deletion()
-        members, call = others(edge, withholding=True), ConversationCall(discard=conversation)
-        _, silent = await ask_each(edge, members, call, TCP_TIMEOUT_S)
-        await self.discard(conversation)
-        deletion.conversations, custodians = conversation, 0
-        for member in (*members, self._node.roster.me) if deletion.away else ():
-            noting = edge.ask(member.address, Packet(remove=b"", deletion=deletion))
-            try:
-                custodians += (await asyncio.wait_for(noting, TCP_TIMEOUT_S)).has_custody
-            except PEER_ERRORS:
-                silent.append(member.address)
-        if custodians < self._node.settings.copies:  # the note must outlast as many losses
-            silent += self._node.roster.away() if deletion.away else []
-        if silent:
-            self._node.repairs.ask(self._edge.now_ns())
-            raise ConversationUnavailableError(
-                f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
-                f"forget it, and call again"
-            )
+    async def pack(
+        self,
+        pack: Callable[[Ledger, ConversationRecord], ConversationParcel],
+        record: ConversationRecord,
+    ) -> ConversationParcel:
+        """Return a record's parcel, with the versions of its blocks."""
+
+        def packed() -> ConversationParcel:
+            self._ledger.require_admitted(record)  # a deletion does not wait for its lock
+            return pack(self._ledger, record)
+
+        parcel = await self._keeper.run(packed)
+        parcel.versions = self._keeper.blocks.versions(keys_of(parcels.blocks_in(parcel))).tobytes()
+        if self._ledger.order is not None:
+            parcel.record.born = self._ledger.order.born(record)
+        return parcel
 
     # A member that keeps a copy
 
@@ -158,6 +166,7 @@ class ConversationCopies:
         keeper, me = self._keeper, self._node.roster.me.member
         if me.draining:
             return False
+        self.note_arrival(parcel.record)
         if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
             if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
                 self._node.repairs.ask(self._edge.now_ns())
@@ -165,6 +174,11 @@ class ConversationCopies:
         keeper.is_used = True
         async with self.blocks_of(parcel, sender):
             return await keeper.run(parcels.keep_copy, self._ledger, parcel)
+
+    def note_arrival(self, record: ConversationRecord) -> None:
+        """Stamp a record that comes from an earlier release."""
+        if not record.born and self._ledger.order is not None:
+            self._ledger.order.note_birth(record)
 
     @contextlib.asynccontextmanager
     async def blocks_of(self, parcel: ConversationParcel, holder: Rumor) -> AsyncIterator[None]:
@@ -180,32 +194,43 @@ class ConversationCopies:
         )
         try:
             await keeper.run(self._ledger.drafts.write, draft, 0, blocks)
-            await self._fetch(keys_of(blocks), holder, draft)
+            keys = keys_of(blocks)
+            await self._fetch(keys, versions_in(parcel.versions, len(keys)), holder, draft)
             yield
         finally:
             await keeper.run(self._ledger.drafts.end, draft)
 
-    async def _fetch(self, keys: KeyArray, holder: Rumor, draft: Draft) -> None:
+    async def _fetch(
+        self, keys: KeyArray, offered: Versions | None, holder: Rumor, draft: Draft
+    ) -> None:
+        """The blocks that are here already come first, so that one call stamps them all."""
         blocks, owner = self._keeper.blocks, self._sources.owner_of_name(draft.namespace)
-        keys = keys[~blocks.is_in_files(keys)]
-        while len(keys):
-            piece, keys = np.split(keys, [blocks.piece_blocks])
-            left = piece[~blocks.is_readable(piece)]
-            for pause_s in FETCH_PAUSES_S if len(left) else ():
+        is_here = blocks.is_in_files(keys)
+        if offered is not None:
+            is_here &= blocks.versions(keys)["checksum"] == offered["checksum"]
+        rest, size = np.flatnonzero(~is_here), blocks.piece_blocks
+        pieces = [rest[first : first + size] for first in range(0, len(rest), size)]
+        for piece in filter(len, [np.flatnonzero(is_here), *pieces]):
+            left = piece
+            for pause_s in FETCH_PAUSES_S:
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
-                    fetching = self._path.fetch(holder, owner, left.tobytes())
-                    found = (await asyncio.wait_for(fetching, TCP_TIMEOUT_S)).found
-                    is_there = np.frombuffer(found, np.uint8) != KeyStatus.NOT_FOUND
-                    if not len(left := left[is_there & ~blocks.is_readable(left)]):
+                    versions = None if offered is None else offered[left]
+                    statuses = await self._intake.take(holder, owner, keys[left], versions)
+                    if not len(left := left[np.isin(statuses, _NOT_COME)]):
                         break
             if len(left):
                 raise ConversationUnavailableError(
                     f"the conversation's blocks do not come from {holder.address}, where it stays; "
                     f"see the conditions of both members, and call again"
                 )
+            if not (is_here[piece[0]] or (await self._intake.are_usable(keys[piece])).all()):
+                raise ConversationUnavailableError(
+                    f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
+                    f"give all members the same key directory"
+                )
             if blocks.has_files or draft.is_held:
-                await blocks.keep(piece)
+                await blocks.keep(keys[piece])
 
     async def discard(self, conversations: bytes) -> None:
         """Remove the copies of conversations, whose ids follow each other."""
@@ -225,11 +250,32 @@ class ConversationCopies:
         if not await self._keeper.run(remove):
             self._node.repairs.ask(self._edge.now_ns())
 
-    async def remove(self, conversations: bytes) -> None:
-        """Remove conversations that were dropped elsewhere, and their copies."""
-        for conversation in _ids_in(conversations):
-            async with self._keeper.members.turn(conversation):
-                await self._remove([conversation, parcels.copy_id(conversation)])
+    async def remove_ended(self, deletions: Sequence[Deletion]) -> None:
+        """Remove the conversations and copies that these deletions name, unless they are newer."""
+        ledger, drops = self._ledger, dict[bytes, int]()
+        for deletion in deletions:
+            for conversation in _ids_in(deletion.conversations):
+                drops[conversation] = max(drops.get(conversation, 0), deletion.stamp)
+            drops |= {each.id: drops.get(each.id, 0) for each in deletion.expiries}
+
+        def remove() -> list[ConversationRecord]:
+            assert ledger.order is not None
+            ended = []
+            for conversation, stamp in drops.items():
+                ids = conversation, parcels.copy_id(conversation)
+                for record in filter(None, map(ledger.catalogue.load, ids)):
+                    if ledger.order.born(record) < stamp or not ledger.admits(record):
+                        ended.append(record)
+            self._remove_records(ended)
+            return ended
+
+        if drops:
+            self.on_ended(await self._keeper.run(remove))
+
+    async def remove_all_ended(self) -> None:
+        """Remove all that the journal's deletions have ended, since the catalogue may be older."""
+        async for records in self.records("1"):
+            await self._remove([each.facts.id for each in records if not self._ledger.admits(each)])
 
     async def remove_all(self) -> None:
         """Remove all conversations and copies from here, and tell no other member."""
@@ -257,14 +303,15 @@ class ConversationCopies:
         With etcd it must have the head, unless the loss ``is_final`` because no member is away.
         """
         me = self._node.roster.me
-        head = (await self._heads.get(conversation)).stamp if self._heads else b""
+        head = await self._head_of(conversation)
 
         def rank(copy: tuple[Rumor, ConversationRecord]) -> tuple[bool, int, int, bool]:
             member, record = copy
             has_head = not head or has_seen(record, head)
             return has_head, record.moves, number_of(record), member.boot == me.boot
 
-        member, _ = best = max(copies, key=rank)
+        alive = [each for each in copies if not any(has_ended(c, each[1]) for _, c in copies)]
+        member, _ = best = max(alive, key=rank)
         if not ((has_head := rank(best)[0]) or is_final):
             return False
         if member.boot == me.boot:
@@ -272,6 +319,20 @@ class ConversationCopies:
         else:
             await ask(self._edge, member, ConversationCall(id=conversation, promote=not has_head))
         return True
+
+    async def _head_of(self, conversation: bytes) -> bytes:
+        """Return the version that etcd names; empty for none."""
+        head = await self.heads.get(conversation) if self.heads else Head()
+        return b"" if head.dropped_at else head.stamp
+
+    async def has_newer_copy(self, record: ConversationRecord) -> bool:
+        """Return whether another member's conversation is an old side of the copy here."""
+        copy = await self._keeper.load(parcels.copy_id(record.facts.id))
+        if copy is None or not self._ledger.admits(copy) or parcels.supersedes(record, copy):
+            return False
+        head = await self._head_of(record.facts.id)
+        has_head = has_seen(copy, head) and not has_seen(record, head)
+        return has_head or parcels.supersedes(copy, record)
 
     async def promote(self, conversation: bytes, *, is_restored: bool) -> None:
         """Make the copy here the conversation."""
@@ -288,7 +349,31 @@ class ConversationCopies:
         if self.are_wanted and not self._node.roster.me.member.draining:
             async for records in self.records(OWN):
                 lacking += await self._check_own(records)
-        return lacking
+        return lacking + await self._rescue(await self._all_held())
+
+    async def _all_held(self) -> list[tuple[bytes, str]]:
+        def held() -> list[tuple[bytes, str]]:
+            catalogue = self._ledger.catalogue
+            names = {root_of(e): e.facts.namespace for e in catalogue.records("is_held = 1")}
+            listed = self._ledger.tree.held() if names else []
+            return [(key, names[root]) for root, key, length in listed if length]
+
+        return await self._keeper.run(held) if self.are_wanted else []
+
+    async def _held_by(self, record: ConversationRecord) -> list[tuple[bytes, str]]:
+        blocks = parcels.blocks_in(await self.pack(parcels.pack, record))
+        return [(each.stored_key, record.facts.namespace) for each in blocks if each.length]
+
+    async def _rescue(self, held: Sequence[tuple[bytes, str]]) -> int:
+        """Fetch the blocks, each with its namespace, that the files lack; count those that fail."""
+        blocks = self._keeper.blocks
+        if not (held and blocks.has_files):
+            return 0
+        keys = key_rows([key for key, _ in held])
+        lost = np.flatnonzero(~blocks.is_in_files(keys))
+        names = [held[row][1] for row in lost.tolist()]
+        owners = np.array([*map(self._sources.owner_of_name, names)], np.int64)
+        return await self.replicas.rescue(keys[lost], owners, np.zeros(len(lost), np.bool_))
 
     async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
         """Return the records with these ids that others have, or raise if a member is silent."""
@@ -300,6 +385,20 @@ class ConversationCopies:
             for record in answer.records:
                 found[record.facts.id].append((member, record))
         return {each: found[each] for each in ids}
+
+    async def count_needed(self) -> int:
+        """Count the copies here that the other members could not do without."""
+        needed = 0
+        async for copies in self.records(COPIES):
+            ids = [each for copy in copies for each in (copy.copy_of, copy.facts.id)]
+            found: dict[bytes, Found] = defaultdict(list)
+            with contextlib.suppress(KvlaneError):
+                found |= await self._elsewhere(ids)
+            for copy in copies:
+                others_have = *found[copy.copy_of], *found[copy.facts.id]
+                keepers = [m.boot for m, record in others_have if parcels.supersedes(record, copy)]
+                needed += not self._node.may_leave_to(keepers)
+        return needed
 
     async def _check_copies(self, copies: Sequence[ConversationRecord]) -> int:
         members, lacking = self._keeper.members, 0
@@ -344,11 +443,15 @@ class ConversationCopies:
         self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool
     ) -> bool:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
-        head = (await self._heads.get(ours.facts.id)).stamp if self._heads else b""
+        head = await self._head_of(ours.facts.id)
         is_head = [has_seen(each, head) for each in (ours, theirs)]
         has_own_commits = not parcels.continues(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
-        wins = await self._keeper.run(parcels.settle, self._ledger, ours, theirs, is_head, is_first)
+        # The winner's member may have lost held blocks, and removes the copy once it has them.
+        stays = self.are_wanted and self._keeper.blocks.has_files and not theirs.copy_of
+        stays &= bool(ours.facts.leases and theirs.facts.leases) and not has_ended(theirs, ours)
+        sides = ours, theirs, is_head, is_first, stays
+        wins = await self._keeper.run(parcels.settle, self._ledger, *sides)
         if has_own_commits and not wins:  # it is a fork now, which gets copies under its new name
             members = others(self._edge)
             await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
@@ -369,10 +472,15 @@ class ConversationCopies:
             async with self._keeper.members.turn(conversation):
                 if (record := await self._keeper.load(conversation)) is None:
                     continue
-                head = (await self._heads.get(conversation)).stamp if self._heads else b""
-                rivals = [copy for _, copy in copies if not parcels.supersedes(record, copy)]
-                if not has_seen(record, head) and any(has_seen(copy, head) for copy in rivals):
-                    lacking += 1  # another side is newer, and its copies must stay
+                head = await self._head_of(conversation)
+                rivals = [each for each in copies if not parcels.supersedes(record, each[1])]
+                newer = [member for member, copy in rivals if has_seen(copy, head)]
+                if newer and not has_seen(record, head):  # its copies must stay, and one takes over
+                    await ask(
+                        self._edge, newer[0], ConversationCall(id=conversation, promote=False)
+                    )
+                    self.uncompared.add(newer[0].address)
+                    lacking += 1
                     continue
                 keepers = [*record.keepers, *(member.member.files_id for member, _ in copies)]
                 await self._keeper.run(self._note_keepers, conversation, [*dict.fromkeys(keepers)])

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Sequence
 
+from dpu_agent.features.cluster.agreement import Agreement, Survey
 from dpu_agent.features.cluster.conversation_calls import (
     LONG_CALL_S,
     ask,
@@ -22,10 +22,9 @@ from dpu_agent.features.cluster.conversation_calls import (
     send,
     while_alive,
 )
-from dpu_agent.features.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies, Found
-from dpu_agent.features.cluster.data_path import DataPath
+from dpu_agent.features.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies
+from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
@@ -48,50 +47,37 @@ from kvlane.errors import (
     ConversationUnavailableError,
     DrainingError,
     KvlaneError,
-    StaleVersionError,
 )
 from kvlane.key_names import key_names
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.25
 _SEEKING_S = 60.0
 _UPKEEP_EVERY_S = 1.0
-_MOST_DEAD_HEADS = 1 << 16
 _HEIRS_TRIED = 3
-
-
-class _Survey(NamedTuple):
-    """The answers of all members about one conversation."""
-
-    holder: Rumor | None
-    copies: Found
-    is_busy: bool
-    """A member may be about to create, take or serve it."""
-    unheard: list[str]
-    """The members that are away, silent or withholding."""
-    have_all_answered: bool
-    """No member that counts as present was silent."""
 
 
 class ConversationMembers(Members):
     """Lives on the agent's loop."""
 
     def __init__(
-        self, heads: Heads | None, edge: Edge, keeper: Keeper, path: DataPath, sources: Sources
+        self,
+        edge: Edge,
+        keeper: Keeper,
+        copies: ConversationCopies,
+        deletions: Deletions,
+        sources: Sources,
     ) -> None:
         super().__init__()
         self._edge, self._keeper, self._sources = edge, keeper, sources
         self._roster, self.address = edge.node.roster, edge.node.mail.address
-        self._heads = heads
-        self._dead_heads: dict[bytes, set[bytes]] = {}
-        """The stamps of removed conversations, whose heads etcd may still have."""
-        self.serves_soon: Callable[[], bool] = lambda: True
-        self.copies = ConversationCopies(edge, keeper, path, sources, self._heads)
-        self.uncompared = self.copies.uncompared
+        self.copies, self.uncompared = copies, copies.uncompared
+        self._deletions = deletions
+        self.agreement = Agreement(edge, keeper, copies, deletions, self._survey)
         edge.handlers["conversation"] = self._on_call
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        return self._heads.causes() if self._heads else {}
+        return self.copies.heads.causes() if self.copies.heads else {}
 
     # Finding a conversation
 
@@ -99,11 +85,13 @@ class ConversationMembers(Members):
         self, call: ConversationCall, limit_s: float
     ) -> tuple[list[tuple[Rumor, ConversationAnswer]], list[str]]:
         """Return the answers, and the members that have given none or are away."""
+        await self._edge.learn_members()
         members = others(self._edge, withholding=True)  # that rumor may be outdated
+        away = self._roster.away()  # some may return before the answers have come
         answers, silent = await ask_each(self._edge, members, call, limit_s)
-        return answers, self._roster.away() + silent
+        return answers, sorted({*away, *self._roster.away(), *silent})
 
-    async def _survey(self, conversation: bytes) -> _Survey:
+    async def _survey(self, conversation: bytes) -> Survey:
         call = ConversationCall(id=conversation, ask=True)
         answers, unheard = await self._ask_all(call, self._edge.call_timeout_s)
         holder = next((member for member, answer in answers if answer.has), None)
@@ -113,7 +101,8 @@ class ConversationMembers(Members):
         copies = [(member, record) for member, answer in answers for record in answer.records]
         if (own := await self._keeper.load(parcels.copy_id(conversation))) is not None:
             copies.append((self._roster.me, own))
-        return _Survey(holder, copies, is_busy, unheard, have_all_answered)
+        copies = [each for each in copies if self._keeper.ledger.admits(each[1])]
+        return Survey(holder, copies, is_busy, unheard, have_all_answered)
 
     async def _seek(self, conversation: bytes) -> tuple[Rumor | None, bool, list[str]]:
         """Return the member that has a conversation, whether to ask again, and the unheard.
@@ -176,12 +165,21 @@ class ConversationMembers(Members):
                     holder, is_busy, unheard = await self._seek(call.id)
                 if holder is not None or not is_busy:
                     break
+        if holder is None and not unheard and call.HasField("read"):
+            unheard = await self.agreement.unknown_writers(call.id)
         return await ask(self._edge, holder, call, LONG_CALL_S) if holder else None, unheard
 
     async def find(self, call: ConversationCall) -> tuple[list[Conversation], list[str]]:
         """Return the pages of all other members, and the unheard ones."""
         answers, unheard = await self._ask_all(call, TCP_TIMEOUT_S)
         return [each for _, answer in answers for each in answer.conversations], unheard
+
+    async def record_elsewhere(self, conversation: bytes) -> ConversationRecord | None:
+        """Return the record of a conversation that another member has."""
+        answers, _ = await self._ask_all(
+            ConversationCall(compare=conversation), self._edge.call_timeout_s
+        )
+        return next((record for _, answer in answers for record in answer.records), None)
 
     async def _on_call(self, packet: Packet, channel: Channel) -> None:
         call = await asyncio.wait_for(receive(channel, ConversationCall, packet), TCP_TIMEOUT_S)
@@ -202,7 +200,7 @@ class ConversationMembers(Members):
         if not call.ask:
             raise ConversationUnavailableError(f"{self.address} withholds its conversations")
         kept = await self._keeper.load(call.id) or await self._keeper.load(parcels.copy_id(call.id))
-        is_busy = kept is not None and self.serves_soon()
+        is_busy = kept is not None and self._deletions.serves_soon()
         return ConversationAnswer(withholds=True, is_busy=is_busy)
 
     async def _answer(self, call: ConversationCall, sender: str) -> ConversationAnswer:
@@ -240,6 +238,8 @@ class ConversationMembers(Members):
                     await keeper.run(list, filter(None, map(keeper.ledger.catalogue.load, ids)))
                 )
             case "judge":
+                if (peer := self._roster.members.get(sender)) is not None:
+                    await self._deletions.learn_from(peer)
                 await self._judge(call.judge, sender)
             case "release":
                 await keeper.run(keeper.collection.free, key_names(rows_of(call.release)))
@@ -269,7 +269,7 @@ class ConversationMembers(Members):
             if (record := await keeper.load(conversation)) is None:
                 send(channel, ConversationAnswer())
                 return
-            parcel = await keeper.run(parcels.pack, keeper.ledger, record)
+            parcel = await self.copies.pack(parcels.pack, record)
             send(channel, ConversationAnswer(has=True, parcel=parcel))
             try:
                 confirmed = asyncio.ensure_future(receive(channel, ConversationAnswer))
@@ -284,12 +284,17 @@ class ConversationMembers(Members):
         send(channel, ConversationAnswer())
 
     async def _take(self, conversation: bytes, holder: Rumor) -> bool:
-        """Copy a conversation with its blocks, and have its holder forget it; False if gone."""
+        """Copy a conversation with its blocks, and have its holder forget it; False if not."""
         if self._roster.me.member.draining:
             raise DrainingError("the agent is draining and takes no conversation; use another")
         keeper, call = self._keeper, ConversationCall(id=conversation, take=True)
         async with calling(self._edge, holder, call, LONG_CALL_S) as (answer, channel):
             if not answer.has:
+                return False
+            self.copies.note_arrival(answer.parcel.record)
+            if await self.copies.has_newer_copy(answer.parcel.record):
+                await self.copies.promote(conversation, is_restored=False)
+                self.uncompared.update(self._roster.peers)
                 return False
             if self.copies.are_wanted:  # the holder keeps one
                 answer.parcel.record.keepers.insert(0, holder.member.files_id)
@@ -352,108 +357,57 @@ class ConversationMembers(Members):
 
     # Heads and copies
 
-    @contextlib.asynccontextmanager
-    async def committing(
+    def committing(
         self, record: ConversationRecord, stamp: bytes
-    ) -> AsyncIterator[list[bytes]]:
-        """Move the head before the version is saved, or with copies after they have it.
+    ) -> contextlib.AbstractAsyncContextManager[list[bytes]]:
+        """Make the version that is saved inside the newest in the cluster, or raise."""
+        return self.agreement.committing(record, stamp)
 
-        So etcd never names a version that the loss of this member would take away.
-        """
-        conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self.address)
-        copies = self.copies.are_wanted and self.copies.require_members()
-        if self._heads is not None:
-            await self._heads.require_room()
-            head = await self._heads.get(conversation)
-            if head.revision and head.stamp not in heads_of(record):
-                await self._require_outdated(record, head)
-        if not copies:
-            if self._heads is not None and record.tips:  # a crash may come between the two changes
-                record.heads[:] = head.stamp, new.stamp
-                await self._keeper.run(self._keeper.ledger.save, record)
-            await self._move_head(conversation, head, new)
-        yield [head.stamp] if copies and head.stamp else []
-        if copies:
-            try:
-                await self.copies.require_copies(conversation)
-                await self._move_head(conversation, head, new)
-            except ConversationUnavailableError as error:
-                effect, _, remedy = str(error).rpartition("; ")
-                cause = effect.partition(", so ")[0]
-                raise ConversationUnavailableError(
-                    f"{cause}, so the commit may or may not last; {remedy}, then commit again"
-                ) from None
+    async def require_fresh(self, conversation: bytes) -> None:
+        """Raise if the conversation is here, and etcd shows that this may be an old side."""
+        await self.agreement.require_fresh(conversation)
 
-    async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
-        if self._heads is not None and not await self._heads.replace(conversation, former, new):
-            self.uncompared.update(self._roster.peers)
-            raise StaleVersionError("another member has committed; read it, and append again")
+    async def is_uncommitted(self, conversation: bytes) -> bool:
+        """Return whether it is sure that even the unheard members have no commit of it."""
+        return await self.agreement.is_uncommitted(conversation)
+
+    def stamp(self, keys: KeyArray) -> None:
+        """Count the blocks of a commit as written now."""
+        self._keeper.blocks.stamp(keys, self._edge.node.clock.new_stamp())
+
+    def may_expire(self) -> bool:
+        """Return False while the member withholds."""
+        return not self._roster.me.member.withholds
 
     async def copy(self, record: ConversationRecord) -> None:
         """Bring the copies of a locked conversation up to date, as far as members take them."""
         if self.copies.are_wanted:
             await self.copies.spread(record.facts.id)
 
-    async def remove_copies(self, record: ConversationRecord) -> None:
-        """Make sure that no copy of a locked conversation returns, or raise."""
-        if self.copies.are_wanted or record.keepers:
-            await self.copies.remove_everywhere(record.facts.id)
-
-    async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
-        """A head may be replaced if the record has passed it, or if no member has its version.
-
-        That follows a restore of etcd or of the conversation, or the loss of a member.
-        """
-        self.uncompared.update(self._roster.peers)
-        if head.member not in self._roster.members:
-            await self._edge.tell_peers()  # they may know that member
-        found = await self._survey(record.facts.id)
-        is_newest = all(parcels.supersedes(record, copy) for _, copy in found.copies)
-        if found.holder is not None or not (is_newest or found.unheard):
-            raise StaleVersionError(
-                "another member has a newer version; read the conversation, and append again"
-            )
-        if is_newest and has_seen(record, head.stamp):
-            return
-        if found.unheard or not (record.tips or head.member in self._roster.members):
-            raise ConversationUnavailableError(
-                f"etcd names a version that {head.member} has committed, and not all members "
-                f"answer; start them, or run `kvlane cluster forget`, and drop the conversation "
-                f"if it is lost"
-            )
-        if record.tips and not record.is_restored:
-            self._edge.warn(
-                "etcd names a version of %r that no member has, so the one here goes on",
-                record.facts.name,
-            )
+    async def drop_everywhere(self, record: ConversationRecord) -> None:
+        """End a locked conversation on all members for good, or raise."""
+        await self.agreement.drop(record)
+        await self._tell_earlier_releases(ConversationCall(discard=record.facts.id))
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
         removed = [record for record in removed if not record.copy_of]
         if copied := [record for record in removed if record.keepers]:
             ids = b"".join(record.facts.id for record in copied)
-            call = ConversationCall(discard=ids, originals=copied)
-            await self._ask_all(call, self._edge.call_timeout_s)
+            await self._tell_earlier_releases(ConversationCall(discard=ids, originals=copied))
         if keys:
             await self._ask_all(ConversationCall(release=b"".join(keys)), self._edge.call_timeout_s)
-        if self._heads is not None:
-            is_behind = bool(self._dead_heads)
-            for record in removed[: _MOST_DEAD_HEADS - len(self._dead_heads)]:
-                if record.tips or not (record.facts.name or is_behind):
-                    self._dead_heads[record.facts.id] = heads_of(record) if record.tips else set()
-            if not is_behind:
-                await self._delete_heads(self._heads)
+        await self.agreement.note_removed(removed)
 
-    async def _delete_heads(self, heads: Heads) -> None:
-        """Delete the dead heads; one without stamps whatever it is, and only at the first try."""
-        try:
-            for conversation, stamps in list(self._dead_heads.items()):
-                head = await heads.get(conversation)
-                if head.revision and (head.stamp in stamps or not stamps):
-                    await heads.replace(conversation, head, None)
-                self._dead_heads.pop(conversation, None)
-        except KvlaneError:
-            self._dead_heads = {each: its for each, its in self._dead_heads.items() if its}
+    async def _tell_earlier_releases(self, call: ConversationCall) -> None:
+        """They apply a noted deletion only if they were away for it."""
+        members = [e for e in others(self._edge, withholding=True) if not e.member.orders_writes]
+        _, silent = await ask_each(self._edge, members, call, TCP_TIMEOUT_S)
+        if silent and not call.originals:
+            raise ConversationUnavailableError(
+                f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
+                f"forget it, and call again"
+            )
 
     # Second sides
 
@@ -472,10 +426,7 @@ class ConversationMembers(Members):
                     self.uncompared.add(member.address)
                     if not isinstance(error, KvlaneError):
                         raise
-            if self._heads is not None:
-                await self._delete_heads(self._heads)
-                with contextlib.suppress(KvlaneError):  # a condition tells of it
-                    await self._heads.require_room()
+            await self.agreement.clean_up()
 
     async def compare_first(self) -> None:
         """Give way to the copies that have taken over, before this member serves again."""
@@ -486,7 +437,9 @@ class ConversationMembers(Members):
     async def _compare_with(self, member: Rumor) -> None:
         async for records in self.copies.records(OWN):
             call = ConversationCall(compare=b"".join(each.facts.id for each in records))
-            for theirs in (await ask(self._edge, member, call)).records:
+            if found := (await ask(self._edge, member, call)).records:
+                await self._deletions.learn_from(member)  # or a dropped side would become a fork
+            for theirs in found:
                 self.uncompared.add(member.address)  # until no second copy is left
                 if (ours := await self._judge(theirs, member.address)) is not None:
                     await ask(self._edge, member, ConversationCall(judge=ours))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from itertools import compress
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
@@ -20,12 +22,14 @@ from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import fingerprints_of
 from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import are_equal
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
-_FOR_A_STORE = OfferTerms(persistent=True, is_paced=False)
+_FOR_A_STORE = OfferTerms(persistent=True, spares_persistent=True, is_paced=False)
 _FOR_A_REPAIR = OfferTerms(persistent=True, spares_persistent=True)
 _LOOK_EVERY_S = 0.1
+_QUICK_S, _RETRY_PAUSES_S = 1.0, (0, 0.005, 0.02)
 _SOON_NS = 5 * SECOND
 _log = logging.getLogger(__name__)
 
@@ -34,15 +38,55 @@ class Copies:
     """A batch is placed by its first key, so that a chain stays together."""
 
     def __init__(
-        self, edge: Edge, own: LocalBlocks, offers: Offers, announcer: BlockAnnouncer
+        self,
+        edge: Edge,
+        own: LocalBlocks,
+        offers: Offers,
+        intake: Intake,
+        announcer: BlockAnnouncer,
     ) -> None:
         self._edge, self._own, self._offers, self._announcer = edge, own, offers, announcer
         self._node, self._me = edge.node, edge.node.mail.boot
-        self._is_running = False
+        self._intake, self._is_running = intake, False
+        self._tell_at = 0
+        self._other_losses = 0
 
     async def keep(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
-        """Sync the blocks of a STORE here and on others at once; return those with all copies."""
-        here = self._edge.spawn(self._own.persist(keys))
+        """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them."""
+        async with self._intake.turns.on(keys):
+            self._own.stamp(keys, stamp := self._node.clock.new_stamp())
+        return await self.secure(keys, stamp, owner, block_bytes)
+
+    async def secure(
+        self, keys: KeyArray, least_stamp: int, owner: int, block_bytes: int = 0
+    ) -> Mask:
+        """Sync a write's blocks here and on others at once; return those with all copies.
+
+        A rival's write may replace a block between two steps, so a quick failure is tried again.
+        """
+        own, until_s = self._own, self._edge.now_s() + _QUICK_S
+        enough = await self._secure_once(keys, owner, block_bytes)
+        for pause_s in _RETRY_PAUSES_S:
+            if enough.all() or self._edge.now_s() > until_s:
+                break
+            await asyncio.sleep(pause_s * self._edge.random.random())
+            if len(gone := keys[~enough & ~own.is_readable(keys)]):
+                survey = await self._edge.search(Search.survey, gone)
+                await self._intake.take_newest(gone, owner, survey)
+            async with self._intake.turns.on(keys):
+                is_here = own.is_readable(keys) & (own.versions(keys)["stamp"] >= least_stamp)
+            if len(rows := np.flatnonzero(~enough & is_here)):
+                enough[rows] = await self._secure_once(keys[rows], owner, block_bytes)
+        if not enough.all():
+            self._node.repairs.ask(self._edge.now_ns())
+        return enough
+
+    async def _secure_once(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
+        if self._node.settings.copies == 1:
+            is_synced: Mask = await self._own.persist(keys) == OK
+            if not self._node.roster.me.member.leaves:  # or else its handover may miss them
+                return is_synced
+        here = self._edge.spawn(self._intake.persist(keys, spares_persistent=True))
         size, source = self._offers.batch_blocks(block_bytes), owner >> SHARE_BITS
         takers, done = self._takers(keys, with_failed=True), []
         for start in range(0, len(keys), size):
@@ -55,9 +99,7 @@ class Copies:
                 copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))
                 await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
             done.append(copying.are_enough())
-        if not (enough := np.concatenate(done)).all():
-            self._node.repairs.ask(self._edge.now_ns())
-        return enough
+        return np.concatenate(done)
 
     def _takers(self, keys: KeyArray, *, with_failed: bool) -> list[int]:
         takers = self._node.copy_takers(int(fingerprints_of(keys[:1])[0]))
@@ -90,6 +132,7 @@ class Copies:
         A member that ``leaves`` does not wait for other keepers to do that.
         """
         search = await self._edge.search(Search.count_keepers, keys)
+        await self._replace_older(search, source, keys, terms)
         found: list[Collection[int]] = [{self._me, *each} for each in search.keepers()]
         if leaves:
             plan = self._node.around().copies
@@ -105,6 +148,34 @@ class Copies:
             for at, keepers in zip(positions, copying.keepers, strict=True):
                 found[at] = keepers
         return found
+
+    async def _replace_older(
+        self, search: Search, source: int, keys: KeyArray, terms: OfferTerms
+    ) -> None:
+        """Offer blocks to the holders of older writes. Those that refuse are no keepers."""
+        ours, size = self._own.versions(keys), self._offers.batch_blocks()
+        for boot, theirs in search.versions.items():
+            is_older = ~are_equal(ours, theirs) & (theirs["stamp"] < ours["stamp"])
+            older = [at for at in search.holders[boot] if is_older[at]]
+            refused = set(older)
+            for some in (older[start : start + size] for start in range(0, len(older), size)):
+                taker = self._node.roster.by_boot.get(boot)
+                taken = await self._offers.make(taker, source, keys[some], terms) if taker else None
+                refused.difference_update(() if taken is None else compress(some, taken))
+            search.holders[boot] = [at for at in search.holders[boot] if at not in refused]
+
+    def note_loss(self) -> None:
+        """Note that a copy may be gone which others have counted."""
+        self._other_losses += 1
+
+    def _tell_of_losses(self, now: int) -> None:
+        """Have all members count their copies, if this one may have lost some."""
+        files, roster = self._own.files, self._node.roster
+        losses = ((files.losses if files else 0) + self._other_losses) % (1 << 32)
+        if losses != roster.me.member.losses and now >= self._tell_at:
+            self._tell_at = now + _SOON_NS
+            self._node.announce(now, losses=losses)
+            self._edge.flush()
 
     @property
     def is_repairing(self) -> bool:
@@ -129,7 +200,8 @@ class Copies:
         schedule = self._node.repairs
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
-            if (now := self._edge.now_ns()) < schedule.due_at or not is_ready():
+            self._tell_of_losses(now := self._edge.now_ns())
+            if now < schedule.due_at or not is_ready():
                 continue
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1

@@ -30,7 +30,7 @@ COUNTERS = FigureGroup(
         "lacking_copies", "blocks and conversations of this member that the last repair left short"
     ),
     Gauge("repairing", "1 while a repair runs or is due within seconds, else 0"),
-    Gauge("noted_deletions", "deletions that this member remembers for members that were away"),
+    Gauge("noted_deletions", "deletions that this member remembers"),
     Gauge("withholding", "1 while this member serves nothing because it may have missed deletions"),
     Gauge("recommended_members", "the number of members that suits the cluster's load"),
     Count("unanswered_total", "requests that another member has not answered in time"),

@@ -1,23 +1,25 @@
-"""Notes deletions for members that are away, learns those that this one has missed, and keeps it
-from serving until it has. ``kvlane.cluster.deletions`` has the rules."""
+"""Spreads deletions, learns those that this member has missed, and keeps it from serving until it
+has. ``kvlane.cluster.deletions`` has the rules."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
-from kvlane.capsule import KeyArray
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.deletions import Standing
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
+from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
-from kvlane.errors import ConfigError, DrainingError, KvlaneError
+from kvlane.errors import ConfigError, DrainingError, KvlaneError, StorageError
 
 _LOOK_EVERY_S, _ADMISSION_S, _GRACE_S = 0.5, 2.0, 5.0
 _MOST_CALLED = 3
@@ -25,18 +27,22 @@ _log = logging.getLogger(__name__)
 
 
 class Deletions:
-    """``apply(deletion)`` deletes durably or raises, and ``drop_all()`` counts what it deletes."""
+    """``apply(deletions)`` deletes durably, and gives the statuses of all their keys in a row.
+    ``drop_all()`` counts what it deletes."""
 
     def __init__(
         self,
         edge: Edge,
         file: JournalFile | None,
-        delete: Callable[[KeyArray], Awaitable[Statuses]],
-        apply: Callable[[Deletion], Awaitable[None]],
+        apply: Callable[[Sequence[Deletion]], Awaitable[Statuses]],
         drop_all: Callable[[], Awaitable[int]],
     ) -> None:
         self._edge, self._node, self._journal, self._file = edge, edge.node, edge.node.journal, file
-        self.delete, self._apply, self._drop_all = delete, apply, drop_all
+        self._apply, self._drop_all = apply, drop_all
+        self.on_late: Callable[[], None] = lambda: None
+        """Is called when a deletion that this member had missed has ended a block."""
+        self._behind: dict[int, bool] = {}
+        """The members that have missed a deletion of this one, and whether each is being told."""
         self._saving, self._learning = asyncio.Lock(), asyncio.Lock()
         self._began_s, self._asking = self._edge.now_s(), 0
         self.changed, self.serves = asyncio.Event(), asyncio.Event()
@@ -74,23 +80,77 @@ class Deletions:
                 file.fall_behind()
                 raise
 
-    async def note(self, deletion: Deletion) -> bool:
-        """Note a deletion; return whether the members that miss it will ask for it here."""
-        self._node.follow_journal(self._edge.now_ns())
-        has_custody = self._journal.note(deletion)
-        return await self.save() and has_custody
+    # New deletions
+
+    async def delete(self, keys: KeyArray) -> Statuses:
+        """Carry out a host's DELETE on all members."""
+        search = await self._edge.search(Search.delete, keys)
+        self._note_behind(search)
+        return search.statuses
+
+    async def spread(self, deletion: Deletion, former_keys: bytes = b"") -> Search:
+        """Do as ``Search.spread``. The members that miss it are told as soon as they answer."""
+        way = partial(Search.spread, deletion=deletion, former_keys=former_keys)
+        self._note_behind(search := await self._edge.search(way, rows_of(b"")))
+        return search
+
+    def _note_behind(self, search: Search) -> None:
+        self._behind |= dict.fromkeys(sorted(search.unheard), False)
+
+    @property
+    def have_all_learnt(self) -> bool:
+        """True if no member that may run lacks a deletion of this one."""
+        return not self._behind
+
+    async def enact(self, packet: Packet) -> Packet:
+        """Apply and note the deletion of a ``remove``, and return the answer."""
+        deletion = packet.deletion if packet.HasField("deletion") else self._node.new_deletion()
+        deletion.keys = deletion.keys or packet.remove
+        deletion.stamp = deletion.stamp or self._node.clock.new_stamp()  # of an earlier release
+        self._journal.floors.add(deletion)  # first, so that nothing older is taken meanwhile
+        statuses = await self._apply([deletion])
+        answer = Packet(found=statuses.tobytes())
+        if KeyStatus.ABORTED not in statuses:  # or else it is learnt again
+            self._node.follow_journal(self._edge.now_ns())
+            has_custody = self._journal.note(deletion)
+            answer.has_custody = await self.save() and has_custody
+        return answer
 
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:
-        answer = Packet(found=b"")
-        if packet.remove:
-            answer.found = (await self.delete(rows_of(packet.remove))).tobytes()
-        if packet.HasField("deletion"):
-            packet.deletion.keys = packet.remove
-            answer.has_custody = await self.note(packet.deletion)
-        channel.send(answer)
+        channel.send(await self.enact(packet))
+
+    def _tell_those_behind(self) -> None:
+        roster = self._node.roster
+        running = {each.boot for each in roster.members.values() if not each.has_stopped}
+        for boot, is_told in list(self._behind.items()):
+            peer = roster.by_boot.get(boot)
+            if boot not in running or (
+                peer is not None and not peer.member.orders_writes
+            ):  # it asks by itself after its restart
+                del self._behind[boot]
+            elif peer is roster.me:  # its files have refused a deletion
+                del self._behind[boot]
+                self._node.inquiries.ask_some()
+            elif peer is not None and not is_told:
+                self._behind[boot] = True
+                self._edge.spawn(self._tell(peer))
+
+    async def _tell(self, peer: Rumor) -> None:
+        has_answered = await self.learn_from(peer, asks_back=True)
+        if self._behind.get(peer.boot):  # or it has missed another deletion meanwhile
+            if has_answered:
+                del self._behind[peer.boot]
+            else:
+                await asyncio.sleep(_LOOK_EVERY_S)
+                self._behind[peer.boot] = False
+
+    # Missed deletions
 
     async def _on_question(self, packet: Packet, channel: Channel) -> None:
         if (asker := await self._edge.meet(packet)) is None:
+            channel.close()
+            return
+        if packet.journal.asks_back and not await self.learn_from(asker):
             channel.close()
             return
         self._node.follow_journal(self._edge.now_ns())
@@ -99,27 +159,50 @@ class Deletions:
             answer.is_current = False
         channel.send(Packet(journal=answer))
 
-    async def _ask(self, peer: Rumor) -> None:
+    async def learn_from(self, peer: Rumor, *, asks_back: bool = False) -> bool:
+        """Learn a member's deletions now, and return whether it has told all."""
+        self._asking += 1
+        return await self._ask(peer, asks_back=asks_back)
+
+    async def _ask(self, peer: Rumor, *, asks_back: bool = False) -> bool:
+        told: list[int] = []  # this journal does not keep those that it has newer ones for
         try:
             while True:
                 question = Packet(journal=self._journal.question(), receiver=peer.boot)
+                question.journal.known.extend(told)
+                question.journal.asks_back = asks_back and not told
                 asking = self._edge.ask(peer.address, question)
                 answer = (await asyncio.wait_for(asking, TCP_TIMEOUT_S)).journal
+                told += [each.id for each in answer.deletions]
                 async with self._learning:
-                    for deletion in self._journal.missed(answer):
-                        await self._apply(deletion)
+                    await self._apply_missed(self._journal.missed(answer))
                     self._journal.merge(peer, answer)
                 if self._journal.standing is Standing.OUTDATED:
                     self._node.follow_journal(self._edge.now_ns())
                     self._edge.flush()
                 if not answer.has_more:
-                    return
+                    return True
         except PEER_ERRORS as error:
             _log.debug("%s has not told its deletions: %r", peer.address, error)
             self._node.inquiries.repeat(peer.boot)
+            return False
         finally:
             self._asking -= 1
             self.changed.set()
+
+    async def _apply_missed(self, deletions: Sequence[Deletion]) -> None:
+        stamped = []
+        for each in deletions:
+            self._journal.floors.add(each)
+            if not each.stamp:  # one of an earlier release ends all that is here now
+                stamped.append(Deletion(keys=each.keys, conversations=each.conversations))
+                stamped[-1].stamp = self._node.clock.new_stamp()
+        if deletions:
+            statuses = await self._apply([*(each for each in deletions if each.stamp), *stamped])
+            if KeyStatus.OK in statuses:
+                self.on_late()
+            if KeyStatus.ABORTED in statuses:
+                raise StorageError("the files take no deletion; see the conditions")
 
     async def keep_learning(self, before_serving: Callable[[], Awaitable[None]]) -> None:
         """Ask other members now and then, and serve once that is safe."""
@@ -129,6 +212,8 @@ class Deletions:
             for peer in node.inquiries.take(self._edge.now_ns()):
                 self._asking += 1
                 self._edge.spawn(self._ask(peer))
+            if self._behind:
+                self._tell_those_behind()
             node.follow_journal(self._edge.now_ns())
             if self._journal.standing is Standing.LEFT:
                 with contextlib.suppress(KvlaneError):  # the conditions tell of the disk
@@ -183,6 +268,8 @@ class Deletions:
                 "it was away for longer than cluster.shared.deletions_kept_s, was forgotten, or "
                 f"has lost its {NAME}"
             )
+        if twin := self._journal.twin(self._node.roster):
+            return f"{twin.address} serves from the same files, or from a copy of them"
         unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
         named = sorted(at for at, each in members.items() if each.member.files_id in unheard)
         who = ", ".join(named[:_MOST_CALLED]) or "other members"

@@ -13,13 +13,14 @@ from typing import Any, cast
 from dpu_agent.base.environment import Environment
 from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets, reason_of
-from dpu_agent.features.cluster.troubles import ADDRESS_SHARED, REFUSED, Troubles
+from dpu_agent.features.cluster.troubles import ADDRESS_SHARED, CLOCK_REFUSED, REFUSED, Troubles
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.node import Node, Way
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import ClockSkewError
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError
 from kvlane.settings.config import parse_endpoint
@@ -34,6 +35,8 @@ _IDLE_S, _MOST_IDLE = TCP_TIMEOUT_S / 2, 8
 """A connection is used again within this time; each member gets so many idle ones at most."""
 _CALLER_LASTS_S = 15.0
 """The trouble with an agent that calls this one ends when it has not called for so long."""
+_REPEATABLE = ("offer", "remove")
+"""The packets that may come by ``ask_again``."""
 _log = logging.getLogger(__name__)
 _parsed = functools.lru_cache(maxsize=4096)(parse_endpoint)
 
@@ -238,6 +241,11 @@ class Edge:
         if peers := self.node.roster.peers[:_TOLD_AT_ONCE]:
             await asyncio.wait([self.spawn(self.exchange(e)) for e in peers], timeout=_TELLING_S)
 
+    async def learn_members(self) -> None:
+        """Exchange all members with the peers, if only their gossip has told of them so far."""
+        if not self.node.has_exchanged:
+            await self.tell_peers()
+
     async def ping(self, address: str, timeout_s: float) -> bool:
         """Whether datagrams pass to a numeric address and back; a few may be lost.
 
@@ -292,9 +300,15 @@ class Edge:
         self.warn("a message from %s is refused: %s", sender, error)
         self._note_stranger(sender, error)
 
+    def _note_skew(self, error: BaseException) -> bool:
+        """Record an error that is due to a member's clock, and return whether it is one."""
+        if is_skew := isinstance(error, ClockSkewError):
+            self.troubles.note(CLOCK_REFUSED, "", str(error).partition("; ")[0], _CALLER_LASTS_S)
+        return is_skew
+
     def _note_stranger(self, sender: Any, error: Exception) -> None:
         """A member that is alone and refuses its callers may be the one with the wrong files."""
-        if sender and not self.node.roster.peers:
+        if not self._note_skew(error) and sender and not self.node.roster.peers:
             cause = f"this member is alone, and refuses {sender[0]} ({reason_of(error)})"
             self.troubles.note(REFUSED, "", cause, _CALLER_LASTS_S)
 
@@ -342,7 +356,8 @@ class Edge:
                 await handler(packet, channel)
                 # The other side closes first, when it has the whole answer, or asks again.
                 packet = await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
-                handler = self.handlers.get("offer") if packet.HasField("offer") else None
+                kind = packet.WhichOneof("body")
+                handler = self.handlers.get(kind) if kind in _REPEATABLE else None
         except ProtocolError as error:
             self._refuse(sender, error)
         except PEER_ERRORS as error:

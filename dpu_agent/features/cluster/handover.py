@@ -109,12 +109,11 @@ class Handover:
         return await self._announcer.blocks.everything()
 
     async def _secure(self, source: int, keys: KeyArray, terms: OfferTerms) -> KeyArray:
-        """Give persistent blocks their copies; return those that no other member keeps."""
+        """Give persistent blocks their copies; return those that need the one here."""
         found = await self._copies.restore(
             source, keys, terms._replace(persistent=True), leaves=True
         )
-        staying = self._edge.node.around().copies.members.keys()
-        unkept: KeyArray = keys[[staying.isdisjoint(keepers) for keepers in found]]
+        unkept: KeyArray = keys[[not self._edge.node.may_leave_to(each) for each in found]]
         return unkept
 
     async def _give(

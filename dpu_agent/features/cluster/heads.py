@@ -8,14 +8,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
+from urllib.parse import quote
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.etcd import Etcd, EtcdFullError
 from dpu_agent.features.conversations.ledger import stamp_of
+from kvlane.cluster.roster import Roster
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import AgentUnreachableError, ConversationUnavailableError
 
+_DROPPED = b"dropped-"
 _FULL = "etcd has reached its quota"
 
 
@@ -25,6 +28,24 @@ class Head(NamedTuple):
     stamp: bytes = b""
     member: str = ""
     revision: int = 0
+    is_shared: bool = False
+    """It lies under the key of earlier releases, which does not name the cluster."""
+
+    @property
+    def dropped_at(self) -> int:
+        """The stamp of the drop that has left this head; 0 for the head of a version."""
+        number = self.stamp.removeprefix(_DROPPED)
+        return int(number) if self.stamp.startswith(_DROPPED) and number.isdigit() else 0
+
+
+def tombstone(stamp: int, member: str) -> Head:
+    """Return the head that tells of a drop."""
+    return Head(_DROPPED + b"%d" % stamp, member)
+
+
+def prefix_of(config: ClusterConfig) -> str:
+    """Return the beginning of a cluster's keys in etcd."""
+    return f"{config.etcd_key}/heads/" + (f"{quote(config.name, safe='')}/" if config.name else "")
 
 
 def head_text(stamp: bytes) -> bytes:
@@ -46,26 +67,44 @@ def has_seen(record: ConversationRecord, head: bytes) -> bool:
 class Heads:
     """A call that etcd fails raises ``ConversationUnavailableError``."""
 
-    def __init__(self, config: ClusterConfig, etcd: Etcd) -> None:
-        self._config, self._etcd = config, etcd
+    def __init__(self, config: ClusterConfig, etcd: Etcd, roster: Roster) -> None:
+        self._config, self._etcd, self._roster = config, etcd, roster
         self.is_full = False
         """True from a write that etcd has refused for its quota, until it would take one."""
 
-    def _key(self, conversation: bytes) -> bytes:
-        return f"{self._config.etcd_key}/heads/{conversation.hex()}".encode()
+    def _key(self, conversation: bytes, *, is_shared: bool = False) -> bytes:
+        prefix = f"{self._config.etcd_key}/heads/" if is_shared else prefix_of(self._config)
+        return f"{prefix}{conversation.hex()}".encode()
+
+    def _has_earlier_release(self) -> bool:
+        return not all(each.member.orders_writes for each in self._roster.by_boot.values())
 
     async def get(self, conversation: bytes) -> Head:
-        """Read a head, linearizably."""
+        """Read a head, linearizably. In a named cluster, an earlier release may have written it."""
+        head = await self._read(conversation, is_shared=False)
+        if head.revision or not self._config.name:
+            return head
+        shared = await self._read(conversation, is_shared=True)
+        return (
+            shared if shared.member in self._roster.members or self._has_earlier_release() else head
+        )
+
+    async def _read(self, conversation: bytes, *, is_shared: bool) -> Head:
         with self._explained():
-            revision, value = await self._etcd.get(self._key(conversation))
+            revision, value = await self._etcd.get(self._key(conversation, is_shared=is_shared))
         stamp, _, member = value.decode(errors="replace").partition(" ")
-        return Head(stamp.encode(), member, revision)
+        return Head(stamp.encode(), member, revision, is_shared)
 
     async def replace(self, conversation: bytes, former: Head, new: Head | None) -> bool:
         """Write a head, or delete it, unless it has changed since ``former`` was read."""
         value = None if new is None else b"%s %s" % (new.stamp, new.member.encode())
+        key = self._key(conversation, is_shared=former.is_shared)
         with self._explained():
-            return await self._etcd.replace(self._key(conversation), former.revision, value)
+            if value is None or not former.is_shared or self._has_earlier_release():
+                return await self._etcd.replace(key, former.revision, value)
+            if not await self._etcd.replace(key, former.revision, None):
+                return False
+            return await self._etcd.replace(self._key(conversation), 0, value)
 
     async def require_room(self) -> None:
         """Raise if etcd is still full. It then refuses even a put whose condition is false."""

@@ -11,6 +11,8 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
+import numpy as np
+
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import AgentConfig
@@ -18,7 +20,9 @@ from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.deferred import DeferredCommand, Execute
 from dpu_agent.features.cluster.advisor import Advisor
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
+from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.commands import Commands
+from dpu_agent.features.cluster.conversation_copies import ConversationCopies
 from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.counters import COUNTERS
@@ -27,30 +31,36 @@ from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.etcd import Etcd
 from dpu_agent.features.cluster.handover import HandedOver, Handover
-from dpu_agent.features.cluster.heads import Heads
+from dpu_agent.features.cluster.heads import Heads, prefix_of
+from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.journal_file import JournalFile
 from dpu_agent.features.cluster.known_members import KnownMembers
 from dpu_agent.features.cluster.live_settings import LiveSettings
 from dpu_agent.features.cluster.offers import Offers, OfferTerms
 from dpu_agent.features.cluster.purges import Purges
+from dpu_agent.features.cluster.replicas import MemberReplicas
 from dpu_agent.features.cluster.sockets import Secure, Sockets, endpoint_text
+from dpu_agent.features.cluster.values import ClusterValues
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
+from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.nvme import readable_directories
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyArray
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
 from kvlane.cluster.node import Node
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
+from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
-from kvlane.errors import CapacityError, ConfigError, StorageError
+from kvlane.errors import CapacityError, ConfigError
+from kvlane.limits import KEY_BYTES
 
 _FIRST_JOIN_S = 1.0
 _HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
-_ABORTED = int(KeyStatus.ABORTED)
 _MOST_NAMED = 8
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
 _log = logging.getLogger(__name__)
@@ -87,8 +97,8 @@ class ClusterMember:
         self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
         self._known = KnownMembers(config)
         file = JournalFile(files.directories, self._files_id) if files else None
-        self.node = node = self._new_node(outside, self._saved_journal(file) if file else [])
-        node.on_change, node.keeps = self._note_member, own.keeps
+        self.node = node = self._new_node(outside, self._saved_journal(file))
+        node.on_change, node.keeps, node.versions = self._note_member, own.keeps, own.versions
         node.may_return = files.may_return if files else None
         agent.mirrored.each += [self._known.file, file] if file else [self._known.file]
         node.roster.hear(self._known.rumors, self._environment.now_ns())
@@ -97,27 +107,59 @@ class ClusterMember:
         self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
         self._announcer = announcer = BlockAnnouncer(edge, own)
         self._etcd, self._path = outside.etcd, outside.open_path(edge)
-        offers = Offers(edge, own, self._path, sources, agent.purge)
-        self._copies = Copies(edge, own, offers, announcer)
-        self._handover = Handover(edge, own, offers, self._copies, announcer)
-        self.deletions = Deletions(edge, file, self._delete, self._apply, self._drop_all)
-        heads = Heads(cluster, outside.etcd) if cluster.etcd else None
-        self._conversations = ConversationMembers(heads, edge, keeper, self._path, sources)
-        self._conversations.serves_soon = self.deletions.serves_soon
-        self._conversations.copies.are_settings_current = lambda: self._settings.are_current
-        keeper.members = self._conversations
+        self._intake = intake = Intake(parts, edge, self._path)
+        offers = Offers(edge, own, intake, sources)
+        self._copies = copies = Copies(edge, own, offers, intake, announcer)
+        self._handover = Handover(edge, own, offers, copies, announcer)
+        self.deletions = deletions = Deletions(edge, file, self._apply, self._drop_all)
+        deletions.on_late = copies.note_loss
+        self._values = ClusterValues(parts, edge, intake, copies, deletions)
+        if cluster.etcd:
+            self._values.claims = Claims(prefix_of(cluster), outside.etcd, edge)
+        agent.replicas = MemberReplicas(edge, own, intake, self._values)
+        self._conversations = self._open_conversations(sources)
         self._purges = Purges(edge, agent.purge)
-        self._commands = Commands(edge, own, self.deletions, self._copies)
+        self._commands = Commands(edge, own, deletions, copies, intake)
         self.advisor = Advisor(edge, agent.load, self._kept_bytes, self._known)
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
-        agent.await_admission = self.deletions.await_admission
+        agent.await_admission = deletions.await_admission
+        self._stamp_unstamped()
 
-    def _saved_journal(self, file: JournalFile) -> list[Journal]:
-        saved = file.read(readable_directories(self._config.nvme).split(":"))
-        if not saved and self._known.journal_of == self._files_id:
+    def _saved_journal(self, file: JournalFile | None) -> list[Journal]:
+        saved = file.read(readable_directories(self._config.nvme).split(":")) if file else []
+        if not saved and file and self._known.journal_of == self._files_id:
             return [Journal(current_until_ms=-1)]  # it is lost, so any deletion may be missed
+        if not saved and self.own.highest_stamp:  # a restore has brought blocks of a cluster
+            return [Journal(restored_stamp=self.own.highest_stamp)]
         return saved
+
+    def _open_conversations(self, sources: Sources) -> ConversationMembers:
+        cluster, keeper, node = self._config.cluster, self._keeper, self.node
+        heads = Heads(cluster, self._etcd, node.roster) if cluster.etcd else None
+        copies = ConversationCopies(self.edge, keeper, self._intake, sources, heads)
+        copies.are_settings_current = lambda: self._settings.are_current
+        copies.replicas = self._agent.replicas
+        members = ConversationMembers(self.edge, keeper, copies, self.deletions, sources)
+        members.agreement.is_etcd_up = lambda: self._settings.has_etcd
+        keeper.members, keeper.now_ms = members, self._now_ms
+        keeper.ledger.order = Order(node.clock, node.journal)
+        keeper.ledger.commits_alone = lambda: not copies.are_wanted
+        return members
+
+    def _now_ms(self) -> int:
+        """A wrong wall clock must not end conversations, which have copies elsewhere."""
+        is_alone = not (self.node.roster.peers or self.node.roster.gone)
+        return self._environment.wall_ms() if is_alone else self.node.clock.agreed_ms()
+
+    def _stamp_unstamped(self) -> None:
+        if base_stamp := self.node.journal.base_stamp:
+            self.own.stamp_unstamped(base_stamp)
+
+    async def _prepare_serving(self) -> None:
+        self._stamp_unstamped()
+        await self._conversations.copies.remove_all_ended()
+        await self._conversations.compare_first()
 
     def _new_node(self, outside: Outside, saved: Sequence[Journal]) -> Node:
         cluster, events = self._config.cluster, self._config.events
@@ -134,13 +176,16 @@ class ClusterMember:
             files_id=self._files_id,
             keeps_conversations=True,
             learns_deletions=True,
+            orders_writes=True,
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         random = self._environment.random
         ring, timing = KeyRing(outside.secrets, random), TIMINGS[cluster.network]
         parts = ring, timing, cluster.seeds, self.own.exist, Random(random.getrandbits(128))
-        return Node(me, *parts, self._environment.now_ns(), cluster=cluster.name, saved=saved)
+        clock = StampClock(now_ns := self._environment.now_ns, self._environment.wall_ms)
+        clock.hear(self.own.highest_stamp)
+        return Node(me, *parts, now_ns(), cluster=cluster.name, saved=saved, clock=clock)
 
     def _reachable(self, endpoint: str) -> str:
         """An endpoint with the advertised host in the place of a wildcard."""
@@ -175,7 +220,7 @@ class ClusterMember:
             "etcd": partial(self._settings.follow_etcd, self._etcd),
             "forked conversations": conversations.keep_comparing,
             "list of members": partial(self._known.follow, self.node.roster),
-            "deletions": partial(deletions.keep_learning, conversations.compare_first),
+            "deletions": partial(deletions.keep_learning, self._prepare_serving),
             "repairs": partial(self._copies.keep_repairing, *repairs),
             **self._path.loops(),
         }
@@ -207,6 +252,8 @@ class ClusterMember:
         counts = await self._handover.hand_over_all(terms)
         counts.conversations = handed
         counts.left_conversations = (await self._keeper.figures())["kept"]
+        if leaves:
+            counts.left_conversations += await self._conversations.copies.count_needed()
         if leaves and not (counts.left_persistent or counts.left_conversations):
             self.node.journal.has_left = True
             await self.deletions.save()
@@ -303,7 +350,10 @@ class ClusterMember:
     async def _transfer(self, request: MemberRequest) -> Packet:
         if request.packet.fetch:
             return await self._path.fetch(request.peer, request.owner or 0, request.packet.fetch)
-        return await self.edge.ask(request.peer.address, request.packet)
+        if request.peer.boot == self.node.mail.boot:
+            enacting: asyncio.Task[Packet] = self.edge.spawn(self.deletions.enact(request.packet))
+            return await asyncio.shield(enacting)
+        return await self.edge.ask_again(request.peer.address, request.packet)
 
     def _away(self) -> dict[str, str]:
         if not (away := self.node.roster.away()):
@@ -318,6 +368,7 @@ class ClusterMember:
         self._known.changed.set()
         self.deletions.changed.set()
         self._settings.note_member(new)
+        self._values.note_members()
         if new is self.node.roster.me and new.member.withholds and old and not old.member.withholds:
             self._withhold()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
@@ -341,18 +392,18 @@ class ClusterMember:
         self.edge.spawn(self._agent.close_sessions(reason))
         self.on_withholding()
 
-    async def _delete(self, keys: KeyArray) -> Statuses:
-        """Delete blocks, and wait for earlier sends, so that a search then sees all copies."""
-        statuses = await self.own.delete(keys)
-        await self._path.await_sends()
-        await self._announcer.withdraw(keys)
+    async def _apply(self, deletions: Sequence[Deletion]) -> Statuses:
+        """Delete what is older than these deletions; return the statuses of all their keys."""
+        keys = rows_of(b"".join(each.keys for each in deletions))
+        counts = [len(each.keys) // KEY_BYTES for each in deletions]
+        floors = np.repeat([each.stamp for each in deletions], counts)
+        async with self._intake.turns.on(keys):
+            statuses = await self.own.delete_older(keys, floors)
+        if len(keys) and not all(each.has_successor for each in deletions):
+            await self._path.await_sends()  # so that a search then sees all copies
+            await self._announcer.withdraw(keys)
+        await self._conversations.copies.remove_ended(deletions)
         return statuses
-
-    async def _apply(self, deletion: Deletion) -> None:
-        """Carry out a deletion that this member has missed."""
-        if deletion.keys and _ABORTED in await self._delete(rows_of(deletion.keys)):
-            raise StorageError("the files take no deletion; see the conditions")
-        await self._conversations.copies.remove(deletion.conversations)
 
     async def _drop_all(self) -> int:
         count = await self.own.delete_all()  # first, since conversations collect theirs

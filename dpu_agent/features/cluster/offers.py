@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
 
 from dpu_agent.cache._presence_kernels import Changes
 from dpu_agent.cache._source_kernels import owner_number
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
-from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.intake import SUPERSEDED, Intake
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.access import OK
@@ -23,6 +24,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import FETCH_BYTES
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
+from kvlane.cluster.stamps import versions_in
 from kvlane.cluster.v1.gossip_pb2 import Offer, Packet
 from kvlane.control.convert import namespace_from_message, namespace_message
 
@@ -52,17 +54,8 @@ def by_source(listed: Changes, size: int) -> Iterator[tuple[int, KeyArray]]:
 class Offers:
     """Makes offers, and takes those of other members."""
 
-    def __init__(
-        self,
-        edge: Edge,
-        own: LocalBlocks,
-        path: DataPath,
-        sources: Sources,
-        purge: Callable[[KeyArray], Awaitable[bool]] | None = None,
-    ) -> None:
-        """``purge`` is ``FramePurge.purge``, if the agent has keys."""
-        self._purge = purge
-        self._edge, self._own, self._path, self._sources = edge, own, path, sources
+    def __init__(self, edge: Edge, own: LocalBlocks, intake: Intake, sources: Sources) -> None:
+        self._edge, self._own, self._intake, self._sources = edge, own, intake, sources
         self._failed_at_s: dict[int, float] = {}
         edge.handlers["offer"] = self._on_offer
 
@@ -82,7 +75,7 @@ class Offers:
     async def make(
         self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
     ) -> Mask | None:
-        """Return which blocks a member has taken; None when it does not answer."""
+        """Return which blocks a member has taken or has newer ones for; None if it is silent."""
         if not terms.is_paced:
             return await self._offer(taker, source, keys, terms)
         taken, lengths, first = np.zeros(len(keys), np.bool_), self._own.lengths(keys), 0
@@ -101,6 +94,7 @@ class Offers:
         edge = self._edge
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent
+        offer.versions = self._own.versions(keys).tobytes()
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
@@ -115,7 +109,7 @@ class Offers:
             self._failed_at_s[taker.boot] = self._edge.now_s()
             return None
         self._failed_at_s.pop(taker.boot, None)
-        taken: Mask = np.frombuffer(answer.found, np.uint8) == OK
+        taken: Mask = np.isin(np.frombuffer(answer.found, np.uint8), (OK, SUPERSEDED))
         return taken if len(taken) == len(keys) else None
 
     async def _on_offer(self, packet: Packet, channel: Channel) -> None:
@@ -124,26 +118,26 @@ class Offers:
             channel.close()
             return
         holder, keys = await self._edge.meet(packet), rows_of(offer.keys)
-        if self._purge is not None and not await self._purge(keys):
-            channel.send(Packet(found=bytes([KeyStatus.ABORTED]) * len(keys)))
-            return
-        statuses, rows = np.full(len(keys), KeyStatus.NO_SPACE, np.uint8), np.arange(len(keys))
-        if offer.spares_persistent:
-            is_new = ~self._own.keeps(keys)
-            rows = rows[np.cumsum(is_new) * is_new <= await self._own.spare_persistent_blocks()]
-        keys = keys[rows]
-        wanted = keys[~self._own.is_readable(keys)]
-        if not offer.may_evict:
-            wanted = wanted[: self._own.spare_blocks]
         owner = self._sources.owner_of_id(offer.tenant)
         if offer.HasField("namespace"):
             owner = self._sources.owner_of(namespace_from_message(offer.namespace))
-        if len(wanted) and holder is not None:
-            fetching = self._path.fetch(holder, owner, wanted.tobytes())
-            await asyncio.wait_for(fetching, self._edge.call_timeout_s)
-        persists = offer.persistent and len(keys)
-        statuses[rows] = await self._own.persist(keys) if persists else self._own.exist(keys)
+        offered = versions_in(offer.versions, len(keys))
+        most = None if offer.may_evict else self._own.spare_blocks
+        if offered is not None and not offer.persistent:  # cache replaces no persistent block
+            offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
+        statuses = await self._intake.take(holder, owner, keys, offered, most)
+        if offer.persistent:
+            await self._persist(keys, statuses, offer)
         if roster.me.member.draining:  # its own handover may have missed these blocks
             channel.close()
         else:
             channel.send(Packet(found=statuses.tobytes()))
+
+    async def _persist(self, keys: KeyArray, statuses: Statuses, offer: Offer) -> None:
+        """A newer block stands in for the offered one, so it must last too."""
+        is_newer = (statuses == SUPERSEDED) & (self._own.exist(keys) == OK)
+        rows = np.flatnonzero((statuses == OK) | is_newer)
+        is_usable = await self._intake.are_usable(keys[rows])
+        statuses[rows[~is_usable]], rows = KeyStatus.BAD_DATA, rows[is_usable]
+        synced = await self._intake.persist(keys[rows], spares_persistent=offer.spares_persistent)
+        statuses[rows[synced != OK]] = synced[synced != OK]

@@ -42,7 +42,6 @@ class Routes:
             board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
             present = node.roster.by_boot.values()
             board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
-        board.record["copies"] = node.settings.copies
         board.record["stall_ns"] = node.answer_timeout_ns
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
         if words is not board.directory:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 UNREACHABLE, REFUSED = "cluster_unreachable", "cluster_refused"
 ADDRESS_SHARED, PORT_BLOCKED = "cluster_address_shared", "cluster_port_blocked"
 SETTINGS_DIFFER, SETTINGS_STALE = "cluster_settings_differ", "cluster_settings_stale"
-ETCD_FAILED = "etcd_failed"
+ETCD_FAILED, CLOCK_REFUSED, KEYS_MISSING = "etcd_failed", "cluster_clock_refused", "keys_missing"
 GRACE_S = {
     UNREACHABLE: 10.0,
     REFUSED: 4.0,
@@ -18,6 +18,8 @@ GRACE_S = {
     SETTINGS_DIFFER: 4.0,
     SETTINGS_STALE: 2.0,
     ETCD_FAILED: 8.0,
+    CLOCK_REFUSED: 2.0,
+    KEYS_MISSING: 0.0,
 }
 """A failure counts once it is seen again after so long. Starts and changes take less."""
 MOST_SUBJECTS = 64

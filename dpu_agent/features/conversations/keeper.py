@@ -140,6 +140,7 @@ class Keeper:
                 conversation=self.shown(record), blocks=columns
             )
 
+        await self.members.require_fresh(conversation)
         return await self.run(listed)
 
     def _use(self, record: ConversationRecord) -> None:
@@ -239,11 +240,13 @@ class Keeper:
         """Give blocks a copy here that lasts as promised; return whether none is lost."""
         blocks = self.blocks
         keeps = blocks.has_files or is_held
+        self.members.stamp(keys)
         if keeps:
             await blocks.keep(keys)
         absent = keys[~blocks.is_readable(keys)]
         for first in range(0, len(absent) if self.members.address else 0, blocks.piece_blocks):
             await self.members.fetch(piece := absent[first:][: blocks.piece_blocks], namespace)
+            self.members.stamp(piece)
             await blocks.keep(piece if keeps else piece[:0])
         return not len(absent) or bool(blocks.is_readable(absent).all())
 
@@ -325,7 +328,7 @@ class Keeper:
                     record = await self._fork(record, request.fork)
                 case "revert":
                     require_base(record, request.revert.base)
-                    await self._branch(record, tip_of(record, request.revert.version))
+                    await self._branch(record, record, tip_of(record, request.revert.version))
                 case "drop":
                     await self.drop(record)
                 case _:
@@ -362,23 +365,29 @@ class Keeper:
         if not await self.run(is_taken):
             async with self.members.alone_with(fork.facts.id, takes=False) as found:
                 if not (found.is_elsewhere or await self.run(is_taken)):
-                    await self._branch(fork, tip)
+                    await self._branch(fork, source, tip)
                     return fork
         raise ConversationExistsError(
             f"conversation {asked.name!r} exists; drop it, or give the fork another name"
         )
 
-    async def _branch(self, record: ConversationRecord, tip: int) -> None:
-        async with self.members.committing(
-            record, stamp := self._random.randbytes(_STAMP_BYTES)
-        ) as heads:
+    async def _branch(
+        self, record: ConversationRecord, source: ConversationRecord, tip: int
+    ) -> None:
+        stamp = self._random.randbytes(_STAMP_BYTES)
+
+        def branch() -> None:
+            self.ledger.require_admitted(source)  # a deletion does not wait for its lock
+            self.ledger.branch(record, tip, stamp, self.now_ms())
+
+        async with self.members.committing(record, stamp) as heads:
             record.heads[:] = heads
-            await self.run(self.ledger.branch, record, tip, stamp, self.now_ms())
+            await self.run(branch)
 
     async def drop(self, record: ConversationRecord) -> None:
         """Remove a locked conversation, and wait until its blocks are free. A record with only an
         id stands for one that has nothing but drafts."""
-        await self.members.remove_copies(record)
+        await self.members.drop_everywhere(record)
         if record.facts.name:
             await self.run(self.ledger.remove, [record])
             self.ledger.counts["dropped_total"] += 1
@@ -403,7 +412,7 @@ class Keeper:
         while True:
             began_s, rest_s = loop.time(), _LOOK_EVERY_S
             try:
-                if self.is_used or self.members.turns:
+                if (self.is_used or self.members.turns) and self.members.may_expire():
                     self.is_used = True
                     step = await self.run(collect)
                     if step.has_more:

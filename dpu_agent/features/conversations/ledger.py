@@ -15,6 +15,7 @@ from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
+from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
 from kvlane.control.conversations import TOKEN_BYTES, conversation_id, version_kept_by
 from kvlane.control.v1.conversations_pb2 import (
@@ -28,6 +29,7 @@ from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersion
 from kvlane.limits import MAX_CONVERSATION_BLOCKS, MAX_LEASES
 
 _KEPT_REPEATS = 8
+_GONE = "the conversation was dropped or has expired"
 
 
 def new_record(namespace: str, scope: bytes, name: str, now_ms: int) -> ConversationRecord:
@@ -67,7 +69,7 @@ def _spans_of(numbers: Sequence[int]) -> str:
 def require_base(record: ConversationRecord | None, base: bytes) -> None:
     """Raise ``StaleVersionError`` unless a writer has seen the newest version."""
     if stamp_of(record) != base:
-        cause = "the conversation was dropped or has expired"
+        cause = _GONE
         if record and record.tips:
             cause = f"another writer has committed version {record.facts.versions[-1].number}"
         raise StaleVersionError(f"{cause}; read the conversation, and append again")
@@ -101,6 +103,10 @@ class Ledger:
         self.tree = Tree(catalogue)
         self.destroyed_ids: Callable[[], frozenset[bytes]] = frozenset
         """Gives the ids of the destroyed data keys."""
+        self.order: Order | None = None
+        """An agent that works alone has none."""
+        self.commits_alone: Callable[[], bool] = lambda: True
+        """Says whether a commit is acknowledged without a copy on another member."""
         self.counts: Counter[str] = Counter()
         self.rivals: list[str] = []
         """The names of some conversations that a partition has forked. Any thread may read."""
@@ -122,12 +128,31 @@ class Ledger:
     @contextmanager
     def changing(self, record: ConversationRecord, *, durable: bool = True) -> Iterator[None]:
         """Save a record after the changes inside, or change nothing."""
+        self.require_admitted(record)
         with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
             with self.holds.within_limits(record.facts.namespace):
                 yield
             leases = record.facts.leases.values()
             blocks = self.tree.measure(record.tips[-1])[0] if record.tips else 0
             self.catalogue.save(record, blocks, max(leases, default=0) or _expiry_ms(record.facts))
+
+    def admits(self, record: ConversationRecord) -> bool:
+        """Return whether the cluster's deletions have left a conversation or a copy."""
+        return self.order is None or self.order.admits(record)
+
+    def require_admitted(self, record: ConversationRecord) -> None:
+        """Raise ``StaleVersionError`` unless they have."""
+        if not self.admits(record):
+            raise StaleVersionError(f"{_GONE}; read the conversation, and append again")
+
+    def _note_write(self, record: ConversationRecord) -> None:
+        if self.order is None:
+            return
+        is_new = not (record.written or record.tips or self.catalogue.load(record.facts.id))
+        if not is_new:
+            self.require_admitted(record)
+        # Without copies, a member that is cut off acknowledges commits. No earlier drop ends them.
+        self.order.note_write(record, is_new=is_new or self.commits_alone())
 
     def save(self, record: ConversationRecord, *, durable: bool = True) -> None:
         """Write a record whose versions and holds have not changed."""
@@ -182,6 +207,7 @@ class Ledger:
                 "the conversation was dropped, or the session has ended; read it, and append again"
             )
         tree, facts, root, blocks = self.tree, record.facts, root_of(record), draft.blocks
+        self._note_write(record)
         with self.changing(record):
             facts.terms.MergeFrom(request.terms)
             facts.row_bytes, tip = request.row_bytes, root
@@ -204,6 +230,7 @@ class Ledger:
 
     def branch(self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int) -> None:
         """Give a conversation, or a fork's new record, a version that another one has."""
+        self._note_write(record)
         with self.changing(record):
             self._add_version(record, tip, stamp, now_ms)
         if record.facts.row_bytes:
@@ -260,6 +287,7 @@ class Ledger:
         if len(leases) > MAX_LEASES:
             raise CapacityError(f"a conversation has {MAX_LEASES} leases at most; release one")
         sign, turned = bool(leases) - was_held, list[tuple[bytes, int]]()
+        self._note_write(record)
         with self.changing(record):
             facts.leases.clear()
             facts.leases.update(leases)
@@ -276,7 +304,9 @@ class Ledger:
     # Removal
 
     def remove(self, records: Sequence[ConversationRecord], *, durable: bool = True) -> None:
-        """Remove conversations, whose nodes are then garbage."""
+        """Remove conversations, whose nodes are then garbage. A deletion may have come first."""
+        if not (records := [*filter(None, (self.catalogue.load(e.facts.id) for e in records))]):
+            return
         with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
             for record in records:
                 self.refer(record, record.tips, -1)

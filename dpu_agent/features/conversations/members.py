@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -60,25 +60,42 @@ class Members:
         """Return the pages of all other members, and the unheard ones."""
         return [], []
 
+    async def record_elsewhere(self, conversation: bytes) -> ConversationRecord | None:
+        """Return the record of a conversation that another member has."""
+        return None
+
     async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
         """Copy the absent blocks from their holders; return the missing ones that may exist."""
         return []
 
-    @asynccontextmanager
-    async def committing(
+    def committing(
         self, record: ConversationRecord, stamp: bytes
-    ) -> AsyncIterator[list[bytes]]:
+    ) -> AbstractAsyncContextManager[list[bytes]]:
         """Make the version that is saved inside the newest in the cluster, or raise.
 
         The conversation is locked. Its saved record must have the ``heads`` that this yields.
         """
-        yield []
+        return nullcontext([])
+
+    async def require_fresh(self, conversation: bytes) -> None:
+        """Raise if the conversation is here, and etcd shows that this may be an old side."""
+
+    async def is_uncommitted(self, conversation: bytes) -> bool:
+        """Return whether it is sure that even the unheard members have no commit of it."""
+        return False
+
+    def stamp(self, keys: KeyArray) -> None:
+        """Count the blocks of a commit as written now, so that no earlier DELETE ends them."""
+
+    def may_expire(self) -> bool:
+        """Return False while the conversations here may be outdated."""
+        return True
 
     async def copy(self, record: ConversationRecord) -> None:
         """Bring the copies of a locked conversation up to date, as far as members take them."""
 
-    async def remove_copies(self, record: ConversationRecord) -> None:
-        """Make sure that no copy of a locked conversation returns, or raise."""
+    async def drop_everywhere(self, record: ConversationRecord) -> None:
+        """End a locked conversation on all members for good, or raise."""
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and etcd of removed conversations."""

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 from dpu_agent.features.conversations.ledger import Ledger, number_of, stamp_of
+from dpu_agent.features.conversations.order import has_ended
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationParcel
 from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
@@ -94,7 +95,9 @@ def copy_id(conversation: bytes) -> bytes:
 def takes_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
     """Return whether a parcel may replace the copy here, and that has the versions it omits."""
     sent, is_part = parcel.record, parcel.HasField("shared_blocks")
-    if (kept := ledger.catalogue.load(copy_id(sent.facts.id))) is None:
+    if not ledger.admits(sent):
+        return False
+    if (kept := ledger.catalogue.load(copy_id(sent.facts.id))) is None or not ledger.admits(kept):
         return not is_part
     stamps = {each.stamp for each in kept.facts.versions}
     if is_part and not stamps.issuperset(each.stamp for each in sent.facts.versions[:-1]):
@@ -139,11 +142,12 @@ def demote(ledger: Ledger, record: ConversationRecord) -> None:
 def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int) -> None:
     """Make a copy the conversation, unless that is here."""
     kept = ledger.catalogue.load(copy_id(conversation))
-    if kept is None or ledger.catalogue.load(conversation) is not None:
+    if kept is None or not ledger.admits(kept) or ledger.catalogue.load(conversation) is not None:
         return
     record = _arrived(kept)
     record.copy_of, record.facts.id, record.facts.used_ms = b"", conversation, now_ms
     record.is_restored |= is_restored
+    record.written += 1  # it is in use here, so the expiry of the side that it replaces spares it
     record.takeovers[now_ms] = number_of(record)
     if len(record.takeovers) > _KEPT_TAKEOVERS:
         del record.takeovers[min(record.takeovers)]
@@ -159,6 +163,7 @@ def settle(
     theirs: ConversationRecord,
     is_head: Sequence[bool],
     is_first: bool,
+    stays_as_copy: bool = False,
 ) -> bool:
     """Return whether our copy wins. If not, remove it, or rename it if it has commits of its own.
 
@@ -166,12 +171,15 @@ def settle(
     """
 
     def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:
-        number = number_of(one)
-        return follows(one, other), is_head[at], number, one.moves, stamp_of(one), is_first != at
+        is_alive = ledger.admits(one) and not has_ended(other, one)
+        lineage = follows(one, other), is_head[at], number_of(one), one.moves
+        return is_alive, *lineage, stamp_of(one), is_first != at
 
     if rank(ours, theirs, 0) > rank(theirs, ours, 1):
         return True
-    if continues(theirs, ours):
+    if stays_as_copy and continues(theirs, ours) and ledger.admits(ours):
+        demote(ledger, ours)
+    elif continues(theirs, ours) or not ledger.admits(ours):
         ledger.remove([ours])
     else:
         _rename_as_fork(ledger, ours)
@@ -187,7 +195,7 @@ def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
 
 def _fork_diverged_copy(ledger: Ledger, record: ConversationRecord) -> None:
     copy = ledger.catalogue.load(copy_id(record.facts.id))
-    if copy is not None and not supersedes(record, copy):
+    if copy is not None and ledger.admits(copy) and not supersedes(record, copy):
         _rename_as_fork(ledger, copy)
 
 
@@ -234,7 +242,9 @@ def continues(one: ConversationRecord, other: ConversationRecord) -> bool:
 
 
 def follows(one: ConversationRecord, other: ConversationRecord) -> bool:
-    """Return whether a copy has seen the other's newest version, or a later try of its commit."""
+    """Return whether a side has seen the other's newest version, a later try of it, or its drop."""
+    if has_ended(one, other) or has_ended(other, one):
+        return has_ended(one, other)
     if stamp_of(other) in {b"", *one.arrivals, *(each.stamp for each in one.facts.versions)}:
         return True
     tried = other.facts.versions[-1]

@@ -254,6 +254,9 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
             answer, unheard = await keeper.members.forward(
                 ConversationCall(id=conversation, change=request)
             )
+            may_begin = answer is None and caller is not None and request.hold.ttl_ms
+            if may_begin and unheard and await keeper.members.is_uncommitted(conversation):
+                unheard = []
             if answer is not None:
                 if answer.has:
                     return answer.conversations[0]

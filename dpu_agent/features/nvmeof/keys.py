@@ -65,6 +65,17 @@ class KeyMap:
                     found[rows] |= are_present(moved.view(np.uint8))
         return found
 
+    def places_among(self, blocks: KeyArray) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
+        """Return the rows of the blocks that hold values, and for each all places of its key."""
+        words = blocks.view(np.int64)
+        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self._tenant)
+        found, places = [], []
+        for marks in self._marks.values():
+            found.append(rows := own[np.isin(words[own, 1] ^ words[own, 3], marks)])
+            places.append(each := np.repeat(words[rows, np.newaxis], len(PLACES), axis=1))
+            each[:, :, 3] = each[:, :, 1] ^ marks
+        return np.concatenate(found), np.concatenate(places).view(np.uint8)
+
     def _rows(self, words: NDArray[np.int64], length: int) -> NDArray[np.uint8]:
         """Return the padded keys of one length, each followed by that length."""
         spread = words[np.isin(words[:, 1] ^ words[:, 3], self._marks[length]), :2]

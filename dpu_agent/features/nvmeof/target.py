@@ -66,7 +66,6 @@ class NvmeTarget:
             top.stores[-1].shape.capacity_bytes,
             min(most, agent.max_block_bytes),
             has_files=top.cold is not None,
-            is_member=bool(config.cluster.listen),
         )
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
         self._ports = Ports(self._subsystem, settings.ports(), config.device)
@@ -79,6 +78,9 @@ class NvmeTarget:
 
     def start(self) -> tuple[str, ...]:
         """Serve hosts from now on; return the addresses, as bound."""
+        if (shared := self._agent.replicas.values) is not None:
+            for values in self._subsystem.namespaces.values():
+                values.share(shared, self._on_loop)
         self._is_started = True
         return tuple(map(str, self._subsystem.ports))
 

@@ -1,7 +1,8 @@
 """The values of one NVMe namespace: each Key Value command as a few capsules.
 
 Blocks cannot be overwritten, so a new value takes the key's other place, and then the old block is
-deleted. A crash between the two leaves both, and the first place counts.
+deleted. A crash between the two leaves both, and the first place counts. In a cluster, the block
+with the highest stamp counts, and the member ends the older ones.
 """
 
 from __future__ import annotations
@@ -11,11 +12,14 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
+from dpu_agent.core.replicas import SharedValues, ValueKey
 from dpu_agent.features.nvmeof.exchange import Buffer
 from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, PLACES, SECOND, KeyMap
 from dpu_agent.features.nvmeof.tasks import Allowance
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, NvmeStatusError, Status
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import HEARTBEAT_KEY, CommandFlags, KeyStatus, Opcode
+from kvlane.errors import KvlaneError
 
 T = TypeVar("T")
 _OK, _ABORTED = int(KeyStatus.OK), int(KeyStatus.ABORTED)
@@ -30,7 +34,10 @@ _RETRIEVE_STATUS = {
     KeyStatus.BAD_DATA.value: Status.UNRECOVERED_ERROR,
 }
 _EMPTY_BLOCK_BYTES = 1
-_STORE_TRIES, _RACED = 8, (KeyStatus.OK, KeyStatus.EXISTS, KeyStatus.NOT_PERSISTENT)
+_STORE_TRIES = _READ_TRIES = 4
+_CONDITIONS = {ONLY_IF_PRESENT: True, ONLY_IF_ABSENT: False}
+"""Whether the key must have a value."""
+OnLoop = Callable[[Coroutine[Any, Any, T]], Awaitable[T]]
 
 
 class LaneSession(Protocol):
@@ -53,7 +60,6 @@ class AgentFacts:
     value_bytes: int
     """The longest value."""
     has_files: bool = False
-    is_member: bool = False
 
 
 class Values:
@@ -63,6 +69,7 @@ class Values:
         self.name, self.config, self.keys = name, config, KeyMap(name)
         self._facts = facts
         self._turns: dict[bytes, Allowance] = {}
+        self._shared: SharedValues | None = None
 
     async def in_turn(
         self,
@@ -81,14 +88,32 @@ class Values:
             if turn.left:
                 del self._turns[key]
 
-    async def _find(self, session: LaneSession, places: list[bytes]) -> int | None:
+    def share(self, shared: SharedValues, on_loop: OnLoop[Any]) -> None:
+        """Order the values with those of a cluster from now on."""
+        self._shared, self._on_loop = shared, on_loop
+
+    async def _find(
+        self, session: LaneSession, places: list[bytes], *, fetches: bool = False
+    ) -> int | None:
         """Return the place of the value, without counting a lookup."""
         statuses = await session.ask(Opcode.EXIST, [HEARTBEAT_KEY, *places])
         taken = [place for place in PLACES if statuses[1 + place] == _OK]
-        # In a cluster, the second block may be that of a Store which another member is running.
-        if len(taken) > 1 and not self._facts.is_member:
-            await self._remove(session, [places[place] for place in taken[1:]])
+        if self._shared is None:
+            if len(taken) > 1:
+                await self._remove(session, [places[place] for place in taken[1:]])
+        elif not self._shared.is_settled(key := self._key_of(places), taken):
+            return await self._ask_cluster(self._shared.locate(key, fetches=fetches))
         return taken[0] if taken else None
+
+    def _key_of(self, places: list[bytes]) -> ValueKey:
+        return ValueKey(self.name, self.config.persistent, key_rows(places))
+
+    async def _ask_cluster(self, work: Coroutine[Any, Any, T]) -> T:
+        try:
+            result: T = await self._on_loop(work)
+        except KvlaneError:
+            raise NvmeStatusError(Status.INTERNAL_ERROR) from None
+        return result
 
     async def _remove(self, session: LaneSession, blocks: list[bytes]) -> bool:
         statuses = await session.ask(Opcode.DELETE, blocks)
@@ -100,39 +125,34 @@ class Values:
         self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int, options: int
     ) -> None:
         """Store a value, unless a condition in ``options`` fails (KV 3.2.5)."""
-        old = await self._find(session, places)
-        if old is None and options & ONLY_IF_PRESENT:
-            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
-        if old is not None and options & ONLY_IF_ABSENT:
-            raise NvmeStatusError(Status.KEY_EXISTS)
-        for _ in range(_STORE_TRIES):
-            status = await self._overwrite(session, places, old, buffer, nbytes)
-            if not self._facts.is_member or status not in _RACED:
-                break
-            # Two members' Stores may delete each other's blocks. The last to delete sees that.
-            old = await self._find(session, places)
-            if old is not None and status != KeyStatus.EXISTS:
-                break
-            status = _ABORTED
+        must_exist = _CONDITIONS.get(options & (ONLY_IF_PRESENT | ONLY_IF_ABSENT))
+        if nbytes == 0:
+            buffer.view[0] = 0
+        if self._shared is None:
+            status = await self._store_alone(session, places, buffer, nbytes, must_exist)
+        else:
+            status = await self._store_shared(session, places, buffer, nbytes, must_exist)
+        if status is None:
+            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST if must_exist else Status.KEY_EXISTS)
         if status != _OK:
             raise NvmeStatusError(_STORE_STATUS.get(status, Status.INTERNAL_ERROR))
 
-    async def _overwrite(
+    async def _store_alone(
         self,
         session: LaneSession,
         places: list[bytes],
-        old: int | None,
         buffer: Buffer,
         nbytes: int,
-    ) -> int:
-        """Put the value into a free place, delete the old one, and return a ``KeyStatus``."""
+        must_exist: bool | None,
+    ) -> int | None:
+        """Put the value into a free place, and delete the old one. None: the condition fails."""
+        old = await self._find(session, places)
+        if must_exist not in (None, old is not None):
+            return None
         new = EMPTY if nbytes == 0 else SECOND if old == FIRST else FIRST
-        if self._facts.has_files or self._facts.is_member:
-            # An evicted block may return after a crash, and the directory may not know a block yet.
+        if self._facts.has_files:  # an evicted block may return after a crash
             await self._remove(session, [places[place] for place in PLACES if place != old])
-        if new == EMPTY:
-            buffer.view[0], nbytes = 0, _EMPTY_BLOCK_BYTES
-        flags = _PERSISTENT * self.config.persistent
+        flags, nbytes = _PERSISTENT * self.config.persistent, max(nbytes, _EMPTY_BLOCK_BYTES)
         status, _ = await session.move(Opcode.STORE, places[new], buffer, nbytes, flags)
         if status == KeyStatus.NOT_PERSISTENT and new != old:
             await self._remove(session, [places[new]])
@@ -142,15 +162,45 @@ class Values:
             await self._remove(session, [places[old]])
         return _OK
 
+    async def _store_shared(
+        self,
+        session: LaneSession,
+        places: list[bytes],
+        buffer: Buffer,
+        nbytes: int,
+        must_exist: bool | None,
+    ) -> int | None:
+        """Put the value into the place that the cluster chooses. It does the rest."""
+        assert self._shared is not None
+        status, key, is_empty = _ABORTED, self._key_of(places), nbytes == 0
+        for _ in range(_STORE_TRIES):  # a read may bring the place's former block back
+            beginning = self._shared.begin_store(key, must_exist, is_empty=is_empty)
+            if (store := await self._ask_cluster(beginning)) is None:
+                return None
+            try:
+                block = places[store.place], buffer, max(nbytes, _EMPTY_BLOCK_BYTES)
+                status, _ = await session.move(Opcode.STORE, *block)
+                status = _OK if is_empty and status == KeyStatus.EXISTS else status
+            finally:
+                await self._ask_cluster(store.end(is_stored=status == _OK))
+            if status != KeyStatus.EXISTS:
+                break
+        return status
+
     async def retrieve(
         self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int
     ) -> int:
         """Fill the buffer with up to ``nbytes`` of the value; return its length (KV 3.2.3)."""
-        place = await self._find(session, places) or FIRST
-        status, length = await self._read(session, places[place], buffer, nbytes)
-        if status == KeyStatus.NOT_FOUND and self._facts.is_member:
-            place = await self._find(session, places) or FIRST  # another member has overwritten it
-            status, length = await self._read(session, places[place], buffer, nbytes)
+        place = await self._find(session, places, fetches=True)
+        status, length = await self._read(session, _block_at(places, place), buffer, nbytes)
+        for tries_left in reversed(range(_READ_TRIES)):
+            if status != KeyStatus.NOT_FOUND or place is None or self._shared is None:
+                break
+            if not tries_left:
+                raise NvmeStatusError(Status.INTERNAL_ERROR)
+            # Another member has overwritten it, or its block here was damaged.
+            place = await self._ask_cluster(self._shared.locate(self._key_of(places), fetches=True))
+            status, length = await self._read(session, _block_at(places, place), buffer, nbytes)
         if status != _OK:
             raise NvmeStatusError(_RETRIEVE_STATUS.get(status, Status.INTERNAL_ERROR))
         return 0 if place == EMPTY else length
@@ -166,9 +216,15 @@ class Values:
 
     async def exist(self, session: LaneSession, places: list[bytes]) -> bool:
         """Return whether the key has a value, and count that as one lookup."""
-        place = await self._find(session, places) or FIRST
-        return _OK in await session.ask(Opcode.EXIST, [places[place]])
+        place = await self._find(session, places)
+        is_found = _OK in await session.ask(Opcode.EXIST, [_block_at(places, place)])
+        return is_found if self._shared is None else place is not None
 
     async def delete(self, session: LaneSession, places: list[bytes]) -> bool:
         """Delete the value; return whether there was one."""
         return await self._remove(session, places)
+
+
+def _block_at(places: list[bytes], place: int | None) -> bytes:
+    """A key without a value asks for a block that cannot exist, so that the miss is counted."""
+    return places[FIRST][:-1] + bytes([places[FIRST][-1] ^ 1]) if place is None else places[place]

@@ -73,8 +73,8 @@ class Scrubbing(Feature):
 
     def _scrub_all(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
         parts = self.parts
-        # Damaged blocks are written again from memory, or dropped so that a restore brings them.
-        counts = log.scrub(advance, lambda keys: parts.on_loop(parts.blocks.renew(key_rows(keys))))
+        # Damaged blocks are written again or dropped so that a restore brings them.
+        counts = log.scrub(advance, lambda keys: parts.on_loop(parts.renew(key_rows(keys))))
         lost = _lost_paths(log)
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)

@@ -21,6 +21,7 @@ from dpu_agent.core.load_meter import RecentLoad
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.long_tasks import LongTasks
 from dpu_agent.core.open_tiers import OpenedTiers, open_store
+from dpu_agent.core.replicas import Replicas
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.features.backup.checkpoint import create
@@ -92,9 +93,11 @@ class _Core:
         idle = partial(RecentLoad, 0, 1, 0, 0, 0)
         self.load = SimpleNamespace(recent=idle, room_bytes=CAPACITY_BYTES, count_sessions=int)
         self.purge: Any = None
+        self.replicas, self.session_ends = Replicas(), 0
 
     async def end_sessions(self, _reason: str) -> None:
-        """Let the running calls end by themselves; ``serves`` keeps new ones out."""
+        """Leave the running calls without an answer; ``serves`` keeps new ones out."""
+        self.session_ends += 1
 
     close_sessions = end_sessions
 
@@ -124,7 +127,7 @@ class SimulatedAgent:
     nvme: SimulatedTarget
 
     def __init__(self, site: Site, host: str, disk: Disk, clock: MachineClock, rng: Random) -> None:
-        self._site, self._disk, self._rng = site, disk, rng
+        self._site, self._disk, self._rng, self.log_id = site, disk, rng, disk.log_id
         self.loop = ConnectedLoop(site.network, clock, rng, host, site.loops)
         self._environment = VirtualEnvironment(clock, rng)
         nvme = replace(site.config.nvme, directories=str(disk.folder))
@@ -135,17 +138,27 @@ class SimulatedAgent:
 
     @property
     def serves(self) -> bool:
-        """Whether a host could open a session."""
+        """Whether hosts use it. They do not before it has joined its cluster."""
         if not (self.has_started and self.loop.is_alive):
             return False
-        return (
-            self.member.deletions.serves.is_set() and not self.member.node.roster.me.member.draining
-        )
+        node = self.member.node
+        is_open = not (node.roster.me.member.draining or node.awaits_seed)
+        return is_open and self.member.deletions.serves.is_set()
 
     @property
     def is_idle(self) -> bool:
         """Whether it has learnt its deletions, and no repair is due."""
         return self.member.is_idle
+
+    @property
+    def session_ends(self) -> int:
+        """The number of times that it has ended all sessions."""
+        return self._core.session_ends
+
+    @property
+    def has_forks(self) -> bool:
+        """Whether it has forked conversations, or had some when it ended."""
+        return hasattr(self, "keeper") and bool(self.keeper.ledger.rivals)
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
@@ -168,7 +181,8 @@ class SimulatedAgent:
         self.member = ClusterMember(self.parts, outside, self.keeper)
         self.parts.offload.on_unreadable = self.member.purge_elsewhere
         self.conversations = _Calls(self)
-        self.nvme = SimulatedTarget(self.lane, self.session(NAMESPACE))
+        assert self._core.replicas.values is not None
+        self.nvme = SimulatedTarget(self.lane, self.session(NAMESPACE), self._core.replicas.values)
         await self.member.start("")
         self._core.supervisor.start("collection", partial(self.keeper.keep_collecting, bool))
         self.has_started = True
@@ -214,7 +228,7 @@ class SimulatedAgent:
 
     def _open_path(self, edge: Edge) -> SimulatedPath:
         path = SimulatedPath(self.loop, self.parts.blocks, self._site.paths, edge)
-        self.lane = SimulatedLane(self.parts, path, lambda: edge.node.settings.copies)
+        self.lane = SimulatedLane(self.parts, path)
         return path
 
     async def back_up(self, target: Path) -> None:
@@ -234,7 +248,7 @@ class SimulatedAgent:
         """Have the damaged blocks written again, as a scrub does, and count them."""
         damaged = [key for key, saved in self._disk.blocks.items() if not saved.is_sound]
         if damaged:
-            await self.parts.blocks.renew(key_rows(damaged))
+            await self.parts.renew(key_rows(damaged))
         return len(damaged)
 
     async def forget(self, address: str) -> None:

@@ -106,6 +106,10 @@ class SimulatedLog:
         """Make blocks persistent."""
         return self._start(lambda: map(self._mark, keys))
 
+    def restamp(self, keys: Sequence[bytes], stamps: Sequence[int]) -> int:
+        """Raise the stamps of blocks."""
+        return self._start(lambda: map(self._mark, keys, stamps))
+
     def poll(self) -> Sequence[Completion]:
         """Return the new completions."""
         done, self._done = self._done, []
@@ -177,10 +181,15 @@ class SimulatedLog:
             del self._disk.blocks[key]
         return ItemStatus.OK, NOWHERE, 0
 
-    def _mark(self, key: bytes) -> _Result:
+    def _mark(self, key: bytes, stamp: int | None = None) -> _Result:
         if not (saved := self._disk.blocks.get(key)) or saved.facts.location not in self._live:
             return ItemStatus.NOT_FOUND, NOWHERE, 0
-        facts = replace(saved.facts, flags=EntryFlags.PERSISTENT)
+        if self._disk.is_full:
+            return ItemStatus.IO_ERROR, NOWHERE, 0
+        if stamp is None:
+            facts = replace(saved.facts, flags=EntryFlags.PERSISTENT)
+        else:
+            facts = replace(saved.facts, stamp=max(stamp, saved.facts.stamp))
         self._disk.blocks[key] = saved._replace(facts=facts)
         return ItemStatus.OK, NOWHERE, 0
 
@@ -212,12 +221,18 @@ class SimulatedFiles:
         tier.load(log.records(), 0)
         self.unreadable, self.may_be_persistent = tier.unreadable, tier.may_be_promised
         self.persistent_bytes, self.outdate = tier.kept_bytes, tier.outdate
+        self.sync_stamps = tier.sync_stamps
         self.cold_keys: Counter[bytes] = Counter()
         self.mover = TierMover(top, tier, address)
 
     def start(self, press: Callable[[], None]) -> None:
         """Have each completion ask the mover for a turn."""
         self.log.on_done = press
+
+    @property
+    def losses(self) -> int:
+        """The number of blocks that a read has found damaged."""
+        return self.mover.figures.damaged
 
     def may_return(self, keys: KeyArray) -> Mask:
         """Return which blocks the disk has."""

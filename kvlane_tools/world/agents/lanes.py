@@ -7,6 +7,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +26,9 @@ from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.errors import CodecError, TransferError
+from kvlane.errors import CodecError
 from kvlane.key_names import key_names
+from kvlane_tools.world.agents.loop import finish
 from kvlane_tools.world.agents.sockets import ConnectedLoop
 
 BLOCK_BYTES = 4096
@@ -35,7 +37,7 @@ _RETRANSMIT_S = 0.25
 
 async def read_blocks(own: LocalBlocks, keys: KeyArray) -> dict[bytes, bytes]:
     """Return the blocks that the tiers can read, as they rest."""
-    found = {}
+    found: dict[bytes, bytes] = {}
     async for rows, slots in own.pinned_pieces(keys):
         contents = (own.pinned_bytes(slot).tobytes() for slot in slots.tolist())
         found.update(zip(key_names(keys[rows]), contents, strict=True))
@@ -91,7 +93,7 @@ class SimulatedPath:
                 self._own, blocks, owner, lambda: peer._loop.is_alive and not send.done()
             )
         finally:
-            self._edge.spawn(self._tell(peer, lambda: _end(send)))
+            self._edge.spawn(self._tell(peer, partial(finish, send, None)))
         statuses = dict(zip(blocks, stored.tolist(), strict=True))
         found = [statuses.get(key, NOT_FOUND) for key in key_names(rows)]
         unmoved = found.count(KeyStatus.EXISTS)
@@ -108,13 +110,10 @@ class SimulatedPath:
         send: asyncio.Future[None] = self._loop.create_future()
         self._sends[send] = None
         send.add_done_callback(self._sends.pop)
-        self._loop.call_later(self._edge.call_timeout_s, _end, send)
+        self._loop.call_later(self._edge.call_timeout_s, finish, send, None)
         withholds = self._edge.node.roster.me.member.withholds
         blocks = {} if withholds else await read_blocks(self._own, keys)
-        try:
-            await self._tell(asker, lambda: sent.done() or sent.set_result((blocks, send)))
-        except TransferError:
-            _end(send)
+        await self._tell(asker, partial(finish, sent, (blocks, send)))
 
     async def _tell(self, peer: SimulatedPath, call: Callable[[], object]) -> None:
         """Make a call on another member's loop, once the network lets it through."""
@@ -132,7 +131,7 @@ class SimulatedPath:
     def end_sessions(self) -> None:
         """Break all sends off."""
         for send in self._sends:
-            _end(send)
+            finish(send, None)
 
     def doubt(self, address: str) -> None:
         """Do nothing."""
@@ -142,17 +141,12 @@ class SimulatedPath:
         return {}
 
     def causes(self) -> dict[str, str]:
-        """Return none."""
-        return {}
+        """Return the troubles that the member has noted."""
+        return self._edge.troubles.causes()
 
     def counts(self) -> Counter[str]:
         """Return none."""
         return Counter()
-
-
-def _end(send: asyncio.Future[None]) -> None:
-    if not send.done():
-        send.set_result(None)
 
 
 class Session(NamedTuple):
@@ -166,8 +160,8 @@ class Session(NamedTuple):
 class SimulatedLane:
     """Takes the steps of ``command_states`` for the commands of hosts."""
 
-    def __init__(self, parts: AgentParts, path: SimulatedPath, copies: Callable[[], int]) -> None:
-        self._parts, self._own, self._path, self._copies = parts, parts.blocks, path, copies
+    def __init__(self, parts: AgentParts, path: SimulatedPath) -> None:
+        self._parts, self._own, self._path = parts, parts.blocks, path
 
     async def store(
         self, session: Session, blocks: Mapping[bytes, bytes], *, persistent: bool
@@ -180,19 +174,19 @@ class SimulatedLane:
         statuses = await put_blocks(self._own, frames, session.owner, lambda: True)
         stored = np.flatnonzero(statuses != KeyStatus.NO_SPACE)
         if persistent and len(stored):
-            if self._copies() > 1:
-                kept = await self._ask_cluster(Opcode.STORE, keys[stored], session)
-            else:
-                kept = await self._own.persist(keys[stored])
+            kept = await self._ask_cluster(Opcode.STORE, keys[stored], session)
             statuses[stored[kept != OK]] = KeyStatus.NOT_PERSISTENT
         return list(statuses.tolist())
 
     async def retrieve(self, session: Session, names: Sequence[bytes]) -> list[bytes | None]:
         """Return each block, or None."""
         keys = key_rows(names)
-        if (self._own.exist(keys) != OK).any():
+        if not (is_here := self._own.exist(keys) == OK).all():
             await self._ask_cluster(Opcode.RETRIEVE, keys, session)
         found = await read_blocks(self._own, keys)
+        if len(unread := keys[is_here & [key not in found for key in names]]):
+            await self._ask_cluster(Opcode.RETRIEVE, unread, session)
+            found |= await read_blocks(self._own, unread)
         return [
             await self._decoded(session, key, found[key]) if key in found else None for key in names
         ]
@@ -204,13 +198,7 @@ class SimulatedLane:
 
     async def delete(self, session: Session, names: Sequence[bytes]) -> list[int]:
         """Return the status of each key."""
-        elsewhere = await self._ask_cluster(Opcode.DELETE, keys := key_rows(names), session)
-        here = await self._own.delete(keys)
-        return list(
-            np.where(
-                (elsewhere == NOT_FOUND) | (here == KeyStatus.ABORTED), here, elsewhere
-            ).tolist()
-        )
+        return list((await self._ask_cluster(Opcode.DELETE, key_rows(names), session)).tolist())
 
     async def _decoded(self, session: Session, key: bytes, frame: bytes) -> bytes | None:
         if not session.pipeline.text:

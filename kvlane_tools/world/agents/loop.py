@@ -68,7 +68,7 @@ class VirtualEnvironment(Environment):
     def wall_ms(self) -> int:
         return self._clock.wall_ms()
 
-    def threads(self, *_: Any) -> Executor:  # type: ignore[override]
+    def threads(self, *_: Any) -> Executor:
         return _AtOnce()
 
     def host_name(self) -> str:
@@ -88,7 +88,11 @@ class _Handle:
         self.callback = self.arguments = None
 
 
-class VirtualLoop(asyncio.AbstractEventLoop):
+_AbstractLoop: Any = asyncio.AbstractEventLoop
+"""Its type stubs demand all methods, while the class itself lets the unused ones raise."""
+
+
+class VirtualLoop(_AbstractLoop):  # type: ignore[misc]
     """Its callbacks are events of the network. Work in a thread takes a random moment."""
 
     def __init__(self, network: Network, clock: MachineClock, rng: Random) -> None:
@@ -128,7 +132,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if not self.is_alive:
             work.close()
             raise KilledError
-        task = self.create_task(work)
+        task: asyncio.Task[T] = self.create_task(work)
         self._network.run_until(task.done)
         if not self.is_alive:
             raise KilledError
@@ -160,7 +164,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, **_: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+    def create_task(self, coro: Any, **_: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(coro, loop=self)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -225,6 +229,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self.call_exception_handler({"message": "a callback has failed", "exception": error})
 
 
+def finish(future: asyncio.Future[T], result: T) -> None:
+    """Give a future its result, unless its caller has stopped waiting."""
+    if not future.done():
+        future.set_result(result)
+
+
 def _work(future: asyncio.Future[T], function: Callable[..., T], arguments: Any) -> None:
     """A thread finishes its work, even if its caller has stopped waiting."""
     try:
@@ -233,5 +243,4 @@ def _work(future: asyncio.Future[T], function: Callable[..., T], arguments: Any)
         if not future.done():
             future.set_exception(error)
     else:
-        if not future.done():
-            future.set_result(result)
+        finish(future, result)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
+from dpu_agent.core.replicas import SharedValues
 from dpu_agent.features.nvmeof.exchange import Buffer
 from dpu_agent.features.nvmeof.tasks import Promise, Tasks
 from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
@@ -22,11 +23,12 @@ NAMESPACE = "kv"
 class SimulatedTarget:
     """Runs Key Value commands as the target's lane does. It is also their ``LaneSession``."""
 
-    def __init__(self, lane: SimulatedLane, session: Session) -> None:
+    def __init__(self, lane: SimulatedLane, session: Session, shared: SharedValues) -> None:
         self._lane, self._session, self._tasks = lane, session, Tasks()
-        facts = AgentFacts(CAPACITY_BYTES, BLOCK_BYTES, has_files=True, is_member=True)
-        config = NvmeNamespaceConfig(id=1, hosts="any", persistent=True)
+        facts = AgentFacts(CAPACITY_BYTES, BLOCK_BYTES, has_files=True)
+        config = NvmeNamespaceConfig(id=1, hosts=("any",), persistent=True)
         self._values = Values(NAMESPACE, config, facts)
+        self._values.share(shared, self.on_loop)
 
     async def store(self, key: bytes, value: bytes, options: int) -> None:
         """Store a value, or raise ``NvmeStatusError``."""

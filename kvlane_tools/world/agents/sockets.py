@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, SECOND
-from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
+from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop, finish
 from kvlane_tools.world.network import Network
 
 PORT = 7946
@@ -136,7 +136,7 @@ class ConnectedLoop(VirtualLoop):
         """Return the port's address."""
         return self.host, PORT
 
-    async def create_server(self, new_protocol: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
+    async def create_server(self, new_protocol: Any, *_: Any, **__: Any) -> Any:
         self._new_protocol = new_protocol
         return self
 
@@ -144,10 +144,10 @@ class ConnectedLoop(VirtualLoop):
         """Stop listening."""
         self._new_protocol = None
 
-    async def create_connection(self, new_protocol: Any, host: str, *_: Any) -> Any:  # type: ignore[override]
+    async def create_connection(self, new_protocol: Any, host: str, *_: Any) -> Any:
         while True:
             peer, answered = self._loops.get(host), self.create_future()
-            answer = self.call_soon, _finish, answered
+            answer = self.call_soon, finish, answered, None
             if peer and peer.has_power and self.network.message(self.host, host, *answer):
                 await answered
                 return self._connect(new_protocol(), self._loops[host])
@@ -171,8 +171,3 @@ class ConnectedLoop(VirtualLoop):
         connection._protocol = asyncio.Protocol()
         self.connections[connection] = None
         self.call_soon(accept)
-
-
-def _finish(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)

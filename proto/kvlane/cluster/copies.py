@@ -134,6 +134,9 @@ class RepairSchedule:
         if new.member.forgotten_files or (files_id and new.state == DEAD and was_here):
             self._restarting.pop(files_id or new.member.forgotten_files, None)
             self._wanted_at, self._is_urgent, self.is_patient = now, True, True
+        elif old is not None and old.boot == new.boot and old.member.losses != new.member.losses:
+            self._is_urgent = True
+            self.ask(now)
         elif keeps_copies(new):
             self._restarting.pop(files_id, None)
             if not was_keeper or (old is not None and old.boot != new.boot):

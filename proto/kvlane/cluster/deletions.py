@@ -1,24 +1,27 @@
-"""The journal of the deletions that members have missed, and the rule for a member's return.
+"""The journal of a cluster's deletions, and the rule for a member's return.
 
-While a member is away, all others note each deletion. A journal that has all deletions for some
-files has **custody** of them, and their member **awaits** it: after a restart it serves once it has
-heard a current journal with its custody, or all that it awaits, and all that these await.
-Time is the cluster's own clock, which stands still while no member runs.
+All present members note each deletion, and the others learn it later. A journal that has all
+deletions for some files has **custody** of them, and their member **awaits** it: after a restart it
+serves once it has heard a current journal with its custody, or all that it awaits, and all that
+these await. Time is the cluster's own clock, which stands still while no member runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 
+from kvlane.cluster.floors import Floors
 from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
 from kvlane.cluster.roster import DEAD, Roster, Rumor
+from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Rng
 
 _GIVEN_UP = -1
 _KEPT_RUNS = 16
+_PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
 _ASKERS, _MOST_AT_ONCE = 8, 32
@@ -39,8 +42,11 @@ class Standing(Enum):
 class DeletionJournal:
     """The edge applies deletions before it records them, and saves before it answers."""
 
-    def __init__(self, me: Member, saved: Sequence[Journal], now: int) -> None:
+    def __init__(
+        self, me: Member, saved: Sequence[Journal], now: int, clock: StampClock | None = None
+    ) -> None:
         """``saved`` has the parts that ``take_unsaved`` gave, in any order."""
+        self._clock = clock or StampClock()
         self._files_id, self._names = me.files_id, {me.files_id or me.boot}
         state = max(saved, key=lambda each: each.serial, default=Journal())
         self._serial, self._advanced_at = state.serial, now
@@ -53,7 +59,16 @@ class DeletionJournal:
         """The boot numbers that others have met, since an operator has admitted these files."""
         self._has_met_others = False
         self.standing = Standing.WAITING if saved else Standing.CURRENT
+        self._clock.hear(state.stamp)
+        self.base_stamp = state.base_stamp if saved else self._clock.new_stamp()
+        """The stamp of what this member has had without one; 0 until it is first current."""
+        self._is_upgrading = state.is_upgrading or bool(state.serial and not state.stamp)
+        self._restored_stamp, self._learnt_stamp = state.restored_stamp, state.learnt_stamp
+        self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
+        self.floors = Floors()
         self._deletions: dict[int, Deletion] = {}
+        self._of_values: dict[bytes, Deletion] = {}
+        """The newest deletion of each NVMe key's places."""
         self.nbytes = 0
         self._unsaved: list[Deletion] = []
         for each in sorted((d for part in saved for d in part.deletions), key=_time_of):
@@ -61,7 +76,9 @@ class DeletionJournal:
         self._unsaved, self._saved = [], self.state() if saved else None
         self._heard: dict[int, set[int]] = {}
         """The files that each journal awaits, as it has said since this member's start."""
-        self._is_vouched_for = self._is_draining = False
+        self._have_answered: set[int] = set()
+        """The boot numbers of the members whose whole journals this one has had."""
+        self._is_vouched_for = self._is_draining = self._has_heard_current = False
 
     def __len__(self) -> int:
         return len(self._deletions)
@@ -82,6 +99,13 @@ class DeletionJournal:
             is_current=self.is_current,
             has_left=self.has_left,
             runs=self._runs,
+            stamp=self._clock.read(),
+            base_stamp=self.base_stamp,
+            forgotten_stamp=self.forgotten_stamp,
+            forgotten_for=self._forgotten_for,
+            learnt_stamp=self._learnt_stamp,
+            restored_stamp=self._restored_stamp,
+            is_upgrading=self._is_upgrading,
         )
 
     # Saving
@@ -108,6 +132,8 @@ class DeletionJournal:
         own = Deletion()
         own.CopyFrom(deletion)
         self._add(own)
+        if self._names.intersection(own.away):
+            self._learnt_stamp = max(self._learnt_stamp, own.stamp)
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
@@ -116,6 +142,9 @@ class DeletionJournal:
 
     def _give_up(self, boot: int) -> None:
         self._runs = [each for each in self._runs if each != boot]
+        self._outdate()
+
+    def _outdate(self) -> None:
         if not self.has_left:
             self._current_until_ms = _GIVEN_UP
             self.standing = Standing.OUTDATED
@@ -138,10 +167,41 @@ class DeletionJournal:
             self._give_up(rumor.boot)
 
     def _add(self, deletion: Deletion) -> None:
-        if deletion.id not in self._deletions and deletion.clock_ms >= self._horizon_ms:
-            self._deletions[deletion.id] = deletion
-            self._unsaved.append(deletion)
-            self.nbytes += deletion.ByteSize()
+        if deletion.id in self._deletions or deletion.clock_ms < self._horizon_ms:
+            return
+        self._clock.hear(deletion.stamp)
+        if deletion.stamp and len(places := deletion.keys) == _PLACES_BYTES:
+            # An NVMe key that is overwritten again and again takes the room of one deletion.
+            former = self._of_values.setdefault(places, deletion)
+            if _replaces(former, deletion):
+                return
+            if _replaces(deletion, former):
+                self._remove(former)
+            self._of_values[places] = max(former, deletion, key=_stamp_of)
+        self._deletions[deletion.id] = deletion
+        self._unsaved.append(deletion)
+        self.nbytes += deletion.ByteSize()
+        self.floors.add(deletion)
+
+    def _remove(self, deletion: Deletion) -> None:
+        self.nbytes -= self._deletions.pop(deletion.id).ByteSize()
+
+    def _forget(self, deletion: Deletion) -> None:
+        self._remove(deletion)
+        self.floors.forget(deletion)
+        if self._of_values.get(deletion.keys) is deletion:
+            del self._of_values[deletion.keys]
+        self._note_forgotten(deletion.stamp, dict.fromkeys(deletion.away, deletion.stamp))
+
+    def _note_forgotten(self, stamp: int, by_member: Mapping[int, int]) -> None:
+        self.forgotten_stamp = max(self.forgotten_stamp, stamp)
+        for name, its in by_member.items():
+            self._forgotten_for[name] = max(self._forgotten_for.get(name, 0), its)
+
+    def has_successor(self, places: bytes) -> bool:
+        """Return whether the last change of an NVMe key was a Store. Any thread may call."""
+        newest = self._of_values.get(places)
+        return newest is not None and newest.has_successor
 
     def advance(self, now: int, kept_ms: int) -> None:
         """Let the clock run, and forget the deletions that are too old or too many."""
@@ -155,7 +215,7 @@ class DeletionJournal:
             if oldest.clock_ms >= self._horizon_ms and not is_full:
                 break
             self._horizon_ms = max(self._horizon_ms, oldest.clock_ms + 1)
-            self.nbytes -= self._deletions.pop(oldest.id).ByteSize()
+            self._forget(oldest)
         if self.is_current:
             self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
 
@@ -181,13 +241,23 @@ class DeletionJournal:
         return answer
 
     def missed(self, answer: Journal) -> list[Deletion]:
-        """The deletions of an answer that this member has to apply."""
+        """The deletions of an answer that this member has to apply.
+
+        Where a deletion or the blocks have no stamps, only those for which it was away count.
+        """
         new = (each for each in answer.deletions if each.id not in self._deletions)
         fresh = (each for each in new if each.clock_ms >= self._horizon_ms)
-        return [each for each in fresh if self._names.intersection(each.away)]
+        return [
+            each
+            for each in fresh
+            if (each.stamp and not self._is_upgrading) or self._names.intersection(each.away)
+        ]
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
+        if any(answer.forgotten_for.get(name, 0) > self._learnt_stamp for name in self._names):
+            self._outdate()  # it has run, but was cut off for longer than the journals reach
+        self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         if self._files_id and not self.custody:  # a newcomer has noted them by a clock that lags
             for each in self._deletions.values():
                 self.nbytes -= each.ByteSize()
@@ -199,7 +269,12 @@ class DeletionJournal:
         self._horizon_ms = max(self._horizon_ms, answer.horizon_ms)
         if self.is_current:
             self._current_until_ms = self.clock_ms
-        if answer.has_more or not (self._files_id and peer.member.files_id):
+        if answer.has_more:
+            return
+        if self._restored_stamp:
+            self._have_answered.add(peer.boot)
+            self._has_heard_current |= answer.is_current
+        if not (self._files_id and peer.member.files_id):
             return
         self._heard[peer.member.files_id] = set(answer.awaited)
         if answer.is_current:
@@ -218,7 +293,7 @@ class DeletionJournal:
             needed = needed.union(*(self._heard[each] for each in heard))
         return needed - seen
 
-    def follow(self, roster: Roster) -> None:
+    def follow(self, roster: Roster, *, awaits_seed: bool = False) -> None:
         """Bring the standing up to date, and for a current member the files that it awaits.
 
         A member that drains may never return, so it gives up its custody, and none awaits it.
@@ -229,6 +304,9 @@ class DeletionJournal:
         self._is_draining = roster.me.member.draining
         if self._is_draining:
             self.custody = set()
+        if self._forgotten_for:
+            known = {each.identity for each in roster.members.values()}
+            self._forgotten_for = {n: s for n, s in self._forgotten_for.items() if n in known}
         if self.is_current:
             if self._files_id:
                 gone = [roster.members[address] for address in roster.gone]
@@ -238,17 +316,42 @@ class DeletionJournal:
                 self.awaited = awaited - _files_of(draining) - self._names
         elif self.has_left:
             self.standing = Standing.LEFT
-        elif self._current_until_ms < self._horizon_ms:
+        elif self._is_beyond_reach():
             self.standing = Standing.OUTDATED
-        elif self._is_vouched_for or not self.unheard(roster):
-            self.standing = Standing.CURRENT
+        elif self._has_heard_enough(roster, awaits_seed) and not self.twin(roster):
+            self._become_current()
+
+    def _is_beyond_reach(self) -> bool:
+        if self._restored_stamp and self._current_until_ms != _GIVEN_UP:
+            return self._restored_stamp < self.forgotten_stamp
+        return self._current_until_ms < self._horizon_ms
+
+    def _has_heard_enough(self, roster: Roster, awaits_seed: bool) -> bool:
+        if not self._restored_stamp:
+            return self._is_vouched_for or not self.unheard(roster)
+        # No journal has its custody. If none is current, all members may have been restored.
+        peers = (roster.members[address] for address in roster.peers)
+        have_all = self._have_answered >= {e.boot for e in peers if e.member.learns_deletions}
+        return self._has_heard_current or (have_all and not awaits_seed)
+
+    def twin(self, roster: Roster) -> Rumor | None:
+        """Return a member that serves from the same files, or from a copy of them."""
+        peers = (roster.members[address] for address in roster.peers if self._files_id)
+        serving = (each for each in peers if not each.member.withholds)
+        return next((each for each in serving if each.member.files_id == self._files_id), None)
+
+    def _become_current(self) -> None:
+        self.standing = Standing.CURRENT
+        self._is_upgrading, self._restored_stamp = False, 0
+        self.base_stamp = self.base_stamp or self._clock.new_stamp()
+        self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
 
     def admit(self) -> None:
         """Serve with whatever blocks there are. The journal may have gaps, so it has no custody."""
-        self.standing, self.has_left = Standing.CURRENT, False
+        self._become_current()
+        self.has_left, self._learnt_stamp = False, self._clock.read()
         self.custody, self.awaited = set(), set()
         self._runs = [each for each in self._runs if each == self._boot]
-        self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)
 
 
 class Inquiries:
@@ -310,13 +413,23 @@ def _run_of(member: Rumor) -> tuple[int, bool, bool]:
     return member.boot, member.state >= DEAD, member.member.withholds
 
 
+def _replaces(one: Deletion, other: Deletion) -> bool:
+    """A member of an earlier release applies only the deletions that name it as away."""
+    return one.stamp > other.stamp and set(one.away) >= set(other.away)
+
+
+def _stamp_of(deletion: Deletion) -> int:
+    return deletion.stamp
+
+
 def _time_of(deletion: Deletion) -> int:
     return deletion.clock_ms
 
 
 def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
-    return list(state.custody), list(state.awaited), list(state.runs), state.has_left, is_given_up
+    lists = list(state.custody), list(state.awaited), list(state.runs)
+    return *lists, state.has_left, is_given_up, state.base_stamp, state.restored_stamp
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

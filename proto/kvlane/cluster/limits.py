@@ -13,7 +13,7 @@ PROTOCOL_VERSION = 1
 MAX_DATAGRAM_BYTES = 1400
 MAX_ADDRESS_BYTES = 64
 MAX_NAME_BYTES = 32
-MAX_BODY_BYTES = 1200
+MAX_BODY_BYTES = 1182
 """Room for rumors or records, beside seal, addresses and numbers."""
 MAX_MEMBER_BYTES = 512
 MAX_MESSAGE_BYTES = 4 << 20
@@ -48,6 +48,10 @@ RESTART_GRACE_NS = 300 * SECOND
 MAX_DELETIONS, MAX_DELETED_KEYS = 1 << 16, 1 << 20
 """A journal forgets its oldest deletions beyond either."""
 JOURNAL_PAGE_BYTES = 1 << 20
+MAX_CLOCK_SKEW_S = 60
+"""Members whose wall clocks differ by more refuse each other."""
+CLAIM_NS = 30 * SECOND
+"""A conditional NVMe Store has so long, before another may take its key over."""
 
 assert FINGERPRINT_BITS + HOLDER_BITS < 64
 assert FINGERPRINT_BITS < 8 * RECORD_BYTES

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError
 
 from kvlane.cluster.key_ring import KeyRing
+from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ProtocolError
 
@@ -16,7 +17,15 @@ from kvlane.errors import ProtocolError
 class Mail:
     """All parts of a node send through one of these; the edge empties its lists."""
 
-    def __init__(self, address: str, boot: int, ring: KeyRing, cluster: str = "") -> None:
+    def __init__(
+        self,
+        address: str,
+        boot: int,
+        ring: KeyRing,
+        cluster: str = "",
+        clock: StampClock | None = None,
+    ) -> None:
+        self.clock = clock or StampClock()
         self.address, self.boot, self.ring, self.cluster = address, boot, ring, cluster
         self.datagrams: list[tuple[str, bytes]] = []
         self.exchanges: list[str] = []
@@ -28,6 +37,7 @@ class Mail:
 
     def seal(self, packet: Packet, copies: int = 1) -> bytes:
         """A packet from this member, as it travels."""
+        packet.stamp, packet.wall_s = self.clock.read(), self.clock.wall_ms() // 1000
         sealed = self.ring.seal(self._letterhead + packet.SerializeToString())
         self.counts["sent_bytes_total"] += copies * len(sealed)
         return sealed
@@ -52,4 +62,7 @@ class Mail:
                 f"the sender is in cluster {packet.cluster!r}, and this agent in {self.cluster!r}; "
                 f"check cluster.name and cluster.seeds"
             )
+        if packet.HasField("wall_s"):
+            self.clock.check(packet.sender, packet.wall_s)
+            self.clock.hear(packet.stamp)
         return packet

@@ -2,20 +2,21 @@
 
 An edge calls ``receive``, ``tick`` and ``search`` with the time. After each call it sends
 ``take_datagrams()``, starts ``mail.exchanges`` and ``requests.transfers``, and sets its timer to
-``due_at()``. ``dpu_agent.features.cluster`` and ``kvlane_tools.world`` are the two edges.
+``due_at()``. ``dpu_agent.features.cluster`` and ``kvlane_tools.world.machine`` are the two edges.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
 from operator import xor
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.copies import CopyPlan, RepairSchedule
+from kvlane.cluster.copies import CopyPlan, RepairSchedule, keeps_copies
 from kvlane.cluster.deletions import DeletionJournal, Inquiries
 from kvlane.cluster.directory import Directory
 from kvlane.cluster.key_ring import KeyRing
@@ -28,6 +29,7 @@ from kvlane.cluster.requests import Requests, Rounds
 from kvlane.cluster.roster import DEAD, SUSPECT, Roster, Rumor
 from kvlane.cluster.search import Search, Surroundings
 from kvlane.cluster.settings import SharedSettings
+from kvlane.cluster.stamps import StampClock, Versions
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import ConfigError
@@ -47,7 +49,7 @@ _OTHER_ZONE, _SUSPECTED = 100, 1000
 class Node:
     """Membership, directory and searches of one agent."""
 
-    def __init__(  # noqa: PLR0913 - the last two are optional keywords
+    def __init__(  # noqa: PLR0913 - the last three are optional keywords
         self,
         me: Member,
         ring: KeyRing,
@@ -59,12 +61,15 @@ class Node:
         *,
         cluster: str = "",
         saved: Sequence[Journal] = (),
+        clock: StampClock | None = None,
     ) -> None:
         """``exist(keys)`` gives the ``KeyStatus`` of each key in the agent's own tiers. ``cluster``
         is the cluster's name, and ``saved`` the journal of deletions as the files have it."""
         self.settings, self._rng = SharedSettings(), rng
-        self.mail = Mail(me.address, me.boot, ring, cluster)
-        self.journal, self.repairs = DeletionJournal(me, saved, now), RepairSchedule(now)
+        self.mail = Mail(me.address, me.boot, ring, cluster, clock)
+        self.clock = self.mail.clock
+        self.journal = DeletionJournal(me, saved, now, self.clock)
+        self.repairs = RepairSchedule(now)
         me.withholds = not self.journal.is_current
         self.roster = Roster(me, timing)
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
@@ -78,8 +83,12 @@ class Node:
         """Says which blocks the agent's files have as persistent."""
         self.may_return: Callable[[KeyArray], NDArray[np.bool_]] | None = None
         """Says which blocks the agent's files would have after a crash."""
+        self.versions: Callable[[KeyArray], Versions] | None = None
+        """Gives the version of each of the agent's blocks."""
         self._exist = exist
-        self._awaits_seed = any(seed != me.address for seed in seeds)
+        self._awaits_seed = self._has_other_seeds = any(seed != me.address for seed in seeds)
+        self.has_exchanged = False
+        """True once another member has told all members that it knows."""
         self._around: Surroundings | None = None
         self._introduce_at = self._settled_at = now
         self._wan_factor = max(1, timing.probe_timeout_ns // TIMINGS["lan"].probe_timeout_ns)
@@ -137,6 +146,7 @@ class Node:
     def merge(self, packet: Packet, now: int) -> None:
         """Take in the other half of an exchange."""
         was_alone, self._awaits_seed = not self.roster.peers, False
+        self.has_exchanged |= packet.boot != self.mail.boot
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
             self.roster.unsent = {self.mail.address: [0, self.roster.me.raw]}
@@ -151,7 +161,11 @@ class Node:
 
     def drain(self, now: int, *, draining: bool = True, leaves: bool = False) -> None:
         """Have other members take over this node's directory entries, or take them back."""
-        self.roster.announce(now, draining=draining, leaves=leaves)
+        self.announce(now, draining=draining, leaves=leaves)
+
+    def announce(self, now: int, **fields: Any) -> None:
+        """Tell the cluster that fields of this member have changed."""
+        self.roster.announce(now, **fields)
         self._take_changes(now)
 
     def write_off(self, address: str, now: int) -> None:
@@ -183,7 +197,16 @@ class Node:
         if not all(each.has_stopped and each.member.learns_deletions for each in away):
             return False
         is_noted = reduce(xor, {each.identity for each in away}, 0) == noted
-        return is_noted and not (self._awaits_seed and not self.roster.peers)
+        return is_noted and not self.awaits_seed
+
+    @property
+    def awaits_seed(self) -> bool:
+        """True while this member is alone, and has reached none of its seeds."""
+        return self._awaits_seed and not self.roster.peers
+
+    def is_settling(self, now: int) -> bool:
+        """Return whether members have changed so lately that the directory may lack entries."""
+        return now < self._settled_at
 
     def confirms_deletions(self) -> bool:
         """Return whether a DELETE from here can be confirmed, as far as this member knows."""
@@ -194,13 +217,17 @@ class Node:
         return self.reaches_all(reduce(xor, away, 0) * may_note)
 
     def new_deletion(self) -> Deletion:
-        """The note of a deletion for the members that are away, which may be none."""
+        """Return a deletion with a new stamp, and with the members that are away now."""
         away = sorted({self.roster.members[address].identity for address in self.roster.away()})
-        return Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
+        deletion = Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
+        deletion.stamp = self.clock.new_stamp()
+        return deletion
 
     def follow_journal(self, now: int) -> None:
         """Bring the journal's clock and standing up to date."""
-        self.journal.follow(self.roster)
+        self.journal.follow(
+            self.roster, awaits_seed=self._has_other_seeds and not self.has_exchanged
+        )
         self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
         self._withhold_if_given_up(now)
 
@@ -222,6 +249,15 @@ class Node:
         distances = {boot: self._distance(boot) for boot in ranked if boot != self.mail.boot}
         doubtful = {boot for boot, far in distances.items() if far is None or far >= _SUSPECTED}
         return sorted(distances, key=doubtful.__contains__)
+
+    def may_leave_to(self, keepers: Iterable[int]) -> bool:
+        """Return whether others keep a block well enough for this member to stop.
+
+        One that leaves for good needs all copies that the remaining members could keep.
+        """
+        staying = self.around().copies.members.keys()
+        possible = min(self.settings.copies, len(staying) + len(self.roster.away()))
+        return len(staying & keepers) >= max(1, possible * self.roster.me.member.leaves)
 
     def to_repair(self, keepers: Sequence[Collection[int]], search: Search) -> list[int]:
         """The positions that lack a copy and are this member's to repair, after ``count_keepers``.
@@ -254,7 +290,7 @@ class Node:
     ) -> None:
         """Ask other members about keys; ``done`` is called within the call timeout at most."""
         search, counts = (
-            Search(self.around(), keys, owner, now < self._settled_at, block_bytes),
+            Search(self.around(), keys, owner, self.is_settling(now), block_bytes),
             self.mail.counts,
         )
 
@@ -323,11 +359,19 @@ class Node:
                 self._around = None
             self.journal.note_farewell(new)
             self.inquiries.note_member(old, new)
-            self.repairs.note_member(old, new, now)
+            if not self._is_clone(new):  # repairs would wait for its restart
+                self.repairs.note_member(old, new, now)
             self.on_change(old, new)
         while self.roster.farewells:
             self.journal.hear_farewell(self.roster.farewells.pop())
         self._withhold_if_given_up(now)
+
+    def _is_clone(self, rumor: Rumor) -> bool:
+        """Return whether a member withholds files from which another one serves."""
+        if not rumor.member.withholds:
+            return False
+        keepers = filter(keeps_copies, self.roster.by_boot.values())
+        return any(each.member.files_id == rumor.member.files_id for each in keepers)
 
     def _note_placement(self, now: int) -> None:
         self._around, self._settled_at = None, now + SETTLING_NS
@@ -344,11 +388,15 @@ class Node:
                 found[found != KeyStatus.OK] = KeyStatus.ABORTED
             else:  # lookups believe the directory, so its entries must be gone too
                 found[self.publisher.may_be_listed(fingerprints_of(keys))] = KeyStatus.OK
+        elif self.roster.me.member.withholds and packet.asks_versions and not packet.asks_kept:
+            found[:] = KeyStatus.ABORTED
         elif self.roster.me.member.withholds or (packet.asks_kept and self.keeps is None):
             found[:] = KeyStatus.NOT_FOUND
         elif packet.asks_kept and self.keeps is not None:
             found[~self.keeps(keys)] = KeyStatus.NOT_FOUND
         answer = Packet(receiver=packet.boot, number=packet.number, found=found.tobytes())
+        if packet.asks_versions and self.versions is not None:
+            answer.versions = self.versions(keys).tobytes()
         self.mail.send(packet.sender, answer)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import reduce
 from itertools import islice
@@ -20,6 +20,7 @@ from kvlane.cluster.limits import FETCH_BYTES, KEYS_PER_QUESTION
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of, pack
 from kvlane.cluster.requests import MemberRequest, Rounds
 from kvlane.cluster.roster import Roster
+from kvlane.cluster.stamps import VERSION, Versions, versions_in
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
@@ -46,7 +47,7 @@ class Surroundings:
     """The XOR of the present members' boot numbers."""
     copies: CopyPlan
     new_deletion: Callable[[], Deletion]
-    """Gives the note of a deletion for the members that are away now."""
+    """Gives a deletion with a new stamp."""
 
 
 class Search:
@@ -79,6 +80,14 @@ class Search:
         self.statuses = np.frombuffer(self._statuses, np.uint8)
         self.holders: Groups = defaultdict(list)
         """The positions that each member has confirmed."""
+        self.versions: dict[int, Versions] = {}
+        """The versions at those positions, by each member that has told them."""
+        self.unheard: set[int] = set()
+        self._doubtful: set[int] = set()
+        """The members that have not vouched for some key."""
+        self.custodians = 0
+        """After ``spread``: the journals that the members which are away will ask."""
+        self._removed = np.full_like(self.statuses, _NOT_FOUND)
         self.has_asked_homes = False
         self.unmoved = 0
         """The number of found blocks that this member had, or was writing, when they were sent."""
@@ -152,13 +161,13 @@ class Search:
         yield from self._look_up(everything)
         hinted = self._hinted()
         groups = {boot: hinted[boot] for boot in able}
-        questions = self._requests(groups, "holds", asks_kept=True)
+        questions = self._requests(groups, "holds", asks_kept=True, asks_versions=True)
         yield from self._ask_who_holds(questions, self.holders, final)
         if self._around.is_mirror:  # the directory may lag, and asking all is cheap here
             found = enumerate(self.keepers())
             lacking = {at for at, keepers in found if not plan.is_enough({me, *keepers})}
             groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in able}
-            questions = self._requests(groups, "holds", asks_kept=True)
+            questions = self._requests(groups, "holds", asks_kept=True, asks_versions=True)
             yield from self._ask_who_holds(questions, self.holders, final)
         self.statuses[:] = final
 
@@ -170,32 +179,68 @@ class Search:
                 found[position].add(boot)
         return found
 
+    def survey(self) -> Rounds:
+        """Ask all other members for their versions. ``unheard`` has those that cannot tell."""
+        roster, everything = self._around.roster, list(range(len(self._keys)))
+        groups = {boot: everything for boot in roster.by_boot if boot != roster.me.boot}
+        questions = self._requests(groups, "holds", asks_versions=True)
+        self.unheard = {*groups, *(away := self._away())}
+        yield from self._ask_who_holds(questions, self.holders, self.statuses)
+        self.unheard = self._doubtful | away
+
+    def _away(self) -> set[int]:
+        """They are not asked, even if they return before the answers have come."""
+        roster = self._around.roster
+        return {roster.members[address].boot for address in roster.away()}
+
+    def spread(self, deletion: Deletion, former_keys: bytes) -> Rounds:
+        """Have all present members apply and note a deletion. ``unheard`` has those that have not.
+
+        A member of an earlier release deletes ``former_keys``, whatever their age.
+        """
+        present = list(self._around.roster.by_boot.values())
+        self.unheard, self.custodians = {each.boot for each in present} | self._away(), 0
+        for first in range(0, len(present), _QUESTIONS_AT_ONCE):
+            peers = present[first : first + _QUESTIONS_AT_ONCE]
+            positions = list(range(len(self._keys)))
+            requests = [
+                MemberRequest(each, Packet(remove=former_keys, deletion=deletion), positions, 0)
+                for each in peers
+            ]
+            yield requests
+            for request in requests:
+                self._note_removal(request)
+
+    def _note_removal(self, request: MemberRequest) -> None:
+        if request.answer is not None and _ABORTED not in request.answer.found:
+            self.unheard.discard(request.peer.boot)
+            self.custodians += request.answer.has_custody
+        for position, status in _answers(request):
+            if status != _NOT_FOUND and self._removed[position] != _ABORTED:
+                self._removed[position] = status
+
     def delete(self) -> Rounds:
         """Delete every copy. ABORTED marks a key of which one may be left.
 
-        The directory lags, and a holder may pass a copy on before it deletes its own. So every
-        member is asked, this one too, and asked again until none has had a copy. If some are away,
-        all others first note the deletion for them.
+        A holder may have passed a copy on before it deleted its own, so every member is then asked,
+        this one too. That repeats until none has a copy.
         """
-        left, around = list(range(len(self._keys))), self._around
-        self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
-        deletion, witnesses, noted = around.new_deletion(), set(around.roster.by_boot), 0
-        if deletion.away:
-            if (yield from self._remove(dict.fromkeys(witnesses, left), final, deletion)):
-                noted = reduce(xor, deletion.away)
-        elif not around.is_mirror:  # asking all may take too long, so the known copies go first
-            self._wants_all = True
-            yield from self._look_up(left)
-            yield from self._remove(self._hinted(), final)
+        left, around, final = list(range(len(self._keys))), self._around, self._removed
+        self.statuses[:], keys = _ABORTED, self._keys.tobytes()
         while left:
+            deletion, witnesses = around.new_deletion(), set(around.roster.by_boot)
+            yield from self.spread(deletion, keys)
+            # A deletion must outlast the loss of as many members as a block does.
+            is_noted = self.custodians >= around.copies.copies
             # This member answers last, and so notices one that goes during the round.
             boots = sorted(around.roster.by_boot, key=around.roster.me.boot.__eq__)
+            if not witnesses.issuperset(boots):
+                continue
             holders: Groups = defaultdict(list)
             facts = {"asked_members": reduce(xor, boots)}
-            facts["noted_members"] = noted * witnesses.issuperset(boots)
+            facts["noted_members"] = reduce(xor, deletion.away, 0) * is_noted
             questions = self._requests(dict.fromkeys(boots, left), "holds", **facts)
             yield from self._ask_who_holds(questions, holders, final)
-            yield from self._remove(holders, final)
             left = sorted({p for held in holders.values() for p in held if final[p] != _ABORTED})
             self.statuses[:] = final
             self.statuses[left] = _ABORTED
@@ -219,22 +264,15 @@ class Search:
                         holders[request.peer.boot].append(position)
                     elif status != _NOT_FOUND:
                         final[position] = _ABORTED
+                        self._doubtful.add(request.peer.boot)
+                self._note_versions(request)
 
-    def _remove(
-        self, holders: Groups, final: Statuses, deletion: Deletion | None = None
-    ) -> Generator[list[MemberRequest], None, bool]:
-        """Have members delete, and note their answers; return whether enough have custody."""
-        removals, custodians = self._requests(holders, "remove", deletion=deletion), set[int]()
-        while requests := list(islice(removals, _QUESTIONS_AT_ONCE)):
-            yield requests
-            for request in requests:
-                if request.answer is not None and request.answer.has_custody:
-                    custodians.add(request.peer.boot)
-                for position, status in _answers(request):
-                    if status != _NOT_FOUND and final[position] != _ABORTED:
-                        final[position] = status
-        # A deletion must outlast the loss of as many members as a block does.
-        return len(custodians) >= self._around.copies.copies
+    def _note_versions(self, request: MemberRequest) -> None:
+        raw = b"" if request.answer is None else request.answer.versions
+        if (told := versions_in(raw, len(request.positions))) is not None:
+            if (boot := request.peer.boot) not in self.versions:
+                self.versions[boot] = np.zeros(len(self._keys), VERSION)
+            self.versions[boot][request.positions] = told
 
     def _missing(self) -> list[int]:
         return [position for position, status in enumerate(self._statuses) if status != _OK]
@@ -329,10 +367,10 @@ class Search:
 
     def _requests(self, groups: Groups, kind: str, **fields: Any) -> Iterator[MemberRequest]:
         """The requests of one kind of packet, cut to the size of a datagram or a capsule."""
-        roster, is_transfer = self._around.roster, kind in ("fetch", "remove")
-        size = MAX_KEYS_PER_CAPSULE if is_transfer else KEYS_PER_QUESTION
-        if kind == "fetch":
-            size = min(size, FETCH_BYTES // self._block_bytes or 1)
+        roster, is_transfer = self._around.roster, kind == "fetch"
+        size = KEYS_PER_QUESTION
+        if is_transfer:
+            size = min(MAX_KEYS_PER_CAPSULE, FETCH_BYTES // self._block_bytes or 1)
         for boot, positions in groups.items():
             if (peer := roster.by_boot.get(boot)) is None:
                 continue

@@ -40,20 +40,22 @@ class ConversationCall(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., ask: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationRequest, _Mapping]] = ..., change: _Optional[_Union[_conversations_pb2.ChangeConversationRequest, _Mapping]] = ..., find: _Optional[_Union[_conversations_pb2.FindConversationsRequest, _Mapping]] = ..., take: bool = ..., adopt: bool = ..., compare: _Optional[bytes] = ..., judge: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., release: _Optional[bytes] = ..., copy: _Optional[_Union[ConversationParcel, _Mapping]] = ..., promote: bool = ..., discard: _Optional[bytes] = ..., originals: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ...) -> None: ...
 
 class ConversationParcel(_message.Message):
-    __slots__ = ("record", "blocks", "parents", "stored_keys", "stored_lengths", "shared_blocks")
+    __slots__ = ("record", "blocks", "parents", "stored_keys", "stored_lengths", "shared_blocks", "versions")
     RECORD_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     PARENTS_FIELD_NUMBER: _ClassVar[int]
     STORED_KEYS_FIELD_NUMBER: _ClassVar[int]
     STORED_LENGTHS_FIELD_NUMBER: _ClassVar[int]
     SHARED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
     record: _conversations_pb2.ConversationRecord
     blocks: _conversations_pb2.ConversationBlocks
     parents: _containers.RepeatedScalarFieldContainer[int]
     stored_keys: _containers.RepeatedScalarFieldContainer[bytes]
     stored_lengths: _containers.RepeatedScalarFieldContainer[int]
     shared_blocks: int
-    def __init__(self, record: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., blocks: _Optional[_Union[_conversations_pb2.ConversationBlocks, _Mapping]] = ..., parents: _Optional[_Iterable[int]] = ..., stored_keys: _Optional[_Iterable[bytes]] = ..., stored_lengths: _Optional[_Iterable[int]] = ..., shared_blocks: _Optional[int] = ...) -> None: ...
+    versions: bytes
+    def __init__(self, record: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., blocks: _Optional[_Union[_conversations_pb2.ConversationBlocks, _Mapping]] = ..., parents: _Optional[_Iterable[int]] = ..., stored_keys: _Optional[_Iterable[bytes]] = ..., stored_lengths: _Optional[_Iterable[int]] = ..., shared_blocks: _Optional[int] = ..., versions: _Optional[bytes] = ...) -> None: ...
 
 class ConversationAnswer(_message.Message):
     __slots__ = ("error_class", "error", "has", "is_busy", "read", "conversations", "parcel", "records", "withholds")

@@ -22,7 +22,7 @@ MEMBER_STATE_DEAD: MemberState
 MEMBER_STATE_LEFT: MemberState
 
 class Member(_message.Message):
-    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves")
+    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -46,6 +46,8 @@ class Member(_message.Message):
     FORGOTTEN_FILES_FIELD_NUMBER: _ClassVar[int]
     ETCD_COPIES_FIELD_NUMBER: _ClassVar[int]
     LEAVES_FIELD_NUMBER: _ClassVar[int]
+    ORDERS_WRITES_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
     address: str
     boot: int
     incarnation: int
@@ -69,7 +71,9 @@ class Member(_message.Message):
     forgotten_files: int
     etcd_copies: int
     leaves: bool
-    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ...) -> None: ...
+    orders_writes: bool
+    losses: int
+    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ...) -> None: ...
 
 class Load(_message.Message):
     __slots__ = ("sessions", "lanes", "busy", "evicted_age_s", "turnover_s", "kept")
@@ -88,23 +92,46 @@ class Load(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., lanes: _Optional[int] = ..., busy: _Optional[float] = ..., evicted_age_s: _Optional[float] = ..., turnover_s: _Optional[float] = ..., kept: _Optional[float] = ...) -> None: ...
 
 class Deletion(_message.Message):
-    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell")
+    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor")
     ID_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     AWAY_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     CONVERSATIONS_FIELD_NUMBER: _ClassVar[int]
     IS_FAREWELL_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
+    EXPIRIES_FIELD_NUMBER: _ClassVar[int]
+    HAS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     id: int
     clock_ms: int
     away: _containers.RepeatedScalarFieldContainer[int]
     keys: bytes
     conversations: bytes
     is_farewell: bool
-    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ...) -> None: ...
+    stamp: int
+    expiries: _containers.RepeatedCompositeFieldContainer[Expiry]
+    has_successor: bool
+    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ...) -> None: ...
+
+class Expiry(_message.Message):
+    __slots__ = ("id", "born", "written")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    BORN_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    born: int
+    written: int
+    def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back")
+    class ForgottenForEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     HORIZON_MS_FIELD_NUMBER: _ClassVar[int]
     CURRENT_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +144,14 @@ class Journal(_message.Message):
     HAS_LEFT_FIELD_NUMBER: _ClassVar[int]
     SERIAL_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
+    BASE_STAMP_FIELD_NUMBER: _ClassVar[int]
+    FORGOTTEN_STAMP_FIELD_NUMBER: _ClassVar[int]
+    FORGOTTEN_FOR_FIELD_NUMBER: _ClassVar[int]
+    LEARNT_STAMP_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_STAMP_FIELD_NUMBER: _ClassVar[int]
+    IS_UPGRADING_FIELD_NUMBER: _ClassVar[int]
+    ASKS_BACK_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -129,10 +164,18 @@ class Journal(_message.Message):
     has_left: bool
     serial: int
     runs: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ...) -> None: ...
+    stamp: int
+    base_stamp: int
+    forgotten_stamp: int
+    forgotten_for: _containers.ScalarMap[int, int]
+    learnt_stamp: int
+    restored_stamp: int
+    is_upgrading: bool
+    asks_back: bool
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "asks_kept", "load", "cluster", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal")
+    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     RUMORS_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +190,10 @@ class Packet(_message.Message):
     ASKS_KEPT_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
+    WALL_S_FIELD_NUMBER: _ClassVar[int]
+    ASKS_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
     ACK_FIELD_NUMBER: _ClassVar[int]
     PING_REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +226,10 @@ class Packet(_message.Message):
     asks_kept: bool
     load: Load
     cluster: str
+    stamp: int
+    wall_s: int
+    asks_versions: bool
+    versions: bytes
     ping: bool
     ack: bool
     ping_request: str
@@ -197,7 +248,7 @@ class Packet(_message.Message):
     purge: bytes
     conversation: bytes
     journal: Journal
-    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ...) -> None: ...
+    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ...) -> None: ...
 
 class Changes(_message.Message):
     __slots__ = ("run", "sequence", "records")
@@ -242,17 +293,19 @@ class Attach(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent")
+    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAY_EVICT_FIELD_NUMBER: _ClassVar[int]
     PERSISTENT_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     SPARES_PERSISTENT_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
     keys: bytes
     namespace: _control_pb2.Namespace
     may_evict: bool
     persistent: bool
     tenant: int
     spares_persistent: bool
-    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ...) -> None: ...
+    versions: bytes
+    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ..., versions: _Optional[bytes] = ...) -> None: ...

@@ -253,4 +253,5 @@ def test_a_shorter_block_replaces_its_persistent_copy_only_once_it_is_written(fa
     rig.mover.keep(keys, lambda: None, persistent=False)
     rig.step()
     assert (len(rig.medium.blocks), rig.tier.may_be_promised(keys).all()) == (1, True)
-    assert rig.tier.kept_bytes() == (BLOCK_BYTES if fails else len(short))
+    kept = rig.tier.store.used_table["length"][rig.tier._slots_of(keys)]
+    assert kept.tolist() == [BLOCK_BYTES if fails else len(short)]

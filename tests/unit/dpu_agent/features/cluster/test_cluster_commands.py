@@ -41,6 +41,7 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
     edge.node.settings.call_timeout_ms = 100_000
     keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
     command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), False)
-    commands.Commands(edge, Mock(kept=kept, store=store), Mock(), Mock()).take(command, execute)
+    own = Mock(kept=kept, store=store, exist=store.exist, is_readable=lambda _: np.zeros(1, bool))
+    commands.Commands(edge, own, Mock(), Mock(), Mock()).take(command, execute)
     asyncio.run(edge.spawn.call_args.args[0])
     assert (len(searches), missing_counts, execute.call_count) == (fetches, [], 1)

@@ -1,16 +1,12 @@
 """An overwrite of an NVMe value is atomic, and keys are as stored blocks need them."""
 
 import itertools
-import types
-from random import Random
 
 import numpy as np
 import pytest
 
-from dpu_agent.features.nvmeof.exchange import Buffers
 from dpu_agent.features.nvmeof.keys import KeyMap
-from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError
-from kvlane.capsule import KeyStatus
+from dpu_agent.features.nvmeof.wire import Kv
 from kvlane_tools.nvme_host.host import kv_command
 from tests.support import nvme_rig as rig
 
@@ -34,37 +30,6 @@ def test_a_crash_at_any_capsule_leaves_the_old_or_the_new_value_and_nothing_behi
         assert found == new or (found == earlier[-1] and not is_answered)
         assert len(blocks.blocks) == 1, "an eviction would uncover the other value"
     assert seen == {earlier[-1], new}
-
-
-class Member(rig.Blocks):
-    """Gives the turn away before each capsule. A copy fails if its block is deleted meanwhile."""
-
-    @types.coroutine
-    def _count(self):
-        yield
-
-    async def move(self, opcode, key, buffer, nbytes, flags=0):
-        status, length = await super().move(opcode, key, buffer, nbytes, flags)
-        await self._count()
-        return status if key in self.blocks else KeyStatus.NOT_PERSISTENT, length
-
-
-@pytest.mark.parametrize("old", [None, 0, 1, 2])
-def test_stores_through_two_members_at_once_leave_a_value(old):
-    (values,) = rig.subsystem_of(is_member=True).namespaces.values()
-    places, buffer, acknowledged = values.keys.places_of(b"k"), Buffers().take(8), 0
-    for rng in map(Random, range(500)):
-        member = Member()
-        member.blocks = {} if old is None else {places[old]: b"old"}
-        running = [values.store(member, places, buffer, rng.choice((0, 8, 8)), 0) for _ in "ab"]
-        while running:
-            try:
-                (store := rng.choice(running)).send(None)
-            except (StopIteration, NvmeStatusError) as end:
-                running.remove(store)
-                acknowledged += isinstance(end, StopIteration)
-        assert member.blocks
-    assert acknowledged > 500, "most Stores succeed"
 
 
 def test_the_keys_of_blocks_never_change():

@@ -1,0 +1,62 @@
+"""The stamps of a store's blocks, which give their writes a place in the order of a cluster.
+
+They lie beside the slots, so the data path never touches them. A block that a lane has just
+published has the stamp 0, and an agent that works alone gives no memory to any.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache._slot_kernels import SlotTable
+from dpu_agent.cache.policy.base import SlotArray
+
+Stamps = NDArray[np.int64]
+_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])
+"""A row counts only for the generation of its slot that it names."""
+
+
+class SlotStamps:
+    """A thread may change the stamps of slots that it has pinned or reserved."""
+
+    def __init__(self, table: SlotTable) -> None:
+        self._generations = table["generation"]
+        self._rows = np.zeros(len(table), _ROW)
+        self.highest = 0
+        """The highest stamp that any block has had."""
+
+    def of(self, slots: SlotArray) -> Stamps:
+        """Return each slot's stamp."""
+        if not self.highest:
+            return np.zeros(len(slots), np.int64)
+        rows = self._rows[slots]
+        stamps: Stamps = rows["stamp"] * (rows["generation"] == self._generations[slots])
+        return stamps
+
+    def assign(self, slots: SlotArray, stamps: Stamps) -> None:
+        """Give slots the stamps that their blocks are written with, or were read with."""
+        if self.highest or stamps.any():
+            self._write(slots, stamps, is_unsynced=False)
+
+    def lift(self, slots: SlotArray, stamps: Stamps) -> None:
+        """Raise stamps. In a durable tier they are unsynced until ``note_synced``."""
+        is_higher = stamps > self.of(slots)
+        if is_higher.any():
+            self._write(slots[is_higher], stamps[is_higher], is_unsynced=True)
+
+    def are_unsynced(self, slots: SlotArray) -> NDArray[np.bool_]:
+        """Return which slots have a higher stamp than their records."""
+        found: NDArray[np.bool_] = (self._rows["is_unsynced"][slots] != 0) & (self.of(slots) > 0)
+        return found
+
+    def note_synced(self, slots: SlotArray, stamps: Stamps) -> None:
+        """Note that the records have these stamps. A slot may have a higher one by now."""
+        self._rows["is_unsynced"][slots[self.of(slots) == stamps]] = False
+
+    def _write(self, slots: SlotArray, stamps: Stamps, *, is_unsynced: bool) -> None:
+        rows = np.empty(len(slots), _ROW)
+        rows["stamp"], rows["generation"] = stamps, self._generations[slots]
+        rows["is_unsynced"] = is_unsynced
+        self._rows[slots] = rows
+        self.highest = max(self.highest, int(stamps.max(initial=0)))

@@ -1,0 +1,75 @@
+"""The other members' copies, as features need them. An agent that works alone has none."""
+
+# The methods have the arguments that a cluster needs.
+# ruff: noqa: ARG002
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache.stamps import Stamps
+from kvlane.capsule import KeyArray
+
+
+class ValueKey(NamedTuple):
+    """One NVMe key."""
+
+    namespace: str
+    is_persistent: bool
+    places: KeyArray
+    """The keys of the blocks that may hold its value. The last stands for an empty value."""
+
+
+class ValueStore(Protocol):
+    """A Store that has begun. Its caller puts the block into ``place``, and must call ``end``."""
+
+    place: int
+
+    async def end(self, *, is_stored: bool) -> None:
+        """Give the value its copies and end the older ones, or raise a ``KvlaneError``."""
+
+
+class SharedValues(Protocol):
+    """The NVMe values of a cluster. A call that cannot be sure raises a ``KvlaneError``."""
+
+    def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
+        """Return whether the places that an EXIST has found need no survey. For any thread."""
+
+    async def locate(self, key: ValueKey, *, fetches: bool) -> int | None:
+        """Return the place of the newest value. With ``fetches``, bring it here."""
+
+    async def begin_store(
+        self, key: ValueKey, must_exist: bool | None, *, is_empty: bool
+    ) -> ValueStore | None:
+        """Begin a Store; return None if its condition fails."""
+
+
+class Replicas:
+    """Its methods run on the agent's loop."""
+
+    values: SharedValues | None = None
+
+    def restored_stamps(self, keys: KeyArray, stamps: Stamps) -> Stamps:
+        """Return the stamps with which a restore brings blocks back. Any thread may call."""
+        return stamps
+
+    async def are_absent(self, places: NDArray[np.uint8]) -> NDArray[np.bool_]:
+        """Return for each row of places whether no other member can have a value there."""
+        return np.ones(len(places), np.bool_)
+
+    def admit(self, keys: KeyArray, stamps: Stamps) -> NDArray[np.bool_]:
+        """Return which of these writes no deletion has ended. Any thread may call."""
+        return np.ones(len(keys), np.bool_)
+
+    async def rescue(
+        self, keys: KeyArray, owners: Stamps, are_persistent: NDArray[np.bool_]
+    ) -> int:
+        """Write lost blocks to the files again, from other members; count those that fail."""
+        return 0
+
+    def ask_for_repair(self) -> None:
+        """Have the copies of this agent's blocks counted soon, and the missing ones made."""

@@ -1,0 +1,281 @@
+"""What etcd settles for conversations: which version is the newest, and that a drop is final."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from typing import NamedTuple
+
+from dpu_agent.features.cluster.conversation_copies import ConversationCopies, Found
+from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
+from dpu_agent.features.conversations import parcels
+from dpu_agent.features.conversations.keeper import Keeper
+from kvlane.cluster.roster import Rumor
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
+
+_MOST_DEAD_HEADS = 1 << 16
+
+
+class Survey(NamedTuple):
+    """The answers of all members about one conversation."""
+
+    holder: Rumor | None
+    copies: Found
+    is_busy: bool
+    """A member may be about to create, take or serve it."""
+    unheard: list[str]
+    """The members that are away, silent or withholding."""
+    have_all_answered: bool
+    """No member that counts as present was silent."""
+
+
+class Agreement:
+    """Lives on the agent's loop. Without ``heads``, it orders commits only by their copies."""
+
+    def __init__(
+        self,
+        edge: Edge,
+        keeper: Keeper,
+        copies: ConversationCopies,
+        deletions: Deletions,
+        survey: Callable[[bytes], Awaitable[Survey]],
+    ) -> None:
+        self._edge, self._keeper, self._copies, self._survey = edge, keeper, copies, survey
+        self._deletions, self._heads = deletions, copies.heads
+        self._roster, self._address = edge.node.roster, edge.node.mail.address
+        self.is_etcd_up: Callable[[], bool] = lambda: True
+        self._dead_heads: dict[bytes, set[bytes]] = {}
+        """The stamps of removed conversations, whose heads etcd may still have."""
+        self._tombstones: dict[bytes, bytes] = {}
+        """The heads that tell of drops, until all members have learnt those."""
+        self._ended_heads: dict[bytes, set[bytes]] = {}
+        """Dead heads that the deleting member removes, unless it fails first."""
+        copies.on_ended = self._note_ended
+
+    # Commits
+
+    @contextlib.asynccontextmanager
+    async def committing(
+        self, record: ConversationRecord, stamp: bytes
+    ) -> AsyncIterator[list[bytes]]:
+        """Move the head before the version is saved, or with copies after they have it.
+
+        So etcd never names a version that the loss of this member would take away.
+        """
+        conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
+        copies = self._copies.are_wanted and self._copies.require_members()
+        if self._heads is not None:
+            await self._heads.require_room()
+            head = await self._head_of(self._heads, conversation)
+            if record.tips or record.written:
+                self._keeper.ledger.require_admitted(record)
+            if head.revision and not head.dropped_at and head.stamp not in heads_of(record):
+                await self._require_outdated(record, head)
+        if not copies:
+            if self._heads is not None and record.tips:  # a crash may come between the two changes
+                record.heads[:] = head.stamp, new.stamp
+                await self._keeper.run(self._keeper.ledger.save, record)
+            await self._move_head(conversation, head, new)
+        yield [head.stamp] if copies and head.stamp else []
+        if copies:
+            try:
+                await self._copies.require_copies(conversation)
+                await self._move_head(conversation, head, new)
+            except ConversationUnavailableError as error:
+                effect, _, remedy = str(error).rpartition("; ")
+                cause = effect.partition(", so ")[0]
+                raise ConversationUnavailableError(
+                    f"{cause}, so the commit may or may not last; {remedy}, then commit again"
+                ) from None
+
+    async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
+        if self._heads is not None and not await self._heads.replace(conversation, former, new):
+            self._copies.uncompared.update(self._roster.peers)
+            raise StaleVersionError("another member has committed; read it, and append again")
+
+    async def _head_of(self, heads: Heads, conversation: bytes) -> Head:
+        """Read a head. One that tells of a drop counts as that drop."""
+        head = await heads.get(conversation)
+        if head.dropped_at > self._edge.node.journal.floors.dropped_at(conversation):
+            drop = Deletion(id=head.dropped_at, conversations=conversation, stamp=head.dropped_at)
+            await self._deletions.enact(Packet(deletion=drop))
+        return head
+
+    async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
+        """A head may be replaced if the record has passed it, or if no member has its version.
+
+        That follows a restore of etcd or of the conversation, or the loss of a member.
+        """
+        self._copies.uncompared.update(self._roster.peers)
+        if head.member not in self._roster.members:
+            await self._edge.tell_peers()  # they may know that member
+        found = await self._survey(record.facts.id)
+        is_newest = all(parcels.supersedes(record, copy) for _, copy in found.copies)
+        if found.holder is not None or not (is_newest or found.unheard):
+            raise StaleVersionError(
+                "another member has a newer version; read the conversation, and append again"
+            )
+        if is_newest and has_seen(record, head.stamp):
+            return
+        if found.unheard or not (record.tips or head.member in self._roster.members):
+            raise ConversationUnavailableError(
+                f"etcd names a version that {head.member} has committed, and not all members "
+                f"answer; start them, or run `kvlane cluster forget`, and drop the conversation "
+                f"if it is lost"
+            )
+        if record.tips and not record.is_restored:
+            self._edge.warn(
+                "etcd names a version of %r that no member has, so the one here goes on",
+                record.facts.name,
+            )
+
+    # Reads
+
+    async def is_uncommitted(self, conversation: bytes) -> bool:
+        """Return whether etcd shows that no member has a commit of a conversation."""
+        if self._heads is None:
+            return False
+        head = await self._head_of(self._heads, conversation)
+        return bool(head.dropped_at or not head.revision)
+
+    async def unknown_writers(self, conversation: bytes) -> list[str]:
+        """Return the member that etcd names for a conversation, if this one has not met it."""
+        head = Head()
+        if self._heads is not None and self.is_etcd_up():
+            with contextlib.suppress(ConversationUnavailableError):
+                head = await self._head_of(self._heads, conversation)
+        # A member that has met no other may stand in for a former one at its own address.
+        is_known = head.member in self._roster.members and self._edge.node.has_exchanged
+        return [head.member] if head.member and not (head.dropped_at or is_known) else []
+
+    async def require_fresh(self, conversation: bytes) -> None:
+        """Raise if the conversation is here, and may lack an acknowledged commit or drop."""
+        if self._heads is None or await self._keeper.load(conversation) is None:
+            return
+        head = None
+        if self.is_etcd_up():
+            with contextlib.suppress(ConversationUnavailableError):
+                head = await self._head_of(self._heads, conversation)
+        if (record := await self._keeper.load(conversation)) is None:  # it is as new as the head
+            return
+        try:
+            if head is None:
+                await self._require_newest_of_all(record)
+            elif head.revision and not (head.dropped_at or has_seen(record, head.stamp)):
+                await self._require_outdated(record, head)
+        except StaleVersionError:
+            raise ConversationUnavailableError(
+                "another member has a newer version, which this one is about to learn; call again"
+            ) from None
+
+    async def _require_newest_of_all(self, record: ConversationRecord) -> None:
+        """While etcd is away, only the word of all members shows that."""
+        found = await self._survey(record.facts.id)
+        if found.unheard:
+            raise ConversationUnavailableError(
+                f"neither etcd nor {found.unheard[0]} answers, so the conversation here may be "
+                f"outdated; check etcd, or start that member"
+            )
+        record = await self._keeper.load(record.facts.id) or record
+        if found.holder or not all(parcels.supersedes(record, copy) for _, copy in found.copies):
+            self._copies.uncompared.update(self._roster.peers)
+            raise StaleVersionError("another member has a newer version; call again")
+
+    # Drops and expiries
+
+    async def drop(self, record: ConversationRecord) -> None:
+        """End a locked conversation on all members, or raise if one may go on with it."""
+        node, conversation = self._edge.node, record.facts.id
+        self._require_final(record, self._unheard(()), len(node.around().copies.members))
+        if self._heads is not None and self.is_etcd_up():
+            with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side
+                head = await self._heads.get(conversation)
+                record.heads.extend([head.stamp] if head.revision and not head.dropped_at else [])
+        deletion = node.new_deletion()
+        deletion.conversations = conversation
+        deletion.stamp = max(deletion.stamp, record.born + 1)
+        spread = await self._deletions.spread(deletion)
+        unheard = self._unheard(spread.unheard)
+        if self._heads is not None and not all(each.has_stopped for each in unheard):
+            await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
+        self._require_final(record, unheard, spread.custodians, "may or may not last")
+
+    def _unheard(self, silent_boots: Container[int]) -> list[Rumor]:
+        away = self._roster.away()
+        members = self._roster.members.values()
+        return [each for each in members if each.boot in silent_boots or each.address in away]
+
+    def _require_final(
+        self,
+        record: ConversationRecord,
+        unheard: Sequence[Rumor],
+        journals: int,
+        effect: str = "is refused",
+    ) -> None:
+        """A drop must outlast as many losses as a commit, and the unheard must not commit alone."""
+        if not unheard or not (self._copies.are_wanted or record.keepers):
+            return
+        copies = self._edge.node.settings.copies
+        running = sum(not each.has_stopped for each in unheard)
+        if journals < copies or (self._heads is None and running >= copies):
+            raise ConversationUnavailableError(
+                f"{unheard[0].address} may have a copy of the conversation, and does not answer, "
+                f"so the drop {effect}; start or forget it, and call again"
+            )
+
+    async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:
+        """A member that is cut off finds this head at its next read or commit."""
+        if not await heads.replace(conversation, await heads.get(conversation), new):
+            raise ConversationUnavailableError("another member commits meanwhile; call again")
+        if len(self._tombstones) < _MOST_DEAD_HEADS:
+            self._tombstones[conversation] = new.stamp
+
+    async def note_removed(self, removed: Sequence[ConversationRecord]) -> None:
+        """End the copies of the conversations that have expired, and delete all their heads."""
+        ledger, deletion = self._keeper.ledger, self._edge.node.new_deletion()
+        for record in removed:
+            if record.keepers and ledger.order is not None and ledger.admits(record):
+                born = ledger.order.born(record)
+                deletion.expiries.add(id=record.facts.id, born=born, written=record.written)
+        if deletion.expiries:
+            await self._deletions.spread(deletion)
+        if self._heads is not None:
+            is_behind = bool(self._dead_heads)
+            for record in removed[: _MOST_DEAD_HEADS - len(self._dead_heads)]:
+                if (stamps := heads_of(record)) or not (record.facts.name or is_behind):
+                    self._dead_heads[record.facts.id] = stamps
+            if not is_behind:
+                await self._delete_heads(self._heads)
+
+    def _note_ended(self, records: Sequence[ConversationRecord]) -> None:
+        for record in records[: _MOST_DEAD_HEADS - len(self._ended_heads)] if self._heads else ():
+            if stamps := heads_of(record):
+                self._ended_heads[record.copy_of or record.facts.id] = stamps
+
+    async def clean_up(self) -> None:
+        """Delete the heads that nothing needs, and look whether a full etcd has room again."""
+        if self._heads is None:
+            return
+        if len(self._dead_heads) < _MOST_DEAD_HEADS:
+            self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}
+        if self._deletions.have_all_learnt:
+            self._dead_heads |= {each: {stamp} for each, stamp in self._tombstones.items()}
+            self._tombstones = {}
+        await self._delete_heads(self._heads)
+        with contextlib.suppress(KvlaneError):  # a condition tells of it
+            await self._heads.require_room()
+
+    async def _delete_heads(self, heads: Heads) -> None:
+        """Delete the dead heads; one without stamps whatever it is, and only at the first try."""
+        try:
+            for conversation, stamps in list(self._dead_heads.items()):
+                head = await heads.get(conversation)
+                if head.revision and (head.stamp in stamps or not (stamps or head.dropped_at)):
+                    await heads.replace(conversation, head, None)
+                self._dead_heads.pop(conversation, None)
+        except KvlaneError:
+            self._dead_heads = {each: its for each, its in self._dead_heads.items() if its}

@@ -1,0 +1,171 @@
+"""The one way in which a member takes copies of blocks, for offers, conversations and repairs.
+
+A copy counts if no deletion has ended it, if it has the sender's bytes, if this agent has its data
+key, and once it is synced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+
+import numpy as np
+
+from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.stamps import Stamps
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.cluster.data_path import DataPath
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.key_turns import KeyTurns
+from dpu_agent.features.cluster.sockets import PEER_ERRORS
+from dpu_agent.features.cluster.troubles import KEYS_MISSING
+from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
+from dpu_agent.tiers.lower_tier import Mask, fitting_count
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.roster import Rumor
+from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import ABSENT, Versions, are_equal
+
+SUPERSEDED = int(KeyStatus.EXISTS)
+"""The status of a block whose key has a newer write or deletion here."""
+_NO_SPACE, _ABORTED = int(KeyStatus.NO_SPACE), int(KeyStatus.ABORTED)
+_MEASURED_FOR_S, _SHORT_FOR_S = 1.0, 0.05
+_LACK_SHOWN_S = 300.0
+
+
+class Intake:
+    """Lives on the agent's loop."""
+
+    def __init__(self, parts: AgentParts, edge: Edge, path: DataPath) -> None:
+        self._parts, self._own, self._edge, self._path = parts, parts.blocks, edge, path
+        self._node = edge.node
+        self.turns = KeyTurns()
+        self._spare_bytes, self._measured_at_s = 0, -math.inf
+
+    async def take(
+        self,
+        holder: Rumor | None,
+        owner: int,
+        keys: KeyArray,
+        offered: Versions | None,
+        most_fetched: int | None = None,
+    ) -> Statuses:
+        """Give the tiers a holder's blocks with their stamps, in the place of older ones.
+
+        Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
+        ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
+        """
+        own, purge = self._own, self._parts.agent.purge
+        async with self.turns.on(keys):
+            ours = own.versions(keys)
+            differs = offered is None or ours["checksum"] != offered["checksum"]
+            doubtful = keys[(ours["stamp"] != ABSENT) & differs]
+            if purge is not None and len(doubtful) and not await purge(doubtful):
+                return np.full(len(keys), _ABORTED, np.uint8)
+            rows = np.flatnonzero(self._statuses(keys, offered) == _NO_SPACE)[:most_fetched]
+            is_gone = np.zeros(len(keys), np.bool_)
+            async with own.superseding(keys[rows[own.exist(keys[rows]) == OK]]):
+                try:
+                    if len(rows) and holder is not None:
+                        is_gone[rows] = await self._fetch(holder, owner, keys[rows])
+                finally:
+                    self._stamp(keys, offered, rows)
+            statuses = self._statuses(keys, offered)
+        statuses[is_gone & (statuses == _NO_SPACE)] = NOT_FOUND
+        return statuses
+
+    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> Mask:
+        """Return which blocks the holder lacks."""
+        fetching = self._path.fetch(holder, owner, keys.tobytes())
+        found = (await asyncio.wait_for(fetching, self._edge.call_timeout_s)).found
+        statuses = np.frombuffer(found.ljust(len(keys), b"\0"), np.uint8, len(keys))
+        is_lacking: Mask = statuses == NOT_FOUND
+        return is_lacking
+
+    def _stamp(self, keys: KeyArray, offered: Versions | None, fetched: Positions) -> None:
+        own = self._own
+        if offered is None:
+            own.stamp(keys, self._node.clock.new_stamp())
+            return
+        is_admitted = self._node.journal.floors.admit(keys, offered["stamp"])
+        own.adopt(keys[is_admitted], offered[is_admitted])
+        # The holder's block may have changed since the offer, and must not replace a file's.
+        came = own.versions(keys[fetched])
+        is_wrong = (came["stamp"] == 0) & (came["checksum"] != offered["checksum"][fetched])
+        own.store.delete(keys[fetched[is_wrong | ((came["stamp"] == 0) & ~is_admitted[fetched])]])
+
+    def _statuses(self, keys: KeyArray, offered: Versions | None) -> Statuses:
+        """Compare the blocks here with the offered ones. NO_SPACE marks those to fetch."""
+        is_readable = self._own.is_readable(keys)
+        if offered is None:
+            return np.where(is_readable, OK, _NO_SPACE).astype(np.uint8)
+        ours, statuses = self._own.versions(keys), np.full(len(keys), _NO_SPACE, np.uint8)
+        statuses[is_readable & (ours["stamp"] > offered["stamp"])] = SUPERSEDED
+        statuses[is_readable & are_equal(ours, offered)] = OK
+        statuses[~self._node.journal.floors.admit(keys, offered["stamp"])] = SUPERSEDED
+        statuses[offered["stamp"] == ABSENT] = NOT_FOUND
+        return statuses
+
+    async def are_usable(self, keys: KeyArray) -> Mask:
+        """Return for each block whether this agent has its data key, if it needs one."""
+        offload, is_usable = self._parts.offload, np.ones(len(keys), np.bool_)
+        rows = np.flatnonzero(~self._own.keeps(keys))
+        ids = await self._own.data_key_ids(keys[rows])
+        if unknown := offload.needed_keys.unknown_among(set(ids) - {b""}):
+            note = offload.needed_keys.note_copied
+            if lacking := await asyncio.to_thread(note, offload.key_directory, unknown):
+                is_usable[rows] = [each not in lacking for each in ids]
+                cause = f"copies are refused, because they need the data key {min(lacking).hex()}"
+                self._edge.troubles.note(KEYS_MISSING, "", cause, _LACK_SHOWN_S)
+            else:
+                self._edge.troubles.end(KEYS_MISSING, "")
+        return is_usable
+
+    async def persist(self, keys: KeyArray, *, spares_persistent: bool) -> Statuses:
+        """Sync blocks, and if asked only as many as displace no persistent one."""
+        own, statuses = self._own, np.full(len(keys), _NO_SPACE, np.uint8)
+        fits = await self._fitting(keys) if spares_persistent else np.ones(len(keys), np.bool_)
+        if fits.any():
+            statuses[fits] = await own.persist(keys[fits])
+        return statuses
+
+    async def _fitting(self, keys: KeyArray) -> Mask:
+        """A measurement reads all slots, so it serves for a while."""
+        own = self._own
+        rooms = own.stores[-1].shape.rooms_of(own.lengths(keys)) * ~own.may_be_persistent(keys)
+        lasts_s = _SHORT_FOR_S if rooms.sum() > self._spare_bytes else _MEASURED_FOR_S
+        if self._edge.now_s() >= self._measured_at_s + lasts_s:
+            self._spare_bytes = await own.spare_persistent_bytes()
+            self._measured_at_s = self._edge.now_s()
+        count = fitting_count(rooms, self._spare_bytes)
+        self._spare_bytes -= int(rooms[:count].sum())
+        fits: Mask = (np.arange(len(keys)) < count) | (rooms == 0)
+        return fits
+
+    async def take_newest(
+        self, keys: KeyArray, owner: int, survey: Search, only: int | None = None
+    ) -> Mask:
+        """Take each block, or that of one position, from a member that has its newest version.
+
+        Return which blocks some member has.
+        """
+        by_boot, floors = self._node.roster.by_boot, self._node.journal.floors
+        stamps = {boot: surveyed_stamps(survey, boot, floors.of(keys)) for boot in survey.holders}
+        newest = np.max([np.full(len(keys), ABSENT), *stamps.values()], axis=0)
+        is_known = floors.admit(keys, newest)
+        is_left = is_known & (True if only is None else np.arange(len(keys)) == only)
+        for boot in sorted(stamps):
+            if len(rows := np.flatnonzero(is_left & (stamps[boot] == newest))):
+                offered = survey.versions[boot][rows] if boot in survey.versions else None
+                with suppress(*PEER_ERRORS):
+                    statuses = await self.take(by_boot.get(boot), owner, keys[rows], offered)
+                    is_left[rows] = (statuses != OK) & (statuses != SUPERSEDED)
+        return is_known
+
+
+def surveyed_stamps(survey: Search, boot: int, floors: Stamps) -> Stamps:
+    """Return a holder's stamps. An earlier release has deleted what is older than its blocks."""
+    stamps, held = np.full(len(floors), ABSENT), survey.holders[boot]
+    stamps[held] = survey.versions[boot]["stamp"][held] if boot in survey.versions else floors[held]
+    return stamps

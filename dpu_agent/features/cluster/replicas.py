@@ -1,0 +1,68 @@
+"""The ``Replicas`` of a member, which restores and scrubs use."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache.stamps import Stamps
+from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.replicas import Replicas, SharedValues
+from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
+from dpu_agent.tiers.lower_tier import Mask
+from kvlane.capsule import KeyArray
+from kvlane.cluster.limits import KEYS_PER_QUESTION
+from kvlane.cluster.search import Search
+from kvlane.limits import KEY_BYTES
+
+_SURVEYED_AT_ONCE = 4 * KEYS_PER_QUESTION
+
+
+class MemberReplicas(Replicas):
+    """Lives on the agent's loop."""
+
+    def __init__(self, edge: Edge, own: LocalBlocks, intake: Intake, values: SharedValues) -> None:
+        self._edge, self._node, self._own, self._intake = edge, edge.node, own, intake
+        self._floors, self.values = edge.node.journal.floors, values
+
+    def restored_stamps(self, keys: KeyArray, stamps: Stamps) -> Stamps:
+        """They undo the known deletions, and no write, not even one that is under way."""
+        return np.maximum(stamps, self._floors.of(keys))
+
+    async def are_absent(self, places: NDArray[np.uint8]) -> Mask:
+        """A member that does not answer may have the value of each key that was overwritten."""
+        is_absent, node = np.ones(len(places), np.bool_), self._node
+        for first in range(0, len(places), _SURVEYED_AT_ONCE):
+            some = places[first : first + _SURVEYED_AT_ONCE]
+            survey = await self._edge.search(Search.survey, keys := some.reshape(-1, KEY_BYTES))
+            floors, is_there = self._floors.of(keys), np.zeros(len(keys), np.bool_)
+            for boot in survey.holders:
+                is_there |= surveyed_stamps(survey, boot, floors) >= floors
+            has_value = is_there.reshape(len(some), -1).any(axis=1)
+            if survey.unheard:
+                has_value |= np.array([node.journal.has_successor(e.tobytes()) for e in some])
+            is_absent[first : first + len(some)] = ~has_value
+        return is_absent
+
+    def admit(self, keys: KeyArray, stamps: Stamps) -> Mask:
+        """Apply the journal's floors."""
+        return self._floors.admit(keys, stamps)
+
+    async def rescue(self, keys: KeyArray, owners: Stamps, are_persistent: Mask) -> int:
+        """Return the number of blocks that others have, and that the files still lack."""
+        own, lacking = self._own, 0
+        size = min(_SURVEYED_AT_ONCE, own.piece_blocks)
+        for owner in np.unique(owners).tolist():
+            rows = np.flatnonzero((owners == owner) & ~own.is_in_files(keys))
+            for some in (rows[first : first + size] for first in range(0, len(rows), size)):
+                survey = await self._edge.search(Search.survey, keys[some])
+                is_known = await self._intake.take_newest(keys[some], owner, survey)
+                await own.persist(keys[some[are_persistent[some]]])
+                await own.try_to_keep(keys[some])
+                lacking += int((is_known & ~own.is_in_files(keys[some])).sum())
+        return lacking
+
+    def ask_for_repair(self) -> None:
+        """Schedule a repair."""
+        self._node.repairs.ask(self._edge.now_ns())

@@ -1,0 +1,241 @@
+"""NVMe values in a cluster. Of all blocks in a key's places, that with the highest stamp counts.
+
+A Store asks all members for their versions, writes to another place than the newest value has,
+makes the copies, and then ends all older values by a deletion with its own stamp. A read that finds
+a value without that deletion finishes its Store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from typing import NamedTuple
+
+import numpy as np
+
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.replicas import ValueKey
+from dpu_agent.features.cluster.claims import Claims
+from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
+from dpu_agent.features.cluster.sockets import PEER_ERRORS
+from kvlane.cluster.limits import NEVER
+from kvlane.cluster.roster import ALIVE
+from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import ABSENT
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.errors import AgentUnreachableError
+
+_FETCH_PAUSES_S = 0, 0.005, 0.05
+
+
+class _Newest(NamedTuple):
+    """The answers of all members about one key."""
+
+    place: int | None
+    stamp: int
+    has_older: bool
+    unheard: int
+    """The number of members that are away, silent or withholding."""
+    survey: Search
+
+
+class ClusterValues:
+    """The ``SharedValues`` of a member."""
+
+    def __init__(
+        self,
+        parts: AgentParts,
+        edge: Edge,
+        intake: Intake,
+        copies: Copies,
+        deletions: Deletions,
+    ) -> None:
+        self.own, self._sources = parts.blocks, parts.sources
+        self.edge, self._node, self._journal = edge, edge.node, edge.node.journal
+        self.intake, self._copies, self._deletions = intake, copies, deletions
+        self.claims: Claims | None = None
+        """They order conditional Stores, if the cluster has etcd."""
+        self._is_sound = self._will_look = False
+        self.note_members()
+
+    def note_members(self) -> None:
+        """Follow a change of the membership, once all changes of this moment are in."""
+        self._is_sound = False
+        if not self._will_look:
+            self._will_look = True
+            asyncio.get_running_loop().call_soon(self._look)
+
+    def _look(self) -> None:
+        roster, self._will_look = self._node.roster, False
+        present = roster.by_boot.values()
+        are_well = all(each.state == ALIVE and not each.member.withholds for each in present)
+        self._is_sound = are_well and not roster.away()
+
+    # Reading
+
+    def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
+        """Return whether the places that an EXIST has found need no survey. For any thread."""
+        if not hinted:
+            is_complete = self._is_sound and not self._node.is_settling(self.edge.now_ns())
+            return is_complete and not self._journal.has_successor(key.places.tobytes())
+        block = key.places[hinted[0] :][:1]
+        stamp, floor = self.own.versions(block)["stamp"][0], self._journal.floors.of(block)[0]
+        return len(hinted) == 1 and stamp >= floor and self._is_finished(stamp, floor)
+
+    def _is_finished(self, stamp: int, floor: int) -> bool:
+        """Return whether a value's Store has ended the older ones, as far as the journal tells."""
+        journal = self._journal
+        return bool(
+            stamp == floor or stamp == journal.base_stamp or stamp <= journal.forgotten_stamp
+        )
+
+    async def locate(self, key: ValueKey, *, fetches: bool) -> int | None:
+        """Return the place of the newest value. With ``fetches``, bring it here."""
+        for pause_s in _FETCH_PAUSES_S:  # another Store may replace the value meanwhile
+            await asyncio.sleep(pause_s)
+            newest = await self._find_newest(key)
+            if newest.place is None:
+                if key.is_persistent:
+                    self._require_absent(key, newest, self._node.settings.copies)
+                return None
+            if not fetches or await self._bring(key, newest):
+                return newest.place
+        raise self.refusal("the members that have its value do not send it; see their conditions")
+
+    async def _find_newest(self, key: ValueKey) -> _Newest:
+        node, places = self._node, key.places
+        await self.edge.learn_members()
+        survey = await self.edge.search(Search.survey, places)
+        floors = self._journal.floors.of(places)
+        ours = np.where(self.own.is_readable(places), self.own.versions(places)["stamp"], ABSENT)
+        stamps = np.array([ours, *(surveyed_stamps(survey, b, floors) for b in survey.holders)])
+        admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
+        stamp, place = int(admitted.max()), int(admitted.argmax())
+        unheard = len(survey.unheard) + NEVER * node.awaits_seed
+        has_older = bool(((stamps > 0) & (stamps < stamp)).any())
+        return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
+
+    async def _bring(self, key: ValueKey, newest: _Newest) -> bool:
+        """Return whether the newest value is here now."""
+        assert newest.place is not None
+        block = key.places[newest.place :][:1]
+        if (
+            self.own.versions(block)["stamp"][0] < newest.stamp
+            or not self.own.is_readable(block)[0]
+        ):
+            await self.intake.take_newest(
+                key.places, self._owner_of(key), newest.survey, newest.place
+            )
+        stamp = int(self.own.versions(block)["stamp"][0])
+        if stamp < newest.stamp or not self.own.is_readable(block)[0]:
+            return False
+        is_finished = self._is_finished(stamp, self._journal.floors.of(block)[0])
+        members = self._node.roster.by_boot.values()
+        # A Store of an earlier release ends the older value by itself, and may be doing so now.
+        if (newest.has_older or not is_finished) and all(e.member.orders_writes for e in members):
+            await self.finish(key, newest.place, stamp)
+        return True
+
+    def _require_absent(self, key: ValueKey, newest: _Newest, enough_to_hide: int) -> None:
+        """Raise if so many members are unheard that they may have a key's only value."""
+        is_known = self._journal.has_successor(key.places.tobytes())
+        if newest.unheard >= (1 if is_known else enough_to_hide):
+            raise self.refusal(
+                "members that do not answer may have its value; start them, or see `kvlane cluster "
+                "forget`"
+            )
+
+    # Writing
+
+    async def begin_store(
+        self, key: ValueKey, must_exist: bool | None, *, is_empty: bool
+    ) -> _Store | None:
+        """Begin a Store; return None if its condition fails."""
+        if self._node.awaits_seed:
+            raise self.refusal("this member has reached no seed; check cluster.seeds")
+        async with AsyncExitStack() as claim:
+            claims, until = self.claims if must_exist is not None else None, NEVER
+            if claims is not None:
+                until = await claim.enter_async_context(claims.on(key.places[0].tobytes()))
+            newest = await self._find_newest(key)
+            if must_exist is not None and newest.place is None:
+                has_copies = claims is not None and key.is_persistent
+                self._require_absent(key, newest, self._node.settings.copies if has_copies else 1)
+            if must_exist not in (None, newest.place is not None):
+                return None
+            place = len(key.places) - 1 if is_empty else int(newest.place == 0)
+            if not is_empty:
+                await self._clear_former_release(key, place, newest.survey)
+            store = _Store(self, key, place, until)
+            await store.begin(claim)
+            return store
+
+    async def _clear_former_release(self, key: ValueKey, place: int, survey: Search) -> None:
+        """A member without stamps would count an older block in the place as a copy."""
+        for boot, held in survey.holders.items():
+            peer = self._node.roster.by_boot.get(boot)
+            if peer is not None and place in held and not peer.member.orders_writes:
+                removal = Packet(remove=key.places[place].tobytes(), receiver=boot)
+                try:
+                    await asyncio.wait_for(self.edge.ask(peer.address, removal), TCP_TIMEOUT_S)
+                except PEER_ERRORS:
+                    raise self.refusal(f"{peer.address} does not answer; store again") from None
+
+    async def finish(self, key: ValueKey, place: int, stamp: int) -> bool:
+        """Give a value its copies, and end the older ones; return whether it has enough."""
+        block, owner = key.places[place:][:1], self._owner_of(key)
+        if key.is_persistent and not (await self._copies.secure(block, stamp, owner))[0]:
+            return bool(self._journal.floors.of(block)[0] > stamp)  # a newer change has ended it
+        deletion = self._node.new_deletion()
+        deletion.keys, deletion.stamp, deletion.has_successor = key.places.tobytes(), stamp, True
+        await self._deletions.spread(deletion, np.delete(key.places, place, axis=0).tobytes())
+        return True
+
+    def _owner_of(self, key: ValueKey) -> int:
+        return self._sources.owner_of_name(key.namespace)
+
+    def refusal(self, cause: str) -> AgentUnreachableError:
+        """Log and return a command's error, since an NVMe status has no room for the cause."""
+        self.edge.warn("an NVMe command is refused, because %s", cause)
+        return AgentUnreachableError(cause)
+
+
+class _Store:
+    """The ``ValueStore`` of a member. It has the turn of its place until the block is stamped."""
+
+    def __init__(self, values: ClusterValues, key: ValueKey, place: int, until: int) -> None:
+        """``until`` is the stamp at which its claim ends."""
+        self._values, self._key, self.place, self._until = values, key, place, until
+        self._block, self._clock = key.places[place:][:1], values.edge.node.clock
+        self._stamp = 0
+
+    async def begin(self, claim: AsyncExitStack) -> None:
+        values = self._values
+        async with AsyncExitStack() as turn:
+            await turn.enter_async_context(values.intake.turns.on(self._block))
+            if self.place < len(self._key.places) - 1:  # all empty values are equal
+                is_there = values.own.versions(self._block)["stamp"] != ABSENT
+                await turn.enter_async_context(values.own.superseding(self._block[is_there]))
+            self._stamp = self._clock.new_stamp()
+            self._require_claim()
+            self._turn, self._claim = turn.pop_all(), claim.pop_all()
+
+    async def end(self, *, is_stored: bool) -> None:
+        async with self._claim:
+            async with self._turn:
+                if is_stored:
+                    self._values.own.stamp(self._block, self._stamp)
+            if is_stored:
+                if not await self._values.finish(self._key, self.place, self._stamp):
+                    raise self._values.refusal(
+                        "too few members have synced it; see `kvlane status`"
+                    )
+                self._require_claim()
+
+    def _require_claim(self) -> None:
+        if self._clock.read() >= self._until:
+            raise self._values.refusal("it has outlasted its claim in etcd; store again")

@@ -1,0 +1,70 @@
+"""The one rule by which a member admits a block, a value or a conversation from elsewhere.
+
+A key's **floor** is the highest stamp among its deletions. All that has a lower stamp is dead,
+whether it comes by an offer, a fetch or a restore. So deletions may come twice, and in any order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane.capsule import KeyArray
+from kvlane.cluster.v1.gossip_pb2 import Deletion
+from kvlane.control.conversations import ID_BYTES
+from kvlane.key_names import key_names
+from kvlane.limits import KEY_BYTES
+
+_Name = bytes | tuple[bytes, int]
+"""A block's key or a conversation's id; for an expiry, that id with the conversation's birth."""
+
+
+class Floors:
+    """An index of a journal's deletions. One thread changes it, and any may read."""
+
+    def __init__(self) -> None:
+        self._stamps: dict[_Name, int] = {}
+
+    def add(self, deletion: Deletion) -> None:
+        """Raise the floors of all that a deletion names."""
+        stamps = self._stamps
+        for name, stamp in _floors_in(deletion):
+            if stamp > stamps.get(name, 0):
+                stamps[name] = stamp
+
+    def forget(self, deletion: Deletion) -> None:
+        """Remove the floors that a deletion has set, unless later ones have raised them."""
+        stamps = self._stamps
+        for name, stamp in _floors_in(deletion):
+            if stamps.get(name) == stamp:
+                del stamps[name]
+
+    def of(self, keys: KeyArray) -> NDArray[np.int64]:
+        """Return each key's floor; 0 for none."""
+        floor_of = self._stamps.get
+        return np.array([floor_of(name, 0) for name in key_names(keys)], np.int64)
+
+    def admit(self, keys: KeyArray, stamps: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return which of these writes no deletion has ended."""
+        admitted: NDArray[np.bool_] = stamps >= self.of(keys)
+        return admitted
+
+    def dropped_at(self, conversation: bytes) -> int:
+        """Return the stamp of the last drop under a conversation's name; 0 for none."""
+        return self._stamps.get(conversation, 0)
+
+    def admit_conversation(self, conversation: bytes, born: int, written: int | None) -> bool:
+        """Return whether no drop or expiry has ended it. ``written`` is None while it is held."""
+        has_expired = written is not None and written < self._stamps.get((conversation, born), 0)
+        return born >= self.dropped_at(conversation) and not has_expired
+
+
+def _floors_in(deletion: Deletion) -> Iterator[tuple[_Name, int]]:
+    if stamp := deletion.stamp:
+        for joined, size in (deletion.keys, KEY_BYTES), (deletion.conversations, ID_BYTES):
+            for at in range(0, len(joined), size):
+                yield joined[at : at + size], stamp
+    for each in deletion.expiries:
+        yield (each.id, each.born), each.written + 1
