@@ -56,7 +56,7 @@ def agents(seed: int, seeds: int, jobs: int) -> None:
             if seeds == 1:
                 click.echo(verdict)
             elif verdict.faults:
-                click.echo(f"seed {verdict.seed}: {verdict.faults[0].strip()}")
+                click.echo(f"seed {verdict.seed}: {verdict.faults[0].strip().splitlines()[0]}")
     click.echo(f"{calls} calls\n{seeds - failed} passed, {failed} failed")
     raise click.exceptions.Exit(bool(failed))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blo
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import KvlaneError, StaleVersionError, TransferError
 from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.cluster import Cluster
 from kvlane_tools.world.agents.history import Call, ConversationHistory, Turn
 from kvlane_tools.world.agents.hosts import Hosts
 
@@ -52,10 +53,12 @@ class Chat(NamedTuple):
 class Chats:
     """Appends, reads and drops. No token is appended twice."""
 
-    def __init__(self, hosts: Hosts, choose_agent: Callable[[], SimulatedAgent | None]) -> None:
-        self._hosts, self._choose_agent = hosts, choose_agent
+    def __init__(self, hosts: Hosts, cluster: Cluster) -> None:
+        self._hosts, self._cluster = hosts, cluster
         self._tokens = itertools.count(PROMPT + 1)
         self.histories: dict[Chat, ConversationHistory] = defaultdict(ConversationHistory)
+        self._forked: set[Chat] = set()
+        """Those that may have had a fork at a drop. It has its own name, and so stays."""
         self.void: set[Chat] = set()
         """Those of which nothing is promised, because they expire or their keys are destroyed."""
 
@@ -79,7 +82,8 @@ class Chats:
             hosts.complain("a commit counts twice", what)
         if lost := sorted(set(history.owed(begin)) - found):
             hosts.complain("an acknowledged commit is lost", f"{what}, without {lost}")
-        if back := sorted(found.intersection(history.dropped(begin, hosts.restores))):
+        visible = set(sides[0]) if chat in self._forked else found
+        if back := sorted(visible.intersection(history.dropped(begin, hosts.restores))):
             hosts.complain("a confirmed drop is undone", f"{what}, with {back}")
 
     async def append(self, agent: SimulatedAgent, chat: Chat) -> bool:
@@ -101,15 +105,17 @@ class Chats:
             commit_id=token,
         )
         holds = chat.is_held and not answer.conversation.leases
-        for _ in range(_TRIES):
-            request.draft += token
+        for number in range(_TRIES):
+            request.draft = token * _TRIES + number
             try:
                 facts = await hosts.call(agent, _commit(agent, request, holds=holds))
                 turn.is_acknowledged, turn.is_held, outcome = True, bool(facts.leases), "OK"
                 break
             except KvlaneError as error:
                 outcome, request.repeated_tokens = str(error), blocks[-1].end
-                if isinstance(error, StaleVersionError) or not (other := self._choose_agent()):
+                if isinstance(error, StaleVersionError) or not (
+                    other := self._cluster.choose_agent()
+                ):
                     break
                 hosts.tell(f"{agent.loop.host} fails {token}: {outcome}")
                 agent = other
@@ -128,6 +134,8 @@ class Chats:
         except KvlaneError as error:
             outcome = str(error)
         drop.end = hosts.now
+        if any(each.has_forks for each in self._cluster.runs):
+            self._forked.add(chat)
         hosts.tell(f"{agent.loop.host} drops {chat.name}: {outcome}")
 
 

@@ -18,10 +18,12 @@ from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster
-from kvlane_tools.world.agents.hosts import PLAIN, Blocks, Hosts, Values
+from kvlane_tools.world.agents.etcd import SETTINGS_KEY
+from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
 from kvlane_tools.world.agents.nvme import NAMESPACE
 
 Forget = Callable[[SimulatedAgent, str], Awaitable[None]]
+_PURGE_S, _RACED = 0.1, 100
 _SETTLING_S, _PATIENCE_S, _QUIET_S, _SILENCE_S = 420, 45, 2, 7
 """The first covers the grace of a member that has stopped in order."""
 
@@ -40,12 +42,13 @@ class Claims:
         hosts = self._hosts
         if not await self.settle(forget):
             return
-        damaged = [await hosts.call(agent, agent.scrub()) for agent in self._cluster.running()]
+        damaged = [await hosts.operate(agent, agent.scrub()) for agent in self._cluster.running()]
         if any(damaged) and not await self.settle(forget):
             return
         self._check_copies()
         self._check_advice()
         await self._check_reads()
+        await self._check_races()
         if not hosts.faults and len(self._cluster.machines) > hosts.copies:
             await self._check_writers()
             if await self.settle(forget):
@@ -81,9 +84,12 @@ class Claims:
                 # Only a list on the disk may name the files of a member that has left.
                 if roster.members[address].member.files_id not in present:
                     await forget(agent, address)
-            if is_impatient and "blocks_withheld" in agent.causes() and not roster.away():
-                self._hosts.complain("a member withholds in vain", repr(agent.causes()))
-                await self._hosts.call(agent, agent.member.deletions.admit(drops=False))
+            if "cluster_settings_stale" in (causes := agent.causes()):
+                cluster.site.etcd.put(SETTINGS_KEY, None)
+            if is_impatient and "blocks_withheld" in causes and not roster.away():
+                if agent.log_id not in cluster.cloned:  # or else its clone has taken its place
+                    self._hosts.complain("a member withholds in vain", repr(causes))
+                await self._hosts.operate(agent, agent.member.deletions.admit(drops=True))
 
     def _unsettled(self) -> Iterator[str]:
         running = self._cluster.running()
@@ -108,8 +114,8 @@ class Claims:
         owed = [[key] for key in self._blocks.owed()]
         for key, history in self._values.histories.items():
             owed += [places_of(key)] if None not in history.possible(hosts.now, ()) else []
-        for chat, history in self._chats.histories.items():
-            held = {token for token in history.owed(hosts.now) if history.turns[token].is_held}
+        for chat, said in self._chats.histories.items():
+            held = {token for token in said.owed(hosts.now) if said.turns[token].is_held}
             for tokens in self._sides_of(chat) if chat not in self._chats.void else ():
                 if held.intersection(tokens):
                     owed += [[block.key] for block in chat.blocks(tokens)]
@@ -120,11 +126,14 @@ class Claims:
                 )
 
     def _count_readable(self, key: bytes) -> int:
-        destroyed = KeyDirectory(self._cluster.site.config.offload).destroyed_ids()
+        destroyed = self._destroyed_ids()
         disks = [each.disk for each in self._cluster.machines]
         sound = [saved for disk in disks if (saved := disk.blocks.get(key)) and saved.is_sound]
         frames = [np.frombuffer(each.content, np.uint8) for each in sound]
         return sum(data_key_id(key, frame) not in destroyed for frame in frames)
+
+    def _destroyed_ids(self) -> frozenset[bytes]:
+        return KeyDirectory(self._cluster.site.config.offload).destroyed_ids()
 
     def _check_advice(self) -> None:
         copies = self._hosts.copies
@@ -141,6 +150,8 @@ class Claims:
             for namespace in sorted({namespace for namespace, _ in self._blocks.histories}):
                 numbers = [number for name, number in self._blocks.histories if name == namespace]
                 for agent in agents:
+                    if namespace == SECRET and self._destroyed_ids():
+                        await self._remove_unreadable(agent, numbers)
                     await self._blocks.retrieve(agent, namespace, numbers)
             for key in self._values.histories:
                 # A read finishes a Store that has failed halfway, so the second round must agree.
@@ -152,6 +163,13 @@ class Claims:
         except KvlaneError as error:
             hosts.complain("a sound cluster refuses a read", str(error))
         hosts.is_sound = False
+
+    async def _remove_unreadable(self, agent: SimulatedAgent, numbers: list[int]) -> None:
+        """A read that meets a frame of a destroyed key misses, and has all holders remove it."""
+        self._hosts.is_sound = False
+        await self._blocks.retrieve(agent, SECRET, numbers)
+        await asyncio.sleep(_PURGE_S)
+        self._hosts.is_sound = True
 
     async def _check_chat(self, chat: Chat, agents: list[SimulatedAgent]) -> None:
         hosts, chats = self._hosts, self._chats
@@ -172,6 +190,14 @@ class Claims:
                     sides.append(agent.tokens_of(record))
         return sides
 
+    async def _check_races(self) -> None:
+        """In a sound cluster, all members may write one key at once."""
+        agents = self._cluster.running()
+        values = [self._values.store(agent, b"raced") for agent in agents]
+        blocks = [self._blocks.store(agent, SECRET, [_RACED], persistent=True) for agent in agents]
+        if not all(await asyncio.gather(*values, *blocks)):
+            self._hosts.complain("a sound cluster refuses a write", "it has raced with others")
+
     async def _check_writers(self) -> None:
         """One silent member stops no writer."""
         hosts = self._hosts
@@ -187,8 +213,8 @@ class Claims:
             calls["a commit"] = self._chats.append(writer, Chat(PLAIN, "held"))
         for name, call in calls.items():
             is_done = False
-            with suppress(KvlaneError):
-                is_done = await call
+            with suppress(KvlaneError, asyncio.TimeoutError):
+                is_done = await asyncio.wait_for(call, _PATIENCE_S)
             if not is_done:
                 hosts.complain("one silent member stops a writer", name)
         hosts.tell(f"{silent.loop.host} goes on")

@@ -46,6 +46,8 @@ class Cluster:
         """Every agent that was ever started."""
         self.former_disks: list[Disk] = []
         """Those that were destroyed, or that a snapshot has replaced."""
+        self.cloned: set[bytes] = set()
+        """The log ids of the disks that two machines have had at once."""
         self._hosts_made, self._folders_made = itertools.count(), itertools.count()
 
     def running(self) -> list[SimulatedAgent]:
@@ -96,7 +98,7 @@ class Cluster:
         """Stop an agent in order."""
         if agent.has_started:
             with suppress(KvlaneError):
-                await self._hosts.call(agent, agent.stop())
+                await self._hosts.operate(agent, agent.stop())
         agent.kill()
 
     def count_synced(self, key: bytes, content: bytes) -> int:

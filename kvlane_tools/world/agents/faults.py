@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.cluster.limits import MS
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
@@ -29,6 +30,8 @@ class Faults:
         self._cluster, self._hosts, self._on_destroyed = cluster, hosts, on_destroyed
         self._site, self._rng, self._tell = cluster.site, hosts.rng, hosts.tell
         self._losses_left = hosts.copies - 1
+        self.on_return: Callable[[Machine], object] = lambda _machine: None
+        """Is called at the moment at which a machine may have the most outdated data."""
 
     def choose(self) -> Fault:
         """Return a random kind of fault."""
@@ -59,6 +62,7 @@ class Faults:
         if not machine.agent.loop.is_alive and machine in self._cluster.machines:
             self._tell(f"{machine.host} starts")
             self._cluster.restart(machine)
+            self.on_return(machine)
 
     def _may_lose(self) -> bool:
         self._losses_left -= 1
@@ -87,17 +91,20 @@ class Faults:
         (loop := machine.agent.loop).pause()
         await self._wait()
         self._tell(f"{machine.host} goes on")
+        self.on_return(machine)
         loop.resume()
 
     # Network and clocks
 
-    async def _cut(self, _machine: Machine) -> None:
+    async def _cut(self, machine: Machine) -> None:
         hosts, network = [each.host for each in self._cluster.machines], self._site.network
         some = frozenset(self._rng.sample(hosts, self._rng.randint(1, len(hosts) - 1)))
         rest, ways = frozenset(hosts) - some, self._rng.randint(1, 2)
         network.cuts += (cuts := [(some, rest), (rest, some)][:ways])
         self._tell(f"{sorted(some)} are cut off in {ways} of 2 directions")
         await self._wait(20)
+        self.on_return(machine)
+        await self._wait(1)
         for cut in cuts:
             network.cuts.remove(cut)
         self._tell(f"{sorted(some)} are connected")
@@ -143,7 +150,7 @@ class Faults:
     async def forget(self, agent: SimulatedAgent, address: str) -> None:
         """Have an agent write a member off."""
         with suppress(KvlaneError):
-            await self._hosts.call(agent, agent.forget(address))
+            await self._hosts.operate(agent, agent.forget(address))
             self._tell(f"{agent.loop.host} has forgotten {address}")
 
     async def _damage_disk(self, machine: Machine) -> None:
@@ -154,6 +161,9 @@ class Faults:
         for key, saved in machine.disk.blocks.items():
             if self._rng.random() < 0.5:
                 machine.disk.blocks[key] = saved._replace(content=bytes(len(saved.content)))
+        if machine.agent.serves:  # or else memory would hide the damage
+            own, keys = machine.agent.parts.blocks, key_rows(list(machine.disk.blocks))
+            machine.agent.loop.call_soon(own.demote, keys)
 
     async def _roll_back(self, machine: Machine) -> None:
         """A snapshot takes the place of its disk, or starts beside it on a further machine."""
@@ -168,6 +178,7 @@ class Faults:
             self._start_again(machine)
             return
         clone = self._cluster.add(snapshot)
+        self._cluster.cloned.add(snapshot.log_id)
         self._tell(f"{clone.host} starts from the snapshot of {machine.host}")
         await self._wait()
         self._tell(f"{clone.host} is removed")
@@ -187,7 +198,7 @@ class Faults:
         if not (agent := machine.agent).serves:
             return False
         try:
-            await self._hosts.call(agent, agent.back_up(machine.backups))
+            await self._hosts.operate(agent, agent.back_up(machine.backups))
         except KvlaneError:
             return False
         self._tell(f"{machine.host} has made a backup")
@@ -201,7 +212,7 @@ class Faults:
             self._hosts.restores.append(call := Call(self._hosts.now))
             self._tell(f"{agent.loop.host} restores the backup of {machine.host}")
             with suppress(KvlaneError):
-                await self._hosts.call(agent, agent.restore(machine.backups))
+                await self._hosts.operate(agent, agent.restore(machine.backups))
             call.end = self._hosts.now
 
     async def _scale(self, machine: Machine) -> None:
@@ -214,7 +225,7 @@ class Faults:
             return
         self._tell(f"{machine.host} drains")
         with suppress(KvlaneError):
-            if await self._hosts.call(agent, agent.leave()):
+            if await self._hosts.operate(agent, agent.leave()):
                 self._tell(f"{machine.host} has left")
                 cluster.machines.remove(machine)
                 cluster.former_disks.append(machine.disk)

@@ -16,6 +16,7 @@ from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError, TransferError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.history import Call, KeyHistory, Write
+from kvlane_tools.world.agents.loop import finish
 from kvlane_tools.world.network import Network
 
 T = TypeVar("T")
@@ -48,13 +49,21 @@ class Hosts:
         self.faults.append(f"{self.now / SECOND:7.2f} s: {claim}: {detail}")
 
     async def call(self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
-        """Run work in an agent. If that is killed, raise ``TransferError``."""
+        """Run work in a session. If that ends, raise ``TransferError``."""
+        ended_before = agent.session_ends
+        result = await self.operate(agent, work)
+        if agent.session_ends != ended_before:
+            raise TransferError("the session has ended")
+        return result
+
+    async def operate(self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
+        """Run an operator's command. If its agent is killed, raise ``TransferError``."""
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if not agent.loop.is_alive:
             work.close()
             raise TransferError("the agent is down")
-        task = agent.loop.create_task(work)
-        task.add_done_callback(lambda _: ended.done() or ended.set_result(None))
+        task: asyncio.Task[T] = agent.loop.create_task(work)
+        task.add_done_callback(lambda _: finish(ended, None))
         await ended
         if task.cancelled() or not agent.loop.is_alive:
             raise TransferError("the agent has gone")

@@ -7,7 +7,8 @@ import gc
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Coroutine, Iterator
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,7 +24,7 @@ from kvlane.settings.key_file import add_key
 from kvlane_tools.world.agents.agent import SimulatedAgent, Site
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.claims import Claims
-from kvlane_tools.world.agents.cluster import Cluster, host_of
+from kvlane_tools.world.agents.cluster import Cluster, Machine, host_of
 from kvlane_tools.world.agents.faults import Faults
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
@@ -32,6 +33,7 @@ from kvlane_tools.world.network import Network
 
 _TROUBLE_S, _FAULTS, _CALLS = 25, 6, 120
 _BLOCKS, _VALUES, _CONTESTED = 8, 6, 2
+_LOOKS, _LOOK_EVERY_S = 100, 0.01
 _LONGEST_STORY_NS = 3600 * SECOND
 _MEMORY_FOLDER = "/dev/shm"
 
@@ -127,8 +129,10 @@ class _Story:
         hosts.tell = self._tell
         self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
-        self._chats = Chats(hosts, cluster.choose_agent)
+        self._chats = Chats(hosts, cluster)
         self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
+        self._faults.on_return = self._read_soon
+        self._readers: list[asyncio.Task[None]] = []
         self._claims = Claims(cluster, hosts, self._blocks, self._values, self._chats)
         self._names = [Chat(PLAIN, "held"), Chat(PLAIN, "other"), Chat(PLAIN, "unheld", False)]
         self._names += Chat(PLAIN, "brief", False, idle_s=4), Chat(SECRET, "secret")
@@ -139,10 +143,11 @@ class _Story:
         playing = self._loop.create_task(self._play())
         try:
             self._network.run_until(lambda: playing.done() or self._network.now > _LONGEST_STORY_NS)
-            if playing.done():
-                playing.result()
-            else:
+            if not playing.done():
                 self._hosts.complain("a call never ends", "the story has lasted an hour")
+            elif (error := playing.exception()) is not None:
+                trace = "".join(traceback.format_exception(error))
+                self._hosts.complain(f"a call has raised {error!r}", trace)
         finally:
             for agent in self._cluster.runs:
                 self.verdict.faults += agent.loop.errors
@@ -165,6 +170,7 @@ class _Story:
             return
         steps = [self._fault] * _FAULTS + [self._call] * _CALLS
         await asyncio.gather(*map(self._at_any_time, steps))
+        await asyncio.gather(*self._readers)
         await self._claims.check_all(self._faults.forget)
 
     async def _at_any_time(self, step: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -174,17 +180,32 @@ class _Story:
     async def _fault(self) -> None:
         await self._faults.choose()(self._rng.choice(self._cluster.machines))
 
+    def _read_soon(self, machine: Machine) -> None:
+        """Read everything at a machine as soon as it serves."""
+
+        async def read_all(agent: SimulatedAgent) -> None:
+            for _ in range(_LOOKS):
+                if agent.serves:
+                    reads = [self._blocks.retrieve(agent, PLAIN, range(_BLOCKS))]
+                    values = [self._values.retrieve(agent, key) for key in self._values.histories]
+                    chats = [self._chats.read(agent, chat) for chat in self._names]
+                    await asyncio.gather(*map(self._count, (*reads, *values, *chats)))
+                    return
+                await asyncio.sleep(_LOOK_EVERY_S)
+
+        self._readers.append(self._loop.create_task(read_all(machine.agent)))
+
+    async def _count(self, call: Awaitable[object]) -> None:
+        """Make a call, which may fail."""
+        self.verdict.calls += 1
+        with suppress(KvlaneError):
+            await call
+
     async def _call(self) -> None:
         """Sometimes two hosts make the same kind of call on the same key at once."""
         call = self._choose_call()
         agents = [self._cluster.choose_agent() for _ in range(self._rng.choice((1, 1, 1, 2)))]
-
-        async def make(agent: SimulatedAgent) -> None:
-            self.verdict.calls += 1
-            with suppress(KvlaneError):
-                await call(agent)
-
-        await asyncio.gather(*map(make, filter(None, agents)))
+        await asyncio.gather(*(self._count(call(agent)) for agent in filter(None, agents)))
 
     def _choose_call(self) -> Callable[[SimulatedAgent], Coroutine[Any, Any, object]]:
         rng, blocks, values, chats = self._rng, self._blocks, self._values, self._chats
@@ -195,7 +216,7 @@ class _Story:
             (lambda at: blocks.store(at, *some, persistent=persistent)): 5,
             (lambda at: blocks.retrieve(at, *some)): 3,
             (lambda at: blocks.delete(at, *some)): 2,
-            (lambda at: blocks.contest(at, contested, persistent=persistent)): 1,
+            (lambda at: blocks.contest(at, contested, persistent=persistent)): 2,
             (lambda at: values.store(at, key)): 4,
             (lambda at: values.store(at, key, if_absent=True)): 2,
             (lambda at: values.retrieve(at, key)): 2,

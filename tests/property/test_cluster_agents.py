@@ -1,0 +1,124 @@
+"""Whole agents keep the cluster's promises under any order of faults, and the checker can tell."""
+
+import subprocess
+import sys
+from contextlib import nullcontext
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.features.cluster.agreement import Agreement
+from dpu_agent.features.cluster.claims import Claims
+from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.intake import Intake
+from dpu_agent.features.cluster.replicas import MemberReplicas
+from dpu_agent.features.cluster.values import ClusterValues
+from kvlane.cluster.deletions import DeletionJournal
+from kvlane.cluster.limits import NEVER
+from kvlane.jit import JIT_ENABLED
+from kvlane_tools.world.agents.story import run_seed
+
+pytestmark = pytest.mark.slow
+SEEDS = 40 if JIT_ENABLED else 1
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_all_claims_hold(seed):
+    verdict = run_seed(seed)
+    assert not verdict.faults, str(verdict)
+    assert verdict.calls > 50
+
+
+def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
+    monkeypatch.setenv("PYTHONHASHSEED", "12345")
+    command = sys.executable, "-m", "kvlane_tools.world", "agents", "--seed", "1", "--seeds", "1"
+    replayed = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert str(run_seed(1)) in replayed.stdout
+
+
+delete_older, statuses = LocalBlocks.delete_older, Intake._statuses
+begin_store, missed = ClusterValues.begin_store, DeletionJournal.missed
+
+
+async def do_nothing(*_):
+    return 0
+
+
+def delete_whatever_is_there(self, keys, _floors):
+    return delete_older(self, keys, np.full(len(keys), NEVER))
+
+
+async def leave_older_values(self, key, place, stamp):
+    return (await self._copies.secure(key.places[place:][:1], stamp, self._owner_of(key)))[0]
+
+
+async def store_only_while_all_answer(self, *arguments, **keywords):
+    if self.edge.node.roster.away():
+        raise self.refusal("a member is away")
+    return await begin_store(self, *arguments, **keywords)
+
+
+def learn_only_after_an_absence(self, answer):
+    return [each for each in missed(self, answer) if self._names.intersection(each.away)]
+
+
+class Planted(NamedTuple):
+    """``likely_seed`` is tried first, and has found the fault before."""
+
+    complaint: str
+    likely_seed: int
+    parts: dict[tuple[type, str], object]
+
+
+PLANTED = {
+    "an old deletion erases a newer write": Planted(
+        "an acknowledged write is lost",
+        0,
+        {(LocalBlocks, "delete_older"): delete_whatever_is_there},
+    ),
+    "racing NVMe Stores diverge": Planted(
+        "members do not converge",
+        1,
+        {
+            (ClusterValues, "finish"): leave_older_values,
+            (ClusterValues, "is_settled"): lambda _self, _key, hinted: bool(hinted),
+        },
+    ),
+    "two Stores only if absent succeed": Planted(
+        "two Stores only if absent", 4, {(Claims, "on"): lambda *_: nullcontext(NEVER)}
+    ),
+    "other bytes count as a copy": Planted(
+        "other bytes count as a copy",
+        3,
+        {(Intake, "_statuses"): lambda self, keys, _offered: statuses(self, keys, None)},
+    ),
+    "one silent member stops NVMe Stores": Planted(
+        "one silent member stops a writer",
+        0,
+        {(ClusterValues, "begin_store"): store_only_while_all_answer},
+    ),
+    "a woken member reads an old version": Planted(
+        "an acknowledged commit is lost", 3, {(Agreement, "require_fresh"): do_nothing}
+    ),
+    "a snapshot brings deleted blocks back": Planted(
+        "a confirmed deletion is undone",
+        11,
+        {(DeletionJournal, "missed"): learn_only_after_an_absence},
+    ),
+    "a damaged block ignores its copy": Planted(
+        "a copy is missing without a condition",
+        7,
+        {(MemberReplicas, "rescue"): do_nothing, (Copies, "_tell_of_losses"): lambda *_: None},
+    ),
+}
+
+
+@pytest.mark.parametrize("fault", PLANTED)
+def test_a_planted_fault_is_found_within_200_seeds(fault, monkeypatch):
+    complaint, likely_seed, parts = PLANTED[fault]
+    for (owner, name), planted in parts.items():
+        monkeypatch.setattr(owner, name, planted)
+    seeds = sorted(range(200), key=likely_seed.__ne__)
+    assert any(complaint in text for seed in seeds for text in run_seed(seed).faults)
