@@ -131,13 +131,15 @@ interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; 
 	scripts/install-interop --build
 	$(BIN)/python -m tests.interop.upstream --write-docs $(ARGS)
 
-cluster-soak: setup ## Inject faults into 5,000 simulated clusters and a real one (root); TRACE=file
+cluster-soak: setup ## Inject faults into simulated clusters for hours, and a real one (root); TRACE=file
+	$(BIN)/python -m kvlane_tools.world agents --seeds 10000 --jobs $$(nproc)
 	$(BIN)/python -m kvlane_tools.world faults --seeds 5000
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 
 copies-soak: setup ## Destroy and partition members with copies, and scale a cluster (root); TRACE=file
 	$(BIN)/python -m tests.soak.copies destroy $(if $(TRACE),--trace '$(TRACE)')
+	$(BIN)/python -m tests.soak.copies destroy --without-etcd $(if $(TRACE),--trace '$(TRACE)')
 	$(BIN)/python -m tests.soak.copies partitions
 	$(BIN)/python -m tests.soak.copies partitions --planted-bug
 	$(BIN)/python -m tests.soak.elastic $(ARGS)

@@ -1,11 +1,18 @@
 """With copies, persistent blocks and commits outlive the loss of machines with their files."""
 
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
 import numpy as np
 import pytest
 
 from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
 from kvlane.cluster.roster import ALIVE
+from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.replay.payload import fill
+from tests.support.backups import run
 from tests.support.chats import figure, heard, host, say, stats
 from tests.support.clusters import (
     BLOCK_BYTES,
@@ -17,6 +24,7 @@ from tests.support.clusters import (
     files_in,
     host_of,
     keys_of,
+    restart,
     retrieved,
     shared,
     store,
@@ -186,3 +194,95 @@ def test_a_member_that_leaves_hands_its_copies_over_and_returns_empty(tmp_path):
             assert set(dpu.delete(keys).tolist()) == {KeyStatus.OK}
         with host_of(cluster.add(*folders[1])) as dpu:
             assert not any(retrieved(dpu, keys))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finder", ["read", "scrub"])
+def test_damaged_blocks_are_replaced_from_another_member(tmp_path, finder):
+    keys, blocks = keys_of(1, 8), np.empty((8, BLOCK_BYTES), np.uint8)
+    fill(blocks, keys)
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        harmed, sound = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+        with host_of(harmed) as dpu:
+            store(dpu, keys, persistent=True)
+        harmed.process.terminate()
+        harmed.process.wait()
+        for path in (tmp_path / "a").glob("segment-*"):
+            raw = path.read_bytes()
+            for block in blocks:
+                raw = raw.replace(block.tobytes(), block[::-1].tobytes())
+            path.write_bytes(raw)
+        harmed = restart(cluster, harmed, *files_in(tmp_path / "a"))
+        await_repair(cluster)
+        if finder == "read":
+            with host_of(harmed) as dpu:
+                assert all(retrieved(dpu, keys))
+        else:
+            assert run(harmed, "storage scrub")["renewed_blocks"] == len(keys)
+        sound.kill()
+        with host_of(harmed) as dpu:
+            assert all(retrieved(dpu, keys))
+
+
+@pytest.mark.slow
+def test_a_member_without_the_data_key_refuses_the_copy_with_a_condition(tmp_path):
+    (tmp_path / "keys-a").mkdir()
+    places = [KeyPlace(tmp_path / "keys-a").agent_options]
+    shutil.copytree(tmp_path / "keys-a", tmp_path / "keys-b")
+    places.append([each.replace("keys-a", "keys-b") for each in places[0]])
+    with cluster_of(0, *TWO_COPIES, f"--set=tenants.team-a={{pipeline: {AES}}}") as cluster:
+        own = [(*files_in(tmp_path / name), *keys) for name, keys in zip("ab", places, strict=True)]
+        writer, keyless = cluster.add_together(own)
+        cluster.settle()
+        with host_of(writer, namespace=ENGINE) as dpu:
+            stored = dpu.store(keys_of(1, 2), tensors(2, BLOCK_BYTES // 2), persistent=True)
+        assert stored.statuses.tolist() == [KeyStatus.NOT_PERSISTENT] * 2
+        wait_until(
+            lambda: "copies are refused" in stats(keyless).conditions.get("keys_missing", "")
+        )
+
+
+@pytest.mark.slow
+def test_a_full_member_refuses_copies_and_keeps_those_that_it_has_taken(tmp_path):
+    keys, blocks = keys_of(1, 1024), np.zeros((64, BLOCK_BYTES), np.uint8)
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        small = *files_in(tmp_path / "b"), "--nvme-capacity=12MiB", "--nvme-segment=1MiB"
+        large, full = cluster.add_together([files_in(tmp_path / "a"), small])
+        cluster.settle()
+        with host_of(large) as dpu:
+            parts = np.split(keys, len(keys) // len(blocks))
+            is_ok = np.concatenate([dpu.store(e, blocks, persistent=True).ok for e in parts])
+        assert 256 < is_ok.sum() < len(keys)
+        large.kill()
+        cluster.settle()
+        with host_of(full) as dpu:
+            assert dpu.exist(keys[is_ok]).all()
+
+
+@pytest.mark.slow
+def test_racing_nvme_stores_leave_one_value_on_all_members_also_after_their_restart(tmp_path):
+    namespaces = "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}"
+    names = [b"key %d" % number for number in range(20)]
+
+    def values(agents):
+        with ExitStack() as undo:
+            devices = [undo.enter_context(NvmeHost(each.nvmeof[0])) for each in agents]
+            return [{each.retrieve(name)[0] for each in devices} for name in names]
+
+    def write(agent):
+        with NvmeHost(agent.nvmeof[0]) as device:
+            for name in names:
+                device.store(name, agent.address.encode())
+
+    with cluster_of(0, *TWO_COPIES, "--nvmeof=tcp://127.0.0.1:0", namespaces) as cluster:
+        files = [files_in(tmp_path / name) for name in "abc"]
+        agents = cluster.add_together(files)
+        cluster.settle()
+        with ThreadPoolExecutor(3) as threads:
+            list(threads.map(write, agents))
+        found = values(agents)
+        assert {len(each) for each in found} == {1}
+        agents = [restart(cluster, each, *its) for each, its in zip(agents, files, strict=True)]
+        await_repair(cluster)
+        assert values(agents) == found

@@ -49,13 +49,17 @@ runpy.run_module("emulator", run_name="__main__")
 """
 
 
-def start(undo: ExitStack, prefix: tuple[str, ...] = ()) -> tuple[LocalCluster, Path]:
+def start(
+    undo: ExitStack, prefix: tuple[str, ...] = (), *, has_etcd: bool = True
+) -> tuple[LocalCluster, Path]:
     add_bridge()
     folder, address = Path(undo.enter_context(tempfile.TemporaryDirectory())), f"{SUBNET}.1:2379"
-    channel = undo.enter_context(etcd(folder / "etcd", f"http://{address}"))
-    put = rpc.PutRequest(key=b"/kvlane/settings", value=b"{copies: 2}")
-    rpc.KVStub(channel).Put(put, timeout=60, wait_for_ready=True)
-    common = f"--set=cluster.etcd={address}", "--set=cluster.shared={copies: 2}"
+    common = ["--set=cluster.shared={copies: 2}"]
+    if has_etcd:
+        channel = undo.enter_context(etcd(folder / "etcd", f"http://{address}"))
+        put = rpc.PutRequest(key=b"/kvlane/settings", value=b"{copies: 2}")
+        rpc.KVStub(channel).Put(put, timeout=60, wait_for_ready=True)
+        common.append(f"--set=cluster.etcd={address}")
     sizes = "--capacity=64MiB", "--nvme-capacity=2GiB", "--nvme-segment=16MiB"
     cluster = undo.enter_context(closing(LocalCluster(*common, *sizes, "--block-bytes=8192")))
     for number in range(AGENTS):
@@ -128,7 +132,7 @@ def keys_named(names: list[int]) -> np.ndarray:
 
 def destroy_two(options: argparse.Namespace, undo: ExitStack) -> bool:
     """Requests go on during each repair. The lost machine's address answers nothing."""
-    (cluster, folder), rng = start(undo), Random(options.seed)
+    (cluster, folder), rng = start(undo, has_etcd=not options.without_etcd), Random(options.seed)
     promises, requests = (
         Promises(cluster, undo),
         Workload(options.trace, options.requests, 0).requests(),
@@ -229,6 +233,7 @@ def main() -> int:
     parser.add_argument("--requests", type=int, default=4000)
     parser.add_argument("--partitions", type=int, default=6)
     parser.add_argument("--planted-bug", action="store_true")
+    parser.add_argument("--without-etcd", action="store_true", help="for destroy")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     if not network.is_inside():

@@ -1,8 +1,12 @@
-"""``make upgrade-soak``: replace three members in turn, while hosts store persistent blocks."""
+"""``make upgrade-soak``: replace three members in turn, while hosts store persistent blocks.
+
+After each step, NVMe values and conversations are changed through every member, and read at all.
+"""
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import subprocess
 import sys
@@ -18,16 +22,24 @@ import numpy as np
 import host_driver
 from kvlane.system.ports import reserved_port
 from kvlane_tools.cluster.local import LocalCluster
+from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.replay.payload import fill, verify
+from tests.support import chats
 from tests.support.clusters import keys_of
 from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
+_DIRECTORY_LAG_S = 1
+"""A cluster under load never settles, and earlier builds find NVMe values by the directory."""
 SIZES = (
-    f"--block-bytes={BLOCK_BYTES}",
+    f"--block-bytes={2 * BLOCK_BYTES}",
     "--capacity=2MiB",
     "--nvme-capacity=1GiB",
     "--nvme-segment=16MiB",
+)
+VALUES = (
+    "--nvmeof=tcp://127.0.0.1:0",
+    "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}",
 )
 
 
@@ -52,21 +64,58 @@ def count_lost(target: str, keys: np.ndarray) -> int:
     return lost
 
 
-def run(old: str, work: Path) -> int:
+class Changes:
+    """Overwrites, deletes, commits and drops in a sound cluster, whose builds may differ."""
+
+    def __init__(self) -> None:
+        self._numbers, self._values, self._said = itertools.count(), {}, {}
+
+    def make_and_check(self, cluster: LocalCluster) -> None:
+        cluster.wait_for(
+            lambda rows: all(e["alive_members"] == MEMBERS and not e["withholding"] for e in rows)
+        )
+        time.sleep(_DIRECTORY_LAG_S)
+        self._check(cluster)
+        for agent in cluster.running():
+            own, number = f"name {next(self._numbers)}", next(self._numbers)
+            with NvmeHost(agent.nvmeof[0]) as device, chats.host(agent) as dpu:
+                for name in ("shared", own):
+                    self._values[name] = b"value %d" % number
+                    device.store(name.encode(), self._values[name])
+                    (chat := dpu.conversation(name)).read()
+                    self._said[name] = self._said.get(name, []) + chats.say(chat, number, 20)
+                if len(names := [name for name in self._said if self._said[name]]) > 5:
+                    device.delete(names[1].encode())
+                    dpu.conversation(names[1]).drop()
+                    self._values[names[1]], self._said[names[1]] = None, []
+            time.sleep(_DIRECTORY_LAG_S)
+            self._check(cluster)
+
+    def _check(self, cluster: LocalCluster) -> None:
+        for agent in cluster.running():
+            with NvmeHost(agent.nvmeof[0]) as device, chats.host(agent) as dpu:
+                for name, value in self._values.items():
+                    key = name.encode()
+                    assert (device.retrieve(key)[0] if device.exist(key) else None) == value, name
+                    assert chats.heard(dpu.conversation(name)) == self._said[name], name
+
+
+def run(old: str, copies: int, work: Path) -> int:
     sources = subprocess.check_output(["git", "archive", old], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
     as_old = ["env", f"--chdir={work}", f"PYTHONPATH={work}{os.pathsep}{work / 'proto'}"]
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
     with (
         reserved_port(MEMBERS) as port,
-        closing(LocalCluster(*SIZES)) as cluster,
+        closing(LocalCluster(*SIZES, *VALUES, f"--set=cluster.shared.copies={copies}")) as cluster,
         ThreadPoolExecutor(MEMBERS) as hosts,
     ):
         agents = [
             cluster.add(folder, f"--listen=127.0.0.1:{port + number}", prefix=as_old)
             for number, folder in enumerate(folders)
         ]
-        stop = threading.Event()
+        stop, changes = threading.Event(), Changes()
+        changes.make_and_check(cluster)
         targets = [agent.control for agent in agents]
         loads = [hosts.submit(load, targets[n:] + targets[:n], n, stop) for n in range(MEMBERS)]
         try:
@@ -77,6 +126,7 @@ def run(old: str, work: Path) -> int:
                 cluster.add(
                     folder, f"--listen={agent.control}", f"--set=cluster.listen={agent.address}"
                 )
+                changes.make_and_check(cluster)
         finally:
             stop.set()
         kept, refused = zip(*(each.result() for each in loads), strict=True)
@@ -91,5 +141,7 @@ def run(old: str, work: Path) -> int:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.soak.upgrade", description=__doc__)
     parser.add_argument("--old", default="HEAD", help="the revision that the agents run at first")
+    parser.add_argument("--copies", type=int, default=2)
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="kvlane-upgrade-") as name:
-        sys.exit(run(parser.parse_args().old, Path(name)))
+        sys.exit(run(options.old, options.copies, Path(name)))
