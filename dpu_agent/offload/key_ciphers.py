@@ -27,9 +27,9 @@ from dpu_agent.offload.frames import (
     damaged,
 )
 from dpu_agent.offload.key_directory import KeyDirectory
-from dpu_agent.offload.key_files import TenantKeys
 from dpu_agent.offload.key_service import derive_key
 from dpu_agent.offload.needed_keys import NeededKeys
+from dpu_agent.offload.tenant_key_files import TenantKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
 from kvlane.errors import AuthenticationError, ConfigError, StorageError
 

@@ -14,9 +14,9 @@ from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import KEY_ID_BYTES
-from dpu_agent.offload.key_files import KeyFiles
-from dpu_agent.offload.key_files import TenantKeys as TenantKeys
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service, wrap_with
+from dpu_agent.offload.tenant_key_files import KeyFiles
+from dpu_agent.offload.tenant_key_files import TenantKeys as TenantKeys
 from kvlane.errors import ConfigError, StorageError
 
 _DATA_KEY_BYTES = 32

@@ -15,11 +15,11 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import Check
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.key_directory import KeyDirectory
-from dpu_agent.offload.key_files import MIRROR
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.tables_directory import TablesDirectory
+from dpu_agent.offload.tenant_key_files import MIRROR
 from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
