@@ -1,4 +1,4 @@
-"""What etcd settles for conversations: which version is the newest, and that a drop is final."""
+"""Agreement on conversations. etcd names the newest version of each, and makes a drop final."""
 
 from __future__ import annotations
 

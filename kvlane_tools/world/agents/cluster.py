@@ -1,4 +1,4 @@
-"""The machines of a story, and what an operator or a fault can do to them."""
+"""The machines of a story, which operators and faults start, stop and replace."""
 
 from __future__ import annotations
 

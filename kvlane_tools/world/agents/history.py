@@ -1,4 +1,4 @@
-"""What hosts have asked and were told, and which answers that leaves possible.
+"""The history of the hosts' calls, which limits the answers that a read may give.
 
 A call that has failed may have taken effect, but only as of the time in which it ran.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from hashlib import sha256
 from random import Random
@@ -26,7 +26,7 @@ _STORED = KeyStatus.OK, KeyStatus.EXISTS
 
 
 class Hosts:
-    """What all hosts of a story share: the way to the agents, and the verdict."""
+    """The hosts of a story. They call the agents, and collect the broken claims."""
 
     def __init__(self, network: Network, rng: Random, copies: int, *, has_etcd: bool) -> None:
         self._network, self.rng, self.copies = network, rng, copies
@@ -36,7 +36,6 @@ class Hosts:
         """True while no fault lasts, and the cluster has recovered from all."""
         self.restores: list[Call] = []
         self.faults: list[str] = []
-        self.counts: Counter[str] = Counter()
         self.tell: Callable[[str], None] = lambda _text: None
 
     @property

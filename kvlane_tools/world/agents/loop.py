@@ -116,7 +116,7 @@ class VirtualLoop(_AbstractLoop):  # type: ignore[misc]
         self._wake()
 
     def kill(self) -> None:
-        """End the process. Its tasks are unwound, and can no longer reach the world."""
+        """End the process. Its tasks are unwound, and cannot reach the world."""
         self.is_alive, self._is_paused = False, False
         self._ready = deque(each for each in self._ready if each.context is not None)
         self._network.at(self._network.now, self._unwind)
