@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dpu_agent.features.cluster.journal_file import JournalFile
 from host_driver.cluster import ClusterClient
 from kvlane.errors import CapacityError, TransferError
 from tests.support.clusters import (
@@ -50,6 +51,26 @@ def test_persistent_blocks_survive_a_crash_of_their_heir(tmp_path: Path, history
             agent.kill()
         with host_of(cluster.add(*heirs)) as dpu:
             assert all(retrieved(dpu, PERSISTENT))
+
+
+@pytest.mark.parametrize("heir_joins", ["before the first drain", "between two drains"])
+def test_an_heir_serves_alone_after_a_crash_at_the_end_of_a_drain(tmp_path, heir_joins):
+    heirs = files_in(tmp_path / "heir")
+    with cluster_of(0) as cluster:
+        giver = cluster.add(*files_in(tmp_path / "giver"))
+        if heir_joins == "between two drains":
+            command(giver, "drain")
+        heir = cluster.add(*heirs)
+        cluster.settle()
+        assert ClusterClient(giver.control).hand_over() == (0, 0)
+        heir.kill()
+        giver.kill()
+        saved = JournalFile([tmp_path / "heir"], None).read([str(tmp_path / "heir")])
+        # A crash may come after any record that the heir has saved since the first drain.
+        since_drain = saved if heir_joins == "between two drains" else saved[-1:]
+        assert {tuple(state.awaited) for state in since_drain} == {()}
+        with host_of(cluster.add(*heirs)) as dpu:
+            store(dpu, PERSISTENT, persistent=True)
 
 
 def test_a_drain_fails_for_blocks_that_no_member_can_persist(tmp_path: Path) -> None:

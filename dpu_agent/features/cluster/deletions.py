@@ -80,6 +80,17 @@ class Deletions:
                 file.fall_behind()
                 raise
 
+    async def give_up_custody(self) -> None:
+        """Save that this member drains, and have its peers save that they need not await it."""
+        self._node.follow_journal(self._edge.now_ns())
+        await self.save()
+        await self._edge.call_peers(self._tell_of_drain)
+
+    async def _tell_of_drain(self, peer: Rumor) -> None:
+        may_await = self._file is not None and peer.member.learns_deletions
+        if await self._edge.exchange(peer.address) and may_await:
+            await self.learn_from(peer)  # a member saves its journal before it answers
+
     # New deletions
 
     async def delete(self, keys: KeyArray) -> Statuses:

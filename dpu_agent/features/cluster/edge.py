@@ -237,9 +237,14 @@ class Edge:
 
     async def tell_peers(self) -> None:
         """Have the members of a small cluster know of a change here, sooner than by gossip."""
+        await self.call_peers(lambda peer: self.exchange(peer.address))
+
+    async def call_peers(self, call: Callable[[Rumor], Coroutine[Any, Any, object]]) -> None:
+        """Call the members of a small cluster at once, and wait a moment for the calls' ends."""
         self.flush()
-        if peers := self.node.roster.peers[:_TOLD_AT_ONCE]:
-            await asyncio.wait([self.spawn(self.exchange(e)) for e in peers], timeout=_TELLING_S)
+        roster = self.node.roster
+        if peers := [roster.members[address] for address in roster.peers[:_TOLD_AT_ONCE]]:
+            await asyncio.wait([self.spawn(call(each)) for each in peers], timeout=_TELLING_S)
 
     async def learn_members(self) -> None:
         """Exchange all members with the peers, if only their gossip has told of them so far."""

@@ -239,9 +239,7 @@ class ClusterMember:
         is not awaited after its stop, and drops its blocks at its next start.
         """
         self.node.drain(self._environment.now_ns(), leaves=leaves)
-        self.node.follow_journal(self._environment.now_ns())
-        await self.deletions.save()
-        await self.edge.tell_peers()  # an heir awaits this member until it knows of the drain
+        await self.deletions.give_up_custody()
         until_s = self._loop.time() + _HOSTS_MOVE_S * leaves
         while self.count_sessions() and self._loop.time() < until_s:
             await asyncio.sleep(_LOOK_FOR_HOSTS_S)

@@ -223,14 +223,18 @@ class DeletionJournal:
 
     def question(self) -> Journal:
         """The question for another member's deletions."""
-        return Journal(known=list(self._deletions))
+        return Journal(known=list(self._deletions), declines_custody=self._is_draining)
 
     def answer(self, asker: Rumor, question: Journal) -> Journal:
         """One page of the deletions that a member lacks; it may take custody of this one."""
-        if self.is_current and self._files_id and asker.member.files_id:
-            self.awaited.add(asker.member.files_id)
+        asker_files_id = asker.member.files_id
+        if self.is_current and self._files_id and asker_files_id and not question.declines_custody:
+            self.awaited.add(asker_files_id)
         answer, known, room = self.state(), set(question.known), JOURNAL_PAGE_BYTES
-        answer.custody.extend([self._files_id] if self._files_id else [])
+        if question.declines_custody:  # its drain may end before it has the answer
+            answer.custody[:] = self.custody & {asker_files_id}
+        elif self._files_id:
+            answer.custody.append(self._files_id)
         for deletion in self._deletions.values():
             if deletion.id not in known and deletion.clock_ms >= self._horizon_ms:
                 if room < 0:

@@ -124,7 +124,7 @@ class Expiry(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody")
     class ForgottenForEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class Journal(_message.Message):
     RESTORED_STAMP_FIELD_NUMBER: _ClassVar[int]
     IS_UPGRADING_FIELD_NUMBER: _ClassVar[int]
     ASKS_BACK_FIELD_NUMBER: _ClassVar[int]
+    DECLINES_CUSTODY_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -172,7 +173,8 @@ class Journal(_message.Message):
     restored_stamp: int
     is_upgrading: bool
     asks_back: bool
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ...) -> None: ...
+    declines_custody: bool
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ...) -> None: ...
 
 class Packet(_message.Message):
     __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal")

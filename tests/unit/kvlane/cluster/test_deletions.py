@@ -191,3 +191,19 @@ def test_the_member_that_stopped_last_withholds_if_it_was_forgotten():
     assert cluster.delete(0) == OK
     cluster.start(2)
     assert cluster.served(2) is Standing.OUTDATED
+
+
+def test_a_draining_member_gets_no_custody_and_is_not_awaited_until_it_asks_after_its_drain():
+    cluster = Cluster()
+    giver, heir = (cluster.members[number].node for number in (0, 1))
+    giver.drain(cluster.members[0].now)
+    cluster.members[0].flush()
+    cluster.run(5)
+    answer = heir.journal.answer(giver.roster.me, giver.journal.question())
+    giver.drain(cluster.members[0].now, draining=False)
+    giver.follow_journal(cluster.members[0].now)
+    giver.journal.merge(heir.roster.me, answer)
+    assert (giver.journal.custody, heir.journal.awaited) == (set(), {3})
+    cluster.members[0].flush()
+    cluster.run(5)
+    assert (giver.journal.custody, heir.journal.awaited) == ({2, 3}, {1, 3})
