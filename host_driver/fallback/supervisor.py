@@ -191,7 +191,9 @@ class Supervisor:
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
                 raise error
-            may_move = has_answered and switch.session is session
+            drains = session.draining  # a drain that begins during the look gets the next look
+            is_alive = has_answered or (drains and not self._breaker.has_tripped)
+            may_move = is_alive and switch.session is session
             if (
                 moves
                 and may_move
@@ -199,8 +201,8 @@ class Supervisor:
                 and self._move(session, moves, to)
             ):
                 return
-            if session.draining or self._breaker.has_tripped:
-                raise TransferError("the agent drains" if session.draining else "the agent is slow")
+            if drains or self._breaker.has_tripped:
+                raise TransferError("the agent drains" if drains else "the agent is slow")
             if switch.session is None and self._breaker.trusts:
                 hand_over(switch, session, self._hold_s)
             self._was_trusted |= switch.session is session

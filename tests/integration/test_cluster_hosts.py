@@ -13,6 +13,9 @@ import pytest
 import host_driver
 from host_driver import DriverConfig, FallbackConfig, errors
 from host_driver.cluster import ClusterClient
+from host_driver.connection.session import Session
+from host_driver.fallback.breaker import CircuitBreaker
+from host_driver.fallback.moves import MemberMoves
 from tests.support.chats import heard, say
 from tests.support.clusters import BLOCK_BYTES, cluster_of, command, keys_of, retrieved, store
 from tests.support.metrics_page import scrape
@@ -56,6 +59,41 @@ def test_hosts_spread_to_a_newcomer_and_leave_a_member_without_a_failed_call():
         assert all(retrieved(hosts[0], keys_of(0, 1)))
         for dpu, buffer in zip(hosts, buffers, strict=True):
             dpu.free(buffer)
+
+
+@pytest.mark.parametrize("moment", ["while it lists the members", "after a missed heartbeat"])
+def test_a_host_moves_without_an_outage_whenever_a_drain_begins(monkeypatch, moment):
+    fallback = FallbackConfig(heartbeat_ms=20, missed_beats=10_000)
+    look, start, note_beat = MemberMoves.look, Session.start, CircuitBreaker.note_beat
+    is_ready = threading.Event()
+
+    def look_until_the_drain(moves, session):
+        found = look(moves, session)
+        is_ready.set()
+        wait_until(lambda: session.draining or session.address != own.control)
+        return found
+
+    def start_elsewhere_only(session, *arguments, **options):
+        if session.address != own.control:
+            start(session, *arguments, **options)
+
+    def note_a_miss(breaker, has_answered):
+        note_beat(breaker, has_answered)
+        if not has_answered:
+            is_ready.set()
+
+    with cluster_of(2) as cluster:
+        own, other = cluster.agents
+        if moment == "while it lists the members":
+            monkeypatch.setattr(MemberMoves, "look", look_until_the_drain)
+        else:
+            monkeypatch.setattr(Session, "start", start_elsewhere_only)
+            monkeypatch.setattr(CircuitBreaker, "note_beat", note_a_miss)
+        with host_driver.connect_sync_with_fallback(own.control, fallback=fallback) as dpu:
+            wait_until(is_ready.is_set)
+            command(own, "drain")
+            wait_until(lambda: dpu.health().agent == other.control)
+            assert (dpu.health().moves, dpu.health().outages) == (1, 0)
 
 
 @pytest.mark.slow
