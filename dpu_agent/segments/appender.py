@@ -25,8 +25,6 @@ from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, write_super
 
 BATCH_BYTES = 4 << 20
 """The payload limit of a batch with several records. Longer writes only add latency."""
-RESERVED_SEGMENTS = 1
-"""Free segments that only compaction may take, because it needs one to start."""
 
 
 @dataclass(eq=False, slots=True)
@@ -362,7 +360,7 @@ class Appender:
             log.counters.user_bytes += record.length
 
     def _may_open(self) -> bool:
-        kept = 0 if self._reserved else RESERVED_SEGMENTS
+        kept = 0 if self._reserved else self._log.reserved(self._directory)
         return self._log.segments_left(self._directory) > kept
 
     def _next_free(self) -> FreeSegment:
@@ -370,8 +368,8 @@ class Appender:
         directory, table = self._directory, self._log.table
         free = table.free[directory.number]
         may_grow = self._log.segments_left(directory) > len(free)
-        # Prefer a new file to the reserved one: creating a file later may fail.
-        if free and (self._reserved or len(free) > RESERVED_SEGMENTS or not may_grow):
+        # Prefer a new file to a reserved one: creating a file later may fail.
+        if free and (self._reserved or len(free) > self._log.reserved(directory) or not may_grow):
             return free[-1]
         taken = table.numbers[directory.number] | directory.claimed
         taken |= {segment.number for segment in free}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import ceil
 from pathlib import Path
 
 from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES, padded
@@ -15,6 +16,9 @@ MIN_SEGMENTS = 4
 """Two segments are open, one is reserved for compaction, and one is full."""
 _SPARE_PART = 16
 """One segment in this many should stay free, plus one for compaction and one for appends."""
+_SEGMENTS_PER_TOMBSTONES = 200
+"""A segment takes the tombstones of 42 segments of the shortest records. That is a fifth of so
+many, so one of them is then worth compacting."""
 _USUAL_SEGMENTS, _FEW_SEGMENTS = 64, 8
 _USUAL_SEGMENT_BYTES = 256 << 20
 _USUAL_BLOCKS = 16
@@ -23,6 +27,17 @@ _USUAL_BLOCKS = 16
 
 def _segment_bytes_for(payload_bytes: int) -> int:
     return FIRST_BATCH + MAX_HEADER_BYTES + payload_bytes + PAGE_BYTES
+
+
+def reserved_of(segments: int) -> int:
+    """Return how many of a directory's segments callers' records must leave free.
+
+    Compaction needs one to start, and the others take tombstones. They are among the spare ones.
+    A directory with few segments reserves only the first, of which tombstones get a part.
+    """
+    if segments < 2 * _SPARE_PART:
+        return 1
+    return 1 + ceil(segments / _SEGMENTS_PER_TOMBSTONES)
 
 
 def longest_block_in(segment_bytes: int) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.segments import opening
-from dpu_agent.segments.appender import BATCH_BYTES, RESERVED_SEGMENTS, Appender
+from dpu_agent.segments.appender import BATCH_BYTES, Appender
 from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
@@ -338,7 +338,8 @@ class SegmentLog:
         """Give reopened segments to the appenders. Compaction goes first, to keep its reserve."""
         for number, segments in enumerate(found_open):
             appenders = [self._for_compaction[number], self._for_callers[number]]
-            if len(segments) == 1 and len(self._log.table.free[number]) > RESERVED_SEGMENTS:
+            reserved = self._log.reserved(self._log.directories[number])
+            if len(segments) == 1 and len(self._log.table.free[number]) > reserved:
                 appenders.reverse()
             for appender, segment in zip(appenders, segments, strict=False):
                 appender.segment = segment

@@ -8,7 +8,7 @@ import os
 import threading
 from dataclasses import asdict, dataclass, field
 
-from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.config import SegmentLogConfig, reserved_of
 from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
 from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, EntryKind, SegmentState, Superblock
@@ -113,6 +113,11 @@ class LogState:
         used = len(self.table.numbers[directory.number]) + len(directory.claimed)
         return max(self.config.segments_per_directory - used, free)
 
+    def reserved(self, directory: LogFolder) -> int:
+        """Return how many of those are kept for compaction and for tombstones."""
+        used = len(self.table.numbers[directory.number]) + len(directory.claimed)
+        return reserved_of(used + self.segments_left(directory))
+
     def segments_of(self, directory: LogFolder) -> int:
         """Return how many segments a directory can have, given the free space on its disk."""
         used = len(self.table.numbers[directory.number]) + len(directory.claimed)
@@ -138,7 +143,8 @@ class LogState:
 
     def is_short(self, directory: LogFolder) -> bool:
         """Whether a directory has so few segments left that costly compaction is justified."""
-        return self.segments_left(directory) <= self.config.spare_segments // 2
+        few = max(self.config.spare_segments // 2, self.reserved(directory))
+        return self.segments_left(directory) <= few
 
     def healthy_segments(self) -> list[Segment]:
         """Return the segments in use whose device has not failed."""

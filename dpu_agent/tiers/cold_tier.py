@@ -469,12 +469,12 @@ class ColdTier(LowerTier):
         self._removals.begin(key_names(keys), told)
 
     def _make_room_for_removal(self) -> None:
-        """Evict for a refused removal, without which no host could free full files."""
-        if self._lacks_cache(self.store.usual_bytes, None):
-            self._evict(1)
+        """Evict cache for a refused removal. It is never worth a persistent block."""
+        if self._is_short(leaving := _LEAVING_FOR_ONE * self.store.usual_bytes):
+            self._evict(leaving, spares=True)
         self._full()
 
-    def _lacks_cache(self, nbytes: int, owners: NDArray[np.int64] | None) -> bool:
+    def _lacks_cache(self, nbytes: int, owners: NDArray[np.int64]) -> bool:
         """Evict cache if compaction needs more dead records; return whether it found none."""
         leaving = _LEAVING_FOR_ONE * nbytes
         return self._is_short(leaving) and not self._evict(leaving, owners, spares=True)

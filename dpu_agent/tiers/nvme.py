@@ -22,12 +22,12 @@ from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.cache.store import BlockStore, Guesses
-from dpu_agent.segments.appender import RESERVED_SEGMENTS
 from dpu_agent.segments.config import (
     MIN_SEGMENTS,
     SegmentLogConfig,
     fitting_segment_bytes,
     longest_block_in,
+    reserved_of,
 )
 from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import PAGE_BYTES
@@ -328,9 +328,10 @@ class NvmeTier:
 
     def spare_bytes(self) -> int:
         """Return the bytes that ``sparing`` adds to the usable ones. Thread-safe."""
-        config = self.log.config
-        reserved_bytes = RESERVED_SEGMENTS * len(config.directories) * config.segment_bytes
-        return max(self.usage().capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
+        config, capacity_bytes = self.log.config, self.usage().capacity_bytes
+        row_bytes = len(config.directories) * config.segment_bytes
+        reserved_bytes = reserved_of(capacity_bytes // row_bytes) * row_bytes
+        return max(capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
 
     @contextmanager
     def sparing(self) -> Iterator[None]:

@@ -6,6 +6,7 @@ import os
 import random
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -15,12 +16,14 @@ import pytest
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.lower_tier import WrittenBlock
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.nvme import Room
+from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, key_of
@@ -28,7 +31,7 @@ from tests.support.turns import Turns
 
 BLOCK_BYTES = 4096
 SEGMENT_BYTES = 256 << 10
-SEGMENTS = 24
+SEGMENTS = 32
 BLOCKS = SEGMENTS * SEGMENT_BYTES // BLOCK_BYTES
 BATCH = 16
 WRITTEN = 2 * BLOCKS
@@ -79,20 +82,30 @@ class FullTier:
 
     def put(self, numbers: Sequence[int]) -> None:
         """Have blocks written; none may be refused."""
+        assert self.takes(numbers), numbers
+
+    def takes(self, numbers: Sequence[int], flags: int = 0) -> bool:
         self.now += 1
         slots = self.tier.reserve(keys_of(numbers), np.full(len(numbers), BLOCK_BYTES))
         assert (slots >= 0).all()
         records = [
-            self.memory.record(number, 1, BLOCK_BYTES, at * BLOCK_BYTES)
+            replace(self.memory.record(number, 1, BLOCK_BYTES, at * BLOCK_BYTES), flags=flags)
             for at, number in enumerate(numbers)
         ]
         done = self.wait(self.tier.write(records, slots.tolist()))
-        assert set(done.statuses) == {ItemStatus.OK}, numbers
         blocks = [
             WrittenBlock(at, int(slots[at]), record.checksum, False)
             for at, record in enumerate(records)
         ]
         self.tier.end_write(done, blocks, self.now)
+        return set(done.statuses) == {ItemStatus.OK}
+
+    def fill_with_persistent(self) -> list[int]:
+        """Take the spare segments too, as a restore may."""
+        first = 0
+        while self.takes(range(first, first + BATCH), EntryFlags.PERSISTENT):
+            first += BATCH
+        return self.there(first + BATCH)
 
     def wait(self, ticket: int) -> Completion:
         while True:
@@ -172,6 +185,41 @@ def test_a_full_tier_takes_blocks_and_deletes(folder: Path, order: str) -> None:
     found = full.there(WRITTEN)
     assert set(left) <= set(found)
     assert not set(doomed) & set(found)
+    full.log.close()
+
+
+def test_deletes_in_files_full_of_persistent_blocks_evict_none(folder: Path) -> None:
+    """Deletes are spread evenly, so no segment is worth compacting for a long time."""
+    full = FullTier(folder)
+    stored = full.fill_with_persistent()
+    doomed = [*stored[::14], *stored[7::14]]
+    full.delete(doomed)
+    assert full.tier.evicted_promised == 0
+    full.log.close()
+    full = FullTier(folder)
+    assert set(full.there(BLOCKS)) == set(stored) - set(doomed)
+    full.log.close()
+
+
+def test_few_files_refuse_a_delete_and_evict_no_persistent_block(folder: Path) -> None:
+    full, told = FullTier(folder, segments=8), []
+    stored = full.fill_with_persistent()
+
+    def delete(numbers: Sequence[int]) -> bool:
+        full.tier.remove(keys_of(numbers), full.now)
+        full.tier.bury(keys_of(numbers), told.append)
+        while not told:
+            full.now += LONGEST_WAIT_NS // 8
+            full.step()
+        return told.pop()
+
+    refused = [number for number in stored[::14] if not delete([number])]
+    assert refused
+    assert delete([*stored[:BATCH], *refused])
+    assert full.tier.evicted_promised == 0
+    full.log.close()
+    full = FullTier(folder, segments=8)
+    assert set(full.there(BLOCKS)) == set(stored[BATCH:]) - set(stored[::14])
     full.log.close()
 
 
