@@ -26,6 +26,7 @@ from dpu_agent.features.conversations.database import (
     has_copy,
     unusable,
 )
+from dpu_agent.features.conversations.page_sums import SUFFIX
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
@@ -76,10 +77,16 @@ class Catalogue:
         """The changes that it then lacked, until a restore has brought what it can."""
         self.damage = ""
         """The damage that no mirror could repair, until a scrub finds none."""
+        self._is_unverified = False
+        """Whether the opening has taken pages that nothing could show to be stale."""
         with self.explained(), ExitStack() as on_failure:
             self._db = upgraded(Database(path if path and has_copy(path.parent) else None))
             on_failure.callback(self._db.close)
+            self._is_unverified = self._db.has_unlisted_pages()
             self._check_serial()
+            if self._is_unverified:
+                with suppress(apsw.FullError):
+                    self.scrub()  # most stale pages contradict others
             on_failure.pop_all()
 
     @property
@@ -124,6 +131,11 @@ class Catalogue:
         causes = {"conversations_damaged": self.damage} if self.damage else {}
         if self.lost_changes:
             causes["conversations_lost"] = f"{FILE} lacks its last {self.lost_changes} changes"
+        if self._is_unverified:
+            causes["conversations_unverified"] = (
+                f"{FILE}{SUFFIX} was missing or damaged, so a write that the disk has lost before "
+                f"this start may go unnoticed"
+            )
         return causes
 
     def _check_serial(self) -> None:

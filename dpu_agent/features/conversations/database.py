@@ -167,6 +167,14 @@ class Database:
         """The size of the database."""
         return int(self.run("PRAGMA page_count")[0][0]) * PAGE_BYTES
 
+    def has_unlisted_pages(self) -> bool:
+        """Return whether the list of checksums has lost entries. Ask before reading any rows."""
+        if self.path is None or self.lacks_checksums or not lacks_sums(self.path):
+            return False
+        with suppress(apsw.FullError):  # a kill may have ended a checkpoint before its list
+            self._checkpoint("PASSIVE")
+        return lacks_sums(self.path)
+
     def check(self) -> None:
         """Read all pages from the disk, and raise one of ``DAMAGE`` for a bad one."""
         self._checkpoint("PASSIVE")
@@ -276,11 +284,12 @@ class Database:
             with draft.open("rb") as file:
                 os.fsync(file.fileno())
             yield
+            # The checksums come first. A former file is gone, or is of version 1 and reads none.
             (sums := directory / (FILE + page_sums.SUFFIX)).unlink(missing_ok=True)
-            sync_directory(directory)
-            draft.replace(directory / FILE)
             with suppress(FileNotFoundError):  # the disk has refused it
                 (directory / (DRAFT + page_sums.SUFFIX)).replace(sums)
+            sync_directory(directory)
+            draft.replace(directory / FILE)
             sync_directory(directory)
         finally:
             remove_copy(directory, [DRAFT])

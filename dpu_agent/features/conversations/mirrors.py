@@ -114,7 +114,8 @@ class MirroredCatalogue(Catalogue):
     def _choose(self, paths: Sequence[Path], *, reads_all: bool) -> None:
         """Open the copies anew, and keep those with the best state."""
         self.close()
-        paths = sorted(paths, key=_is_doubtful)  # the first of equal votes wins
+        doubtful = set(filter(_is_doubtful, paths))
+        paths = sorted(paths, key=doubtful.__contains__)  # the first of equal votes wins
         opened = {path: found for path in paths if (found := _examined(path, reads_all=reads_all))}
         votes = Counter(state for _, state in opened.values())
         best = max(votes, key=lambda state: (state.serial, votes[state]), default=None)
@@ -123,6 +124,8 @@ class MirroredCatalogue(Catalogue):
                 self._copies[path] = db
             else:
                 db.close()
+        if len(self._copies) == 1 and self._copies.keys() <= doubtful:
+            self._is_unverified |= not next(iter(self._copies.values())).lacks_checksums
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions. Any thread may ask."""

@@ -5,7 +5,7 @@ import itertools
 import os
 import shutil
 import tarfile
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import apsw
@@ -18,7 +18,7 @@ from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
 from kvlane.errors import StorageError
 from tests.support.catalogues import WAL, commit, opened
 
-SUMS = FILE + SUFFIX
+SUMS, UNVERIFIED = FILE + SUFFIX, "conversations_unverified"
 VERSION_1 = Path(__file__).with_name("catalogues_version_1.tar.xz")
 """Ten commits as ``commit`` makes them, by the release b13381e."""
 QUERIES = (
@@ -199,7 +199,7 @@ def test_an_earlier_file_serves_once_the_later_checksums_are_removed(tmp_path):
 
 
 @pytest.mark.parametrize("harm", ["flipped", "removed", "cut off"])
-def test_damaged_checksums_cost_nothing_and_a_scrub_repairs_them(tmp_path, harm):
+def test_damaged_checksums_are_repaired_and_a_start_reports_them(tmp_path, harm):
     right = filled(tmp_path, 0)
     sound = (path := tmp_path / "0" / SUMS).read_bytes()
     for is_running in False, True:
@@ -212,8 +212,36 @@ def test_damaged_checksums_cost_nothing_and_a_scrub_repairs_them(tmp_path, harm)
                 path.write_bytes(sound[:100])
             with nullcontext(running) if is_running else opened(tmp_path, 0) as catalogue:
                 catalogue.scrub()
-                assert (answers(catalogue), catalogue.causes()) == (right, {})
+                assert answers(catalogue) == right
+                assert list(catalogue.causes()) == ([] if is_running else [UNVERIFIED])
                 assert path.read_bytes() == sound
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_stale_page_without_checksums_or_a_mirror_is_reported(tmp_path, parity):
+    causes = set()
+    for root, _ in with_stale_pages(tmp_path, parity):
+        for path in [root / "0" / SUMS, *root.glob(f"[12]/{FILE}*")]:
+            path.unlink()
+        with suppress(StorageError), opened(root, parity) as catalogue:
+            assert UNVERIFIED in catalogue.causes()
+            causes |= catalogue.causes().keys()
+    assert "conversations_damaged" in causes
+
+
+def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkeypatch):
+    def killed(_):
+        shutil.copytree(tmp_path / "running", tmp_path / "killed", dirs_exist_ok=True)
+
+    filled(tmp_path / "running", 0)
+    with monkeypatch.context() as patch, opened(tmp_path / "running", 0) as catalogue:
+        for number in range(10, 100):
+            commit(catalogue, number, durable=False)
+        right = answers(catalogue)
+        patch.setattr(PageSums, "_write_unsaved", killed)
+    assert database.lacks_sums(tmp_path / "killed/0" / FILE)
+    with opened(tmp_path / "killed", 0) as catalogue:
+        assert (answers(catalogue), catalogue.causes()) == (right, {})
 
 
 @pytest.mark.parametrize("end", ["killed", "refused"])
@@ -229,7 +257,8 @@ def test_a_checkpoint_that_does_not_save_its_checksums_loses_nothing(tmp_path, m
         patch.setattr(PageSums, "_write_unsaved", full)
     with opened(tmp_path / end, 0) as catalogue:
         catalogue.scrub()
-        assert (answers(catalogue), catalogue.causes()) == (right, {})
+        assert answers(catalogue) == right
+        assert list(catalogue.causes()) == ([UNVERIFIED] if end == "refused" else [])
 
 
 def of_version_1(folder, end, parity):
