@@ -76,8 +76,9 @@ REMEDIES = {
     "conversations_damaged": "check the device. A repair gives up all commits since the last "
     "backup, so let hosts read what they need first; then stop the agent, move conversations.db "
     "out of all directories, start it, and restore that backup",
-    "conversations_unverified": "unless you have removed that file yourself, check the device, "
-    "and repair as for conversations_damaged if it has lost writes; a restart accepts the pages",
+    "conversations_unverified": "a restart accepts the pages as they are. If you distrust the "
+    "device, stop the agent, move conversations.db out of all directories, start it, and restore "
+    "the last backup",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
 }
 """Every condition, with the text that follows its cause."""

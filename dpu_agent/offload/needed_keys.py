@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
@@ -99,13 +98,26 @@ class NeededKeys:
             self._refused[namespace] = directory
             raise StorageError(_with_remedy(cause))
 
+    def scrub(self, directory: KeyDirectory) -> list[str]:
+        """Return an error's text for each namespace whose keys a start would miss."""
+        errors = []
+        for namespace in sorted(self.ids):
+            try:
+                self.require(directory, namespace)
+            except StorageError as error:
+                self._refused[namespace] = directory
+                errors.append(str(error))
+        return errors
+
     def causes(self) -> dict[str, str]:
-        """Return the condition while a refusal of ``require`` holds."""
+        """Return the condition while a finding of ``require`` or ``scrub`` holds."""
         for namespace, directory in self._refused.copy().items():
-            with suppress(StorageError):
+            try:
                 if cause := self._lack(directory, namespace):
                     return {"keys_missing": cause}
-                del self._refused[namespace]
+            except StorageError as error:
+                return {"keys_refused": str(error).partition("; ")[0]}
+            del self._refused[namespace]
         return {}
 
     def _lack(self, directory: KeyDirectory, namespace: str) -> str:

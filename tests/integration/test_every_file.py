@@ -172,6 +172,17 @@ def test_a_scrub_fails_for_damage_that_no_mirror_repairs(machine):
             assert "files are missing" in run(agent, "storage scrub", 1)["notes"][0]
 
 
+@pytest.mark.parametrize(("harm", "condition"), [("removed", "missing"), ("flipped", "refused")])
+def test_a_scrub_reports_a_key_file_that_is_lost_with_its_mirror(machine, harm, condition):
+    machine, _ = machine
+    machine.reset()
+    with running(*machine.options) as agent:
+        for path in list(machine.folder.glob(f"keys/**/{'[0-9a-f]' * 64}*")):
+            HARMS[harm](path)
+        assert "kvlane keys destroy" in run(agent, "storage scrub", 1)["notes"][0]
+        wait_until(lambda: f"keys_{condition}" in stats(agent).conditions)
+
+
 def test_a_log_without_any_segment_starts_as_a_loss_that_spares_the_last_backup(tmp_path):
     options = *disks(tmp_path / "files", 2), target_in(tmp_path / "target")
     with running(*options) as agent:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import apsw
 
 from dpu_agent.base import witness_file
+from dpu_agent.features.conversations.checked_pages import find_damage
 from dpu_agent.features.conversations.database import (
     DAMAGE,
     FAULTS,
@@ -49,6 +50,13 @@ def catalogue_path(directories: Sequence[Path]) -> Path | None:
     for path in found:
         has_checksums(path)
     return next(iter(found or paths), None)
+
+
+def require_sound(directories: Sequence[Path]) -> None:
+    """Read the file of a catalogue without mirrors, and raise ``StorageError`` for damage."""
+    path = catalogue_path(directories)
+    if path and has_copy(path.parent) and has_checksums(path) and (damage := find_damage(path)):
+        raise unusable(path, f"is damaged ({damage})")
 
 
 def upgraded(db: Database) -> Database:

@@ -8,6 +8,7 @@ pages are kept in memory.
 from __future__ import annotations
 
 import zlib
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import apsw
@@ -21,7 +22,7 @@ NAME = "kvlane"
 PAGE_BYTES, CHECKSUM_BYTES = 4096, 4
 REPAIR_SUMS = 1000
 """The file control that repairs the list of checksums. SQLite keeps the codes below 100."""
-_FRAME_HEADER_BYTES = 24
+_LOG_HEADER_BYTES, _FRAME_HEADER_BYTES = 32, 24
 
 # ruff: noqa: N802 - SQLite names the methods
 
@@ -30,6 +31,49 @@ def _checksum_of(page: bytes, offset: int) -> bytes:
     return zlib.crc32(page[:-CHECKSUM_BYTES], offset // PAGE_BYTES).to_bytes(
         CHECKSUM_BYTES, "little"
     )
+
+
+def _damage_of(page: bytes, offset: int, sums: PageSums) -> str:
+    number, checksum = offset // PAGE_BYTES, page[-CHECKSUM_BYTES:]
+    if checksum != _checksum_of(page, offset):
+        return f"page {number + 1} has a wrong checksum"
+    if not sums.admits(number, checksum):
+        return (
+            f"page {number + 1} is not the one last written according to {sums.path.name}, so the "
+            f"disk has lost a write to one of the two. Only if you have replaced either file "
+            f"yourself, remove {sums.path.name}"
+        )
+    return ""
+
+
+def find_damage(path: Path) -> str:
+    """Describe a database's first bad page, or return nothing. This writes and locks nothing.
+
+    Call it from another process than the agent's, whose lock would end when the file is closed.
+    """
+    # An agent that runs may rewrite pages meanwhile, so a page must be bad twice.
+    first, logged = _damaged_pages(path), _logged_offsets(path)
+    again = _damaged_pages(path) if first.keys() - logged else {}
+    return next((first[at] for at in again if at in first and at not in logged), "")
+
+
+def _damaged_pages(path: Path) -> dict[int, str]:
+    sums, found = PageSums(str(path)), {}
+    with path.open("rb") as file:
+        for number, page in enumerate(iter(lambda: file.read(PAGE_BYTES), b"")):
+            if damage := _damage_of(page, offset := number * PAGE_BYTES, sums):
+                found[offset] = damage
+    return found
+
+
+def _logged_offsets(path: Path) -> set[int]:
+    """Return the pages that the write-ahead log replaces (SQLite's file format, section 4.1)."""
+    try:
+        log = Path(f"{path}-wal").read_bytes()
+    except FileNotFoundError:
+        return set()
+    frames = range(_LOG_HEADER_BYTES, len(log), _FRAME_HEADER_BYTES + PAGE_BYTES)
+    return {(int.from_bytes(log[at : at + 4], "big") - 1) * PAGE_BYTES for at in frames}
 
 
 class _DatabaseFile(apsw.VFSFile):
@@ -41,14 +85,8 @@ class _DatabaseFile(apsw.VFSFile):
         page = super().xRead(amount, offset)
         if amount != PAGE_BYTES:
             return page
-        number, checksum = offset // PAGE_BYTES, page[-CHECKSUM_BYTES:]
-        if checksum != _checksum_of(page, offset):
-            raise apsw.CorruptError(f"page {number + 1} has a wrong checksum")
-        if not self._sums.admits(number, checksum):
-            raise apsw.CorruptError(
-                f"page {number + 1} is not the one last written, so the disk has lost a write. "
-                f"Only if you have replaced the file yourself, remove {self._sums.path.name}"
-            )
+        if damage := _damage_of(page, offset, self._sums):
+            raise apsw.CorruptError(damage)
         return page
 
     def xWrite(self, data: Buffer, offset: int) -> None:

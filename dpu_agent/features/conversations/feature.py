@@ -14,7 +14,7 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
-from dpu_agent.features.conversations.catalogue import catalogue_path
+from dpu_agent.features.conversations.catalogue import require_sound
 from dpu_agent.features.conversations.counters import COUNTERS
 from dpu_agent.features.conversations.database import remove_copy
 from dpu_agent.features.conversations.keeper import Keeper
@@ -35,7 +35,7 @@ class Conversations(Feature):
     def checks(config: AgentConfig) -> Iterator[Check]:
         folders = [Path(each) for each in readable_directories(config.nvme).split(":") if each]
         if folders and not config.nvme.parity and all(map(Path.is_dir, folders)):
-            yield "conversations", partial(catalogue_path, folders)
+            yield "conversations", partial(require_sound, folders)
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)

@@ -102,6 +102,7 @@ class MirroredCatalogue(Catalogue):
             self._choose(paths, reads_all=False)
             if not self._copies:
                 raise unusable(paths[0] / FILE, "is damaged in all its copies")
+            self._path = next(iter(self._copies)) / FILE
             self._note_damage("in all its copies")
         replaced = 0 if self.damage else len(known) - len(self._copies)
         self._place(is_checked=True)

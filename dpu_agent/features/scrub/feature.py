@@ -85,11 +85,7 @@ class Scrubbing(Feature):
                 "Segment files are missing or overwritten, so the next start may be refused; "
                 "make a backup."
             )
-        if parts.offload.key_directory is not None:
-            try:
-                parts.offload.key_directory.tenants()
-            except KvlaneError as error:
-                notes.append(f"{error}.")
+        notes += [f"{each}." for each in self._faults_of_keys()]
         blocks, pages = counts["damaged_blocks"], counts["damaged_pages"]
         self._damage = ""
         if blocks or pages:
@@ -100,6 +96,16 @@ class Scrubbing(Feature):
         for feature in parts.features:
             feature.scrub(outcome)
         return outcome
+
+    def _faults_of_keys(self) -> list[str]:
+        if (directory := self.parts.offload.key_directory) is None:
+            return []
+        faults = self.parts.offload.needed_keys.scrub(directory)
+        try:
+            directory.tenants()
+        except KvlaneError as error:
+            faults.append(str(error))
+        return list(dict.fromkeys(faults))
 
     def _rebuild(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
         """Fill the lost directories that can be opened."""

@@ -12,6 +12,7 @@ import apsw
 import pytest
 
 from dpu_agent.features.conversations import database
+from dpu_agent.features.conversations.catalogue import require_sound
 from dpu_agent.features.conversations.checked_pages import PAGE_BYTES
 from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has_checksums
 from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
@@ -229,6 +230,15 @@ def test_a_stale_page_without_checksums_or_a_mirror_is_reported(tmp_path, parity
     assert "conversations_damaged" in causes
 
 
+def test_doctor_finds_each_stale_page_and_changes_nothing(tmp_path):
+    for root, _ in with_stale_pages(tmp_path, 0):
+        before = {path: path.read_bytes() for path in root.glob("0/*")}
+        with pytest.raises(StorageError, match="not the one last written"):
+            require_sound([root / "0"])
+        assert before == {path: path.read_bytes() for path in root.glob("0/*")}
+    require_sound([tmp_path / "sound/0"])
+
+
 def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkeypatch):
     def killed(_):
         shutil.copytree(tmp_path / "running", tmp_path / "killed", dirs_exist_ok=True)
@@ -240,6 +250,7 @@ def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkey
         right = answers(catalogue)
         patch.setattr(PageSums, "_write_unsaved", killed)
     assert database.lacks_sums(tmp_path / "killed/0" / FILE)
+    require_sound([tmp_path / "killed/0"])
     with opened(tmp_path / "killed", 0) as catalogue:
         assert (answers(catalogue), catalogue.causes()) == (right, {})
 
