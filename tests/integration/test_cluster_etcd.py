@@ -12,7 +12,7 @@ from aetcd import rpc
 from click.testing import CliRunner
 
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.etcd import require_etcd_client
+from dpu_agent.features.cluster.etcd import EtcdClient, require_etcd_client
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_mapping
 from kvlane.tls import make_certificates
@@ -111,3 +111,17 @@ def test_unusable_access_is_refused_without_showing_a_password(
     with pytest.raises(ConfigError, match=told) as caught:
         require_etcd_client(load_mapping(ClusterConfig, usual | settings))
     assert "c0rrect" not in str(caught.value)
+
+
+async def test_a_head_moves_to_another_key_whole_or_not_at_all(tmp_path, address):
+    with etcd(tmp_path, f"http://{address}") as channel:
+        put = rpc.KVStub(channel).Put
+        for key in b"old", b"taken":
+            put(rpc.PutRequest(key=key, value=key), timeout=60, wait_for_ready=True)
+        client = EtcdClient(ClusterConfig(etcd=(address,)))
+        old = revision, _ = await client.get(b"old")
+        assert not await client.move(b"old", revision, b"taken", b"head")
+        assert not await client.move(b"old", revision + 1, b"new", b"head")
+        assert (await client.get(b"old"), await client.get(b"new")) == (old, (0, b""))
+        assert await client.move(b"old", revision, b"new", b"head")
+        assert (await client.get(b"old"), (await client.get(b"new"))[1]) == ((0, b""), b"head")

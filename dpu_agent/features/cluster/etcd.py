@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -59,6 +59,9 @@ class Etcd(Protocol):
     async def replace(self, key: bytes, revision: int, value: bytes | None) -> bool:
         """Write a key, or delete it, if it still has this revision."""
 
+    async def move(self, key: bytes, revision: int, new_key: bytes, value: bytes) -> bool:
+        """Delete a key that still has this revision, and write an absent one, both or neither."""
+
     def poll(self, address: str, every_s: float) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yield the settings' revision and document from one server, again and again."""
 
@@ -79,15 +82,30 @@ class EtcdClient:
 
     async def replace(self, key: bytes, revision: int, value: bytes | None) -> bool:
         """Write or delete a key in a transaction."""
+        return await self._change({key: (revision, value)})
+
+    async def move(self, key: bytes, revision: int, new_key: bytes, value: bytes) -> bool:
+        """Delete one key and write another in a transaction."""
+        return await self._change({key: (revision, None), new_key: (0, value)})
+
+    async def _change(self, changes: Mapping[bytes, tuple[int, bytes | None]]) -> bool:
+        """Give keys new values, or delete them, if all still have their revisions."""
         from aetcd import rpc
 
-        change = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-        if value is not None:
-            change = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
-        same = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)
-        answer = await self._call("Txn", rpc.TxnRequest(compare=[same], success=[change]))
+        request = rpc.TxnRequest()
+        for key, (revision, value) in changes.items():
+            request.compare.add(key=key, target=rpc.Compare.MOD, mod_revision=revision)
+            if value is None:
+                request.success.add(request_delete_range=rpc.DeleteRangeRequest(key=key))
+            else:
+                request.success.add(request_put=rpc.PutRequest(key=key, value=value))
+        if (await self._call("Txn", request)).succeeded:
+            return True
         # The first try may have succeeded without an answer.
-        return bool(answer.succeeded or (value is not None and (await self.get(key))[1] == value))
+        for key, (_, value) in changes.items():
+            if value is not None:
+                return (await self.get(key))[1] == value
+        return False
 
     async def poll(self, address: str, every_s: float) -> AsyncGenerator[tuple[int, bytes], None]:
         """A linearizable read fails on a server without quorum, where a watch would be silent."""

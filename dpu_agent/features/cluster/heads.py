@@ -102,9 +102,7 @@ class Heads:
         with self._explained():
             if value is None or not former.is_shared or self._has_earlier_release():
                 return await self._etcd.replace(key, former.revision, value)
-            if not await self._etcd.replace(key, former.revision, None):
-                return False
-            return await self._etcd.replace(self._key(conversation), 0, value)
+            return await self._etcd.move(key, former.revision, self._key(conversation), value)
 
     async def require_room(self) -> None:
         """Raise if etcd is still full. It then refuses even a put whose condition is false."""

@@ -52,6 +52,18 @@ class EtcdConnection:
 
         return await self._call(change)
 
+    async def move(self, key: bytes, revision: int, new_key: bytes, value: bytes) -> bool:
+        """Delete one key and write an absent one."""
+
+        def change() -> bool:
+            keys = self._server.keys
+            if is_same := keys.get(key, (0, b""))[0] == revision and new_key not in keys:
+                self._server.put(key, None)
+                self._server.put(new_key, value)
+            return is_same
+
+        return await self._call(change)
+
     async def poll(self, _address: str, every_s: float) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yield the settings."""
         while True:
