@@ -58,6 +58,8 @@ class VersionedAccess(TierAccess):
             with _pinned(store, keys) as slots:
                 rows = np.flatnonzero(slots >= 0)
                 rows = rows[store.checksums(slots[rows]) == versions["checksum"][rows]]
+                if store is self._blocks.cold:  # one that is being replaced may have that checksum
+                    rows = rows[self.is_in_files(keys[rows])]
                 store.stamps.lift(slots[rows], versions["stamp"][rows])
 
     def stamp_unstamped(self, stamp: int) -> None:

@@ -92,7 +92,16 @@ PLANTED = {
     "other bytes count as a copy": Planted(
         "other bytes count as a copy",
         3,
-        {(Intake, "_statuses"): lambda self, keys, _offered: statuses(self, keys, None)},
+        {
+            (Intake, "_statuses"): lambda self, keys, _, is_value: statuses(
+                self, keys, None, is_value
+            )
+        },
+    ),
+    "an equal checksum counts as an equal value": Planted(
+        "members do not converge",
+        0,
+        {(Intake, "are_values"): lambda _self, keys: np.zeros(len(keys), np.bool_)},
     ),
     "one silent member stops NVMe Stores": Planted(
         "one silent member stops a writer",

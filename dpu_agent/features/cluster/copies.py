@@ -154,8 +154,9 @@ class Copies:
     ) -> None:
         """Offer blocks to the holders of older writes. Those that refuse are no keepers."""
         ours, size = self._own.versions(keys), self._offers.batch_blocks()
+        is_value = self._intake.are_values(keys)
         for boot, theirs in search.versions.items():
-            is_older = ~are_equal(ours, theirs) & (theirs["stamp"] < ours["stamp"])
+            is_older = ~are_equal(ours, theirs, is_value) & (theirs["stamp"] < ours["stamp"])
             older = [at for at in search.holders[boot] if is_older[at]]
             refused = set(older)
             for some in (older[start : start + size] for start in range(0, len(older), size)):

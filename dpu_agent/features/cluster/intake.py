@@ -20,6 +20,7 @@ from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.key_turns import KeyTurns
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.troubles import KEYS_MISSING
+from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
@@ -42,6 +43,14 @@ class Intake:
         self._node = edge.node
         self.turns = KeyTurns()
         self._spare_bytes, self._measured_at_s = 0, -math.inf
+        self._value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
+
+    def are_values(self, keys: KeyArray) -> Mask:
+        """Return which blocks hold values of this agent's NVMe namespaces."""
+        found = np.zeros(len(keys), np.bool_)
+        for each in self._value_keys:
+            found |= each.are_places(keys)
+        return found
 
     async def take(
         self,
@@ -50,59 +59,69 @@ class Intake:
         keys: KeyArray,
         offered: Versions | None,
         most_fetched: int | None = None,
+        *,
+        has_values: bool = False,
     ) -> Statuses:
         """Give the tiers a holder's blocks with their stamps, in the place of older ones.
 
         Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
         ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
+        ``has_values`` tells of NVMe values that this agent may not recognise.
         """
         own, purge = self._own, self._parts.agent.purge
+        is_value = self.are_values(keys) | has_values
         async with self.turns.on(keys):
             ours = own.versions(keys)
             differs = offered is None or ours["checksum"] != offered["checksum"]
             doubtful = keys[(ours["stamp"] != ABSENT) & differs]
             if purge is not None and len(doubtful) and not await purge(doubtful):
                 return np.full(len(keys), _ABORTED, np.uint8)
-            rows = np.flatnonzero(self._statuses(keys, offered) == _NO_SPACE)[:most_fetched]
-            is_gone = np.zeros(len(keys), np.bool_)
+            rows = np.flatnonzero(self._statuses(keys, offered, is_value) == _NO_SPACE)
+            rows = rows[:most_fetched]
+            is_gone, has_come = np.zeros((2, len(keys)), np.bool_)
             async with own.superseding(keys[rows[own.exist(keys[rows]) == OK]]):
                 try:
                     if len(rows) and holder is not None:
-                        is_gone[rows] = await self._fetch(holder, owner, keys[rows])
+                        is_gone[rows], has_come[rows] = await self._fetch(holder, owner, keys[rows])
                 finally:
-                    self._stamp(keys, offered, rows)
-            statuses = self._statuses(keys, offered)
+                    self._stamp(keys, offered, rows, is_value & ~has_come)
+            statuses = self._statuses(keys, offered, is_value)
         statuses[is_gone & (statuses == _NO_SPACE)] = NOT_FOUND
         return statuses
 
-    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> Mask:
-        """Return which blocks the holder lacks."""
+    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> tuple[Mask, Mask]:
+        """Return which blocks the holder lacks, and which have surely come from it."""
         fetching = self._path.fetch(holder, owner, keys.tobytes())
-        found = (await asyncio.wait_for(fetching, self._edge.call_timeout_s)).found
-        statuses = np.frombuffer(found.ljust(len(keys), b"\0"), np.uint8, len(keys))
-        is_lacking: Mask = statuses == NOT_FOUND
-        return is_lacking
+        answer = await asyncio.wait_for(fetching, self._edge.call_timeout_s)
+        statuses = np.frombuffer(answer.found.ljust(len(keys), b"\xff"), np.uint8, len(keys))
+        return statuses == NOT_FOUND, (statuses == OK) & (not answer.unmoved)
 
-    def _stamp(self, keys: KeyArray, offered: Versions | None, fetched: Positions) -> None:
+    def _stamp(
+        self, keys: KeyArray, offered: Versions | None, fetched: Positions, is_unsure: Mask
+    ) -> None:
+        """Give blocks the offered stamps, and remove the fetched ones that get none.
+
+        The checksum decides, but an NVMe value ``is_unsure`` unless it has just come.
+        """
         own = self._own
         if offered is None:
             own.stamp(keys, self._node.clock.new_stamp())
             return
-        is_admitted = self._node.journal.floors.admit(keys, offered["stamp"])
+        is_admitted = self._node.journal.floors.admit(keys, offered["stamp"]) & ~is_unsure
         own.adopt(keys[is_admitted], offered[is_admitted])
         # The holder's block may have changed since the offer, and must not replace a file's.
         came = own.versions(keys[fetched])
         is_wrong = (came["stamp"] == 0) & (came["checksum"] != offered["checksum"][fetched])
-        own.store.delete(keys[fetched[is_wrong | ((came["stamp"] == 0) & ~is_admitted[fetched])]])
+        own.store.delete(keys[fetched[is_wrong | ~is_admitted[fetched]]])
 
-    def _statuses(self, keys: KeyArray, offered: Versions | None) -> Statuses:
+    def _statuses(self, keys: KeyArray, offered: Versions | None, is_value: Mask) -> Statuses:
         """Compare the blocks here with the offered ones. NO_SPACE marks those to fetch."""
         is_readable = self._own.is_readable(keys)
         if offered is None:
             return np.where(is_readable, OK, _NO_SPACE).astype(np.uint8)
         ours, statuses = self._own.versions(keys), np.full(len(keys), _NO_SPACE, np.uint8)
         statuses[is_readable & (ours["stamp"] > offered["stamp"])] = SUPERSEDED
-        statuses[is_readable & are_equal(ours, offered)] = OK
+        statuses[is_readable & are_equal(ours, offered, is_value)] = OK
         statuses[~self._node.journal.floors.admit(keys, offered["stamp"])] = SUPERSEDED
         statuses[offered["stamp"] == ABSENT] = NOT_FOUND
         return statuses

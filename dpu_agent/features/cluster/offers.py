@@ -95,6 +95,7 @@ class Offers:
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent
         offer.versions = self._own.versions(keys).tobytes()
+        offer.has_values = bool(self._intake.are_values(keys).any())
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
@@ -125,7 +126,9 @@ class Offers:
         most = None if offer.may_evict else self._own.spare_blocks
         if offered is not None and not offer.persistent:  # cache replaces no persistent block
             offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
-        statuses = await self._intake.take(holder, owner, keys, offered, most)
+        statuses = await self._intake.take(
+            holder, owner, keys, offered, most, has_values=offer.has_values
+        )
         if offer.persistent:
             await self._persist(keys, statuses, offer)
         if roster.me.member.draining:  # its own handover may have missed these blocks

@@ -65,6 +65,14 @@ class KeyMap:
                     found[rows] |= are_present(moved.view(np.uint8))
         return found
 
+    def are_places(self, blocks: KeyArray) -> NDArray[np.bool_]:
+        """Return which blocks hold values."""
+        words = blocks.view(np.int64)
+        found: NDArray[np.bool_] = words[:, 0] ^ words[:, 2] == self._tenant
+        if found.any():
+            found &= np.isin(words[:, 1] ^ words[:, 3], list(self._marks.values()))
+        return found
+
     def places_among(self, blocks: KeyArray) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
         """Return the rows of the blocks that hold values, and for each all places of its key."""
         words = blocks.view(np.int64)

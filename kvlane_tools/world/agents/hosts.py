@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from hashlib import sha256
@@ -169,7 +170,9 @@ class Values:
 
     async def store(self, agent: SimulatedAgent, key: bytes, *, if_absent: bool = False) -> bool:
         """Store a value, and return whether that is acknowledged."""
-        hosts, history, value = self._hosts, self.histories[key], b"v%d" % next(self._numbers)
+        hosts, history, value = self._hosts, self.histories[key], b"v%d " % next(self._numbers)
+        if key[-1] % 2 == 0:  # all values of such a key have one checksum
+            value += zlib.crc32(value).to_bytes(4, "little")
         write = Write(hosts.now, value=value, is_conditional=if_absent)
         await self._change(
             agent, key, write, agent.nvme.store(key, value, if_absent * ONLY_IF_ABSENT)

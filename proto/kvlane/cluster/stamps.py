@@ -35,9 +35,13 @@ def versions_in(raw: bytes, count: int) -> Versions | None:
     return np.frombuffer(raw, VERSION) if count and len(raw) == count * VERSION.itemsize else None
 
 
-def are_equal(ours: Versions, theirs: Versions) -> NDArray[np.bool_]:
-    """Return which blocks are copies of each other. Recoding changes the bytes of a write."""
-    equal: NDArray[np.bool_] = ours["checksum"] == theirs["checksum"]
+def are_equal(ours: Versions, theirs: Versions, are_values: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Return which blocks are copies of each other. Recoding changes the bytes of a write.
+
+    A block's key names its content, so there an equal checksum suffices. An NVMe key's does not,
+    and all values that end with their own CRC-32 have one checksum.
+    """
+    equal: NDArray[np.bool_] = (ours["checksum"] == theirs["checksum"]) & ~are_values
     equal |= ours["stamp"] == theirs["stamp"]
     equal &= (ours["stamp"] != ABSENT) & (theirs["stamp"] != ABSENT)
     return equal
