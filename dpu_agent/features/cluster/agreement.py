@@ -31,6 +31,8 @@ class Survey(NamedTuple):
     """The members that are away, silent or withholding."""
     have_all_answered: bool
     """No member that counts as present was silent."""
+    rivals: list[str]
+    """The members that have a second side of it, beside the holder's."""
 
 
 class Agreement:
@@ -144,10 +146,12 @@ class Agreement:
 
     async def unknown_writers(self, conversation: bytes) -> list[str]:
         """Return the member that etcd names for a conversation, if this one has not met it."""
-        head = Head()
+        head = None if self._heads else Head()
         if self._heads is not None and self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):
                 head = await self._head_of(self._heads, conversation)
+        if head is None:  # the word of all members stands in, if this one knows them
+            return ["a seed"] if self._edge.node.awaits_seed else []
         # A member that has met no other may stand in for a former one at its own address.
         is_known = head.member in self._roster.members and self._edge.node.has_exchanged
         return [head.member] if head.member and not (head.dropped_at or is_known) else []

@@ -94,7 +94,8 @@ class ConversationMembers(Members):
     async def _survey(self, conversation: bytes) -> Survey:
         call = ConversationCall(id=conversation, ask=True)
         answers, unheard = await self._ask_all(call, self._edge.call_timeout_s)
-        holder = next((member for member, answer in answers if answer.has), None)
+        holders = [member for member, answer in answers if answer.has]
+        holder, rivals = next(iter(holders), None), [each.address for each in holders[1:]]
         is_busy = any(each.is_busy and not (each.withholds and holder) for _, each in answers)
         have_all_answered = unheard == self._roster.away()
         unheard += [member.address for member, answer in answers if answer.withholds]
@@ -102,22 +103,22 @@ class ConversationMembers(Members):
         if (own := await self._keeper.load(parcels.copy_id(conversation))) is not None:
             copies.append((self._roster.me, own))
         copies = [each for each in copies if self._keeper.ledger.admits(each[1])]
-        return Survey(holder, copies, is_busy, unheard, have_all_answered)
+        return Survey(holder, copies, is_busy, unheard, have_all_answered, rivals)
 
-    async def _seek(self, conversation: bytes) -> tuple[Rumor | None, bool, list[str]]:
-        """Return the member that has a conversation, whether to ask again, and the unheard.
+    async def _seek(self, conversation: bytes) -> Survey:
+        """Find the member that has a conversation. ``is_busy`` says to ask again.
 
         A copy proves that the conversation exists. It takes over when every present member has
         answered, and none has the conversation or is about to serve it.
         """
         found = await self._survey(conversation)
         if found.holder is not None or found.is_busy or not found.copies:
-            return found.holder, found.is_busy, found.unheard
+            return found
         if not found.have_all_answered:
-            return None, True, found.unheard
+            return found._replace(is_busy=True)
         is_final = not found.unheard
         is_taken = await self.copies.take_over(conversation, found.copies, is_final=is_final)
-        return None, is_taken, found.unheard
+        return found._replace(is_busy=is_taken)
 
     async def _tries(self) -> AsyncIterator[None]:
         """Yield after random pauses that grow, so that one of two rivals comes first."""
@@ -148,12 +149,16 @@ class ConversationMembers(Members):
     async def _bring(self, conversation: bytes, takes: bool) -> Whereabouts | None:
         if await self._keeper.load(conversation) is not None:
             return Whereabouts()
-        holder, is_busy, unheard = await self._seek(conversation)
-        if holder is not None and not takes:
+        found = await self._seek(conversation)
+        if found.holder is None:
+            return None if found.is_busy else Whereabouts(unheard=found.unheard)
+        if not takes:
             return Whereabouts(is_elsewhere=True)
-        if is_busy or (holder is not None and not await self._take(conversation, holder)):
+        if found.is_busy or not await self._take(conversation, found.holder):
             return None
-        return Whereabouts(unheard=unheard if holder is None else ())
+        # They may compare their sides with the former holder only after this move.
+        self.uncompared.update(found.rivals, found.unheard)
+        return Whereabouts()
 
     async def forward(self, call: ConversationCall) -> tuple[ConversationAnswer | None, list[str]]:
         """Return the answer of the member that has a conversation, or else the unheard members."""
@@ -162,9 +167,10 @@ class ConversationMembers(Members):
                 async with self.turn(call.id):
                     if await self._keeper.load(call.id) is not None:
                         return ConversationAnswer(), []
-                    holder, is_busy, unheard = await self._seek(call.id)
-                if holder is not None or not is_busy:
+                    found = await self._seek(call.id)
+                if found.holder is not None or not found.is_busy:
                     break
+        holder, unheard = found.holder, found.unheard
         if holder is None and not unheard and call.HasField("read"):
             unheard = await self.agreement.unknown_writers(call.id)
         return await ask(self._edge, holder, call, LONG_CALL_S) if holder else None, unheard
@@ -239,7 +245,7 @@ class ConversationMembers(Members):
                 )
             case "judge":
                 if (peer := self._roster.members.get(sender)) is not None:
-                    await self._deletions.learn_from(peer)
+                    await self._learn_drops_from(peer)
                 await self._judge(call.judge, sender)
             case "release":
                 await keeper.run(keeper.collection.free, key_names(rows_of(call.release)))
@@ -328,7 +334,7 @@ class ConversationMembers(Members):
         handed = 0
         async for records in self.copies.records(COPIES):  # their members give others a copy
             for record in records:
-                holder, _, _ = await self._seek(record.copy_of)
+                holder = (await self._seek(record.copy_of)).holder
                 with contextlib.suppress(KvlaneError):
                     if holder is not None:
                         call = ConversationCall(id=record.copy_of, adopt=True)
@@ -438,11 +444,18 @@ class ConversationMembers(Members):
         async for records in self.copies.records(OWN):
             call = ConversationCall(compare=b"".join(each.facts.id for each in records))
             if found := (await ask(self._edge, member, call)).records:
-                await self._deletions.learn_from(member)  # or a dropped side would become a fork
+                await self._learn_drops_from(member)
             for theirs in found:
                 self.uncompared.add(member.address)  # until no second copy is left
                 if (ours := await self._judge(theirs, member.address)) is not None:
                     await ask(self._edge, member, ConversationCall(judge=ours))
+
+    async def _learn_drops_from(self, member: Rumor) -> None:
+        """Without them, a dropped side would become a fork."""
+        if member.member.learns_deletions and not await self._deletions.learn_from(member):
+            raise ConversationUnavailableError(
+                f"{member.address} has not told its deletions; call again"
+            )
 
     async def _judge(self, theirs: ConversationRecord, member: str) -> ConversationRecord | None:
         """Give way to another member's copy, or return the one here that wins."""
