@@ -29,6 +29,7 @@ from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersion
 from kvlane.limits import MAX_CONVERSATION_BLOCKS, MAX_LEASES
 
 _KEPT_REPEATS = 8
+LISTED_RIVALS = 3
 _GONE = "the conversation was dropped or has expired"
 
 
@@ -123,7 +124,8 @@ class Ledger:
 
     def list_rivals(self) -> None:
         """Bring ``rivals`` up to date."""
-        self.rivals = [each.facts.name for each in self.catalogue.records("is_rival LIMIT 3")]
+        records = self.catalogue.records(f"is_rival LIMIT {LISTED_RIVALS}")
+        self.rivals = [each.facts.name for each in records]
 
     @contextmanager
     def changing(self, record: ConversationRecord, *, durable: bool = True) -> Iterator[None]:
@@ -141,7 +143,7 @@ class Ledger:
         return self.order is None or self.order.admits(record)
 
     def require_admitted(self, record: ConversationRecord) -> None:
-        """Raise ``StaleVersionError`` unless they have."""
+        """Raise ``StaleVersionError`` if a drop or an expiry has ended a record."""
         if not self.admits(record):
             raise StaleVersionError(f"{_GONE}; read the conversation, and append again")
 

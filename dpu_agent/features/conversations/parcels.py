@@ -167,7 +167,8 @@ def settle(
 ) -> bool:
     """Return whether our copy wins. If not, remove it, or rename it if it has commits of its own.
 
-    ``is_head`` says which of the two etcd names, and ``is_first`` breaks a tie.
+    ``is_head`` says which of the two etcd names, and ``is_first`` breaks a tie. With
+    ``stays_as_copy``, a side without commits of its own becomes a copy, so its blocks stay held.
     """
 
     def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:

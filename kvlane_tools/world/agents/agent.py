@@ -36,6 +36,7 @@ from dpu_agent.features.cluster.member import ClusterMember, Outside
 from dpu_agent.features.cluster.sockets import Sockets
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.ledger import LISTED_RIVALS
 from dpu_agent.features.conversations.service import ConversationService
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.purge import FramePurge
@@ -155,10 +156,10 @@ class SimulatedAgent:
         """The number of times that it has ended all sessions."""
         return self._core.session_ends
 
-    @property
-    def has_forks(self) -> bool:
-        """Whether it has forked conversations, or had some when it ended."""
-        return hasattr(self, "keeper") and bool(self.keeper.ledger.rivals)
+    def may_have_fork(self, name: str) -> bool:
+        """Return whether it has a fork of a conversation, or had one when it ended."""
+        rivals = self.keeper.ledger.rivals if hasattr(self, "keeper") else []
+        return len(rivals) == LISTED_RIVALS or any(e.startswith(f"{name}~fork-") for e in rivals)
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
@@ -264,8 +265,9 @@ class SimulatedAgent:
         return has_left
 
     async def stop(self) -> None:
-        """Leave the cluster for now."""
+        """End the sessions, as ``runtime.draining`` does, and leave the cluster for now."""
         self.has_started = False
+        await self._core.end_sessions("the agent is stopping")
         await self.member.stop()
 
     def tokens_of(self, record: ConversationRecord) -> list[int]:

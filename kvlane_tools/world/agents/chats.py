@@ -134,7 +134,7 @@ class Chats:
         except KvlaneError as error:
             outcome = str(error)
         drop.end = hosts.now
-        if any(each.has_forks for each in self._cluster.runs):
+        if any(each.may_have_fork(chat.name) for each in self._cluster.runs):
             self._forked.add(chat)
         hosts.tell(f"{agent.loop.host} drops {chat.name}: {outcome}")
 

@@ -105,6 +105,8 @@ class Claims:
                 yield f"{agent.loop.host} has {causes}"
             if not agent.is_idle:
                 yield f"{agent.loop.host} is repairing"
+            if any(map(agent.member.node.requests.is_shunned, boots)):
+                yield f"{agent.loop.host} passes over a member that has failed a call"
 
     # Claims
 
