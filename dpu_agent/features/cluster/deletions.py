@@ -15,6 +15,7 @@ from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.deletions import Standing
+from kvlane.cluster.limits import MAX_DELETIONS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
@@ -276,8 +277,9 @@ class Deletions:
     def _cause(self) -> str:
         if self._journal.standing is Standing.OUTDATED:
             return (
-                "it was away for longer than cluster.shared.deletions_kept_s, was forgotten, or "
-                f"has lost its {NAME}"
+                "it was away for longer than cluster.shared.deletions_kept_s, or for more than "
+                f"{MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, or has lost "
+                f"its {NAME}"
             )
         if twin := self._journal.twin(self._node.roster):
             return f"{twin.address} serves from the same files, or from a copy of them"

@@ -53,8 +53,9 @@ class MemberReplicas(Replicas):
         """Return the number of blocks that others have, and that the files still lack."""
         own, lacking = self._own, 0
         size = min(_SURVEYED_AT_ONCE, own.piece_blocks)
-        for owner in np.unique(owners).tolist():
-            rows = np.flatnonzero((owners == owner) & ~own.is_in_files(keys))
+        is_lost = ~own.is_in_files(keys)
+        for owner in np.unique(owners[is_lost]).tolist():
+            rows = np.flatnonzero((owners == owner) & is_lost)
             for some in (rows[first : first + size] for first in range(0, len(rows), size)):
                 survey = await self._edge.search(Search.survey, keys[some])
                 is_known = await self._intake.take_newest(keys[some], owner, survey)
