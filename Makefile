@@ -46,11 +46,11 @@ demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file RE
 	$(BIN)/python -m kvlane_tools.cluster $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS))
 
 test: lint ## Check lint, types and layers, then run the quick cases; ARGS=...
-	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow' $(ARGS)
+	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow and not long' $(ARGS)
 
 # These cases often wait for timers of gossip and repairs, so they get one worker more.
 test-slow: setup ## Run the cases with the marker slow; ARGS=...
-	$(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal -m slow $(ARGS)
+	$(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal -m 'slow and not long' $(ARGS)
 
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)
@@ -58,7 +58,8 @@ test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=te
 test-nojit-quick: setup ## Run CI's subset of test-nojit
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -q $(INTERPRETED_QUICK)
 
-test-long: test-nojit interop engines ## Run test-nojit, interop and engines (root)
+test-long: test-nojit interop engines ## Run test-nojit, interop, engines and the cases with the marker long (root)
+	$(BIN)/pytest -n auto --dist=worksteal -m long
 
 warm-check: setup ## Check that a warmed agent and the wheel compile nothing
 	$(BIN)/python -m tests.warm.record --check

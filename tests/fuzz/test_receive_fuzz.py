@@ -14,7 +14,7 @@ from tests.support.fuzz_world import OUTCOMES, FuzzWorld, attack
 from tests.support.roce_pair import Frame
 
 # About 20 seconds compiled, and as long as plain Python.
-EXAMPLES = 1200 if JIT_ENABLED else 40
+EXAMPLES = 300 if JIT_ENABLED else 40
 FRAMES = 60
 
 

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("agents", "hosts"),
     [("messages", "messages"), ("messages", "segments"), ("auto", "messages")],

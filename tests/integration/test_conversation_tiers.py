@@ -22,6 +22,7 @@ from tests.support.chats import (
     stats,
     tokens_of,
 )
+from tests.support.long_cases import long_cases
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
@@ -39,7 +40,7 @@ def tiers_of(agent, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tiers", ["memory", "reuse", "hbm", "files", "all"])
+@pytest.mark.parametrize("tiers", ["all", *long_cases("memory", "reuse", "hbm", "files")])
 def test_a_held_conversation_loses_no_block_under_a_flood(tmp_path, tiers):
     options = {
         "reuse": ["--policy=reuse"],

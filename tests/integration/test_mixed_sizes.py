@@ -100,7 +100,7 @@ def test_hosts_of_mixed_sizes_lose_no_block_in_small_tiers_or_a_restart(tmp_path
         assert len(list(hosts.map(read, loads))) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("long", [MIB, 1600 * KIB, 3 * MIB])
 def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_badly(tmp_path, long):
     options = "--capacity=24MiB", f"--nvme={tmp_path}", "--nvme-capacity=24MiB"

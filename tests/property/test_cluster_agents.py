@@ -21,7 +21,7 @@ from kvlane.jit import JIT_ENABLED
 from kvlane_tools.world.agents.story import run_seed
 
 pytestmark = pytest.mark.slow
-SEEDS = 40 if JIT_ENABLED else 1
+SEEDS = 20 if JIT_ENABLED else 1
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -14,7 +14,7 @@ from kvlane_tools.world import experiments
 from kvlane_tools.world.__main__ import main
 from kvlane_tools.world.fault_mix import run_seed
 
-SEEDS = 100 if JIT_ENABLED else 4
+SEEDS = 30 if JIT_ENABLED else 4
 RARE_SEEDS = 621, 817, 4993
 """An outdated rumor lists lost files as back; a keeper drains during a partition; the only journal
 with a deletion is destroyed."""

@@ -137,7 +137,7 @@ def test_what_was_not_saved_by_it_is_refused(damage: str) -> None:
         ReusePolicy(40, learnt=bytes(learnt))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @compiled_only
 def test_its_memory_is_bounded_whatever_is_asked_for() -> None:
     """More chains than it can remember, of which nothing is ever stored, and some that are."""

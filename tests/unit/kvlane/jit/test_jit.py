@@ -83,7 +83,7 @@ def test_cache_folder_changes_with_a_kernel_source_and_with_nothing_else(
     assert {path.parent for path in seen} == {tmp_path / "cache"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("imports", "changes"),
     [

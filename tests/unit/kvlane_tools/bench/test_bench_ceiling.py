@@ -37,7 +37,7 @@ def test_a_command_from_memory_takes_no_gil():
         assert row.gb_per_s == pytest.approx(16 * KIB_64 / max(row.serial_us.values()) / 1000)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("path", [study.SSD, study.ENCRYPTED])
 def test_control_the_meter_sees_the_gil_of_other_paths(path):
     for row in rows_of(path):
