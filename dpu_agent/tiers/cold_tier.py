@@ -434,7 +434,9 @@ class ColdTier(LowerTier):
     def kept_bytes(self) -> int:
         """Return the room of the persistent blocks. Thread-safe."""
         lengths = self.store.used_table["length"]
-        return int(self.store.shape.rooms_of(lengths[self._promised[: len(lengths)]]).sum())
+        # numpy counts a mask and then reads it again, so one that changes overruns the heap.
+        is_promised = self._promised[: len(lengths)].copy()
+        return int(self.store.shape.rooms_of(lengths[is_promised]).sum())
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
