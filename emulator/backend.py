@@ -26,6 +26,7 @@ from emulator.pcie.channels import automatic_channels
 from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from kvlane.errors import ConfigError, VerbsError
+from kvlane.jit import JIT_ENABLED
 from kvlane.settings.config import load_mapping, parse_endpoint
 from kvlane.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
 from kvlane.system.anonymous_pages import anonymous_memory as anonymous_memory
@@ -49,6 +50,8 @@ Place = tuple[str, int]
 
 _domains = itertools.count(1)
 """Protection domain numbers. Each device gets its own, because devices may share a NIC."""
+
+_LONGEST_TIMEOUT_CODE = 31
 
 
 @dataclass(slots=True)
@@ -221,7 +224,7 @@ class EmulatedQp:
                 max_dest_rd_atomic=self._options.max_rd_atomic,
                 max_rd_atomic=self._options.max_rd_atomic,
                 min_rnr_timer=self._options.min_rnr_timer_code,
-                timeout=self._options.ack_timeout_code,
+                timeout=_ack_timeout_code(self._options),
                 retry_cnt=self._options.retry_count,
                 rnr_retry=self._options.rnr_retry_count,
             )
@@ -255,6 +258,18 @@ class EmulatedQp:
                 engine.qps.destroy(self._index)
                 if self._psp:
                     self._psp.forget(self.handle)
+
+
+def _ack_timeout_code(options: QpOptions) -> int:
+    """Return the code of the ACK timeout, which is four times as long for interpreted kernels.
+
+    The NIC has no thread, so a peer acknowledges nothing while it works on a command. As plain
+    Python, a STORE of 1,024 keys takes seconds, which would use up all retries.
+    """
+    code = options.ack_timeout_code
+    if JIT_ENABLED or code == 0:  # 0 is no timeout (IBTA 1.7 section 9.9.2.1.1)
+        return code
+    return min(code + 2, _LONGEST_TIMEOUT_CODE)
 
 
 def _mask(old: QpState, new: QpState) -> QpMask:

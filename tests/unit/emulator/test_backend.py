@@ -14,7 +14,9 @@ from emulator.backend import _numbered, open_device, open_ports
 from emulator.nic.options import NicOptions
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.system.ports import reserved_port
+from kvlane.verbs.enums import QpState
 from kvlane.verbs.protocols import QpOptions
+from tests.support.udp_ends import udp_ends
 
 
 @pytest.mark.parametrize(
@@ -92,3 +94,28 @@ def test_an_ipv6_address_is_refused_because_the_link_has_ipv4_only(listen: str) 
 def test_ports_of_an_ipv6_address_are_counted_on() -> None:
     options = NicOptions(listen="[2001:db8::7]:4791")
     assert _numbered(options, 2).listen == "[2001:db8::7]:4793"
+
+
+@pytest.mark.parametrize(
+    ("is_compiled", "code", "state_after_5_s", "state_after_20_s"),
+    [
+        (True, 15, QpState.ERR, QpState.ERR),
+        (False, 15, QpState.RTS, QpState.ERR),
+        (False, 0, QpState.RTS, QpState.RTS),
+        (False, 31, QpState.RTS, QpState.RTS),
+    ],
+)
+def test_an_interpreted_nic_waits_longer_for_a_silent_peer(
+    monkeypatch, is_compiled, code, state_after_5_s, state_after_20_s
+):
+    monkeypatch.setattr("emulator.backend.JIT_ENABLED", is_compiled)
+    with udp_ends(protected=False, timer=code) as (near, far):
+        now_ns = near.device.nic._clock()
+        monkeypatch.setattr(near.device.nic, "_clock", lambda: now_ns)
+        near.post(far, 64)
+        states = []
+        for _ in range(200):
+            now_ns += 100_000_000
+            near.device.progress()
+            states.append(near.qp.state)
+        assert (states[49], states[199]) == (state_after_5_s, state_after_20_s)
