@@ -24,10 +24,13 @@ import pytest
 import host_driver
 from host_driver import Dpu, DriverConfig, Namespace, SyncDpu
 from host_driver.emulated import EmulatedOptions
+from kvlane.jit import JIT_ENABLED
 from tests.support.driver_calls import start_agent
 
 SLOT_BYTES = 65536
 _CAPACITY = 256 << 20
+_INTERPRETED_TIMEOUT_MS = 120_000
+"""As plain Python on a busy machine, a STORE of 1,500 keys needs most of the default 30 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +75,8 @@ LINKS = _links()
 def kv_target(link: str) -> Iterator[KvTarget]:
     """The agent that the variables name, or an emulated one that ends with the context."""
     fields = json.loads(os.environ.get("KVLANE_TEST_DRIVER", "{}"))
+    if not JIT_ENABLED:
+        fields.setdefault("operation_timeout_ms", _INTERPRETED_TIMEOUT_MS)
     control = os.environ.get("KVLANE_TEST_AGENT")
     if control is not None:
         yield KvTarget(control, DriverConfig(**fields))
