@@ -13,6 +13,8 @@ from collections.abc import Callable
 import numpy as np
 
 from dpu_agent.base.interface import RemoteRegion
+from dpu_agent.cache._demotion_kernels import hold
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.arena import Arena
@@ -72,7 +74,7 @@ def warm_up(
     client = _Client(device, server, failures, clock, rehearsal)
     try:
         client.run_all()
-        store.stats()
+        _try_background_calls(store)
     except VerbsError as error:
         _log.warning("the device could not carry a command to itself: %s", error)
         return False
@@ -81,6 +83,15 @@ def warm_up(
         server.close_all()
         pool.close()
     return True
+
+
+def _try_background_calls(store: BlockStore) -> None:
+    """Load the kernels that statistics, write-down and backups call outside any command."""
+    store.stats()
+    hold(store.arrays, key_words(np.empty((0, KEY_BYTES), np.uint8)))
+    # Otherwise all lanes would wait while the first holder compiles the lock's release.
+    with store.quiet():
+        pass
 
 
 class _Client:

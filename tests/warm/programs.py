@@ -67,6 +67,17 @@ def restart(link: str, *options: str) -> None:
         serve(link, *options)
 
 
+def idle(*options: str) -> None:
+    """Store a block, and wait until the idle agent has written it to its files."""
+    config = DriverConfig(device_options={"link": "pcie"}, operation_timeout_ms=300_000)
+    sizes = ("--capacity=2MiB", f"--block-bytes={BLOCK_BYTES}")
+    with AgentProcess("--link=pcie", *sizes, *options, environment=os.environ) as agent:
+        with host_driver.connect_sync(agent.control, config=config) as dpu:
+            dpu.store(chain(dpu, 1), payload(1, BLOCK_BYTES))
+            wait_until(lambda: dpu.stats().device_counters["nvme_blocks"] == 1)
+        assert agent.end()[0] == 0
+
+
 def cluster() -> None:
     """Look up, fetch, delete and hand over between two agents, however long kernels compile."""
     with clusters.cluster_of(2, "--set=cluster.network=wan") as both:
@@ -146,6 +157,6 @@ def policy(name: str) -> None:
 if __name__ == "__main__":
     programs = {
         each.__name__: each
-        for each in (serve, restart, cluster, offload, codec, nvmeof, psp, policy)
+        for each in (serve, restart, idle, cluster, offload, codec, nvmeof, psp, policy)
     }
     programs[sys.argv[1]](*sys.argv[2:])

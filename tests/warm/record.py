@@ -29,6 +29,7 @@ from tests.warm import suite_entries
 
 _SERVE = "tests.warm.programs serve"
 _RESTART = "tests.warm.programs restart"
+_IDLE = "tests.warm.programs idle"
 _KVLANE = "kvlane_tools.command_line.main"
 _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
@@ -64,7 +65,7 @@ RECIPES = {
         (f"{_KVLANE} fabric simulate victim", _tests("emulator/fabric/test_live_switch")),
         ("emulator.fabric",),
     ),
-    warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}",), without=_START),
+    warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}", f"{_IDLE} {_FILES}"), without=_START),
     warm_ups.CLUSTER: Recipe(("tests.warm.programs cluster",), without=_START),
     warm_ups.PYVERBS: Recipe(
         (
