@@ -3,7 +3,10 @@
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp LC_ALL=C.UTF-8 PYTHONDONTWRITEBYTECODE=1
 . /exchange/settings.sh
 ip link set lo up
-for module in virtio_net crc32_generic rdma_rxe ib_uverbs rdma_ucm; do modprobe $module; done
+# Without napi_tx the driver releases each packet at once. Otherwise soft-RoCE waits when 65 are
+# queued, and can miss its wake-up: see docs/internals/interop.md.
+modprobe virtio_net napi_tx=0
+for module in crc32_generic rdma_rxe ib_uverbs rdma_ucm; do modprobe $module; done
 # An address by the MAC, without duplicate detection, so that GIDs are there at once.
 sysctl -qw net.ipv6.conf.eth0.accept_dad=0 net.ipv6.conf.default.accept_dad=0
 ip link set eth0 mtu "$MTU_BYTES" addrgenmode eui64
