@@ -59,7 +59,10 @@ class Burst:
     """Room for frames: ``count`` descriptors are valid, their bytes are in ``arena``."""
 
     def __init__(self, max_frames: int, arena_bytes: int) -> None:
-        self.frames: Any = np.zeros(max_frames, FRAME).view(np.recarray)
+        self._descriptors = np.zeros(max_frames, FRAME)
+        self.frames: Any = self._descriptors.view(np.recarray)
+        # An attribute of a recarray costs several microseconds, too much for every frame.
+        self._offsets, self._lengths = self._descriptors["offset"], self._descriptors["length"]
         self.arena: NDArray[np.uint8] = np.zeros(arena_bytes, np.uint8)
         self.frames_addr = int(self.frames.ctypes.data)
         self.arena_addr = int(self.arena.ctypes.data)
@@ -84,21 +87,20 @@ class Burst:
 
     def payload(self, index: int) -> bytes:
         """A copy of frame ``index``, BTH to ICRC."""
-        offset, length = int(self.frames.offset[index]), int(self.frames.length[index])
+        offset, length = int(self._offsets[index]), int(self._lengths[index])
         return self.arena[offset : offset + length].tobytes()
 
     def append(self, payload: bytes, descriptor: Any) -> bool:
         """Copy a frame in, with the address fields of ``descriptor``; False when it is full."""
-        used = 0
-        if self.count:
-            used = int((self.frames.offset[: self.count] + self.frames.length[: self.count]).max())
-        if self.count == len(self.frames) or used + len(payload) > len(self.arena):
+        count = self.count
+        used = int((self._offsets[:count] + self._lengths[:count]).max(initial=0))
+        if count == len(self._descriptors) or used + len(payload) > len(self.arena):
             return False
         self.arena[used : used + len(payload)] = np.frombuffer(payload, np.uint8)
-        self.frames[self.count] = descriptor
-        self.frames.offset[self.count] = used
-        self.frames.length[self.count] = len(payload)
-        self.count += 1
+        self._descriptors[count] = descriptor
+        self._offsets[count] = used
+        self._lengths[count] = len(payload)
+        self.count = count + 1
         return True
 
 
@@ -153,9 +155,9 @@ class Datagram(NamedTuple):
 
 def datagrams_of(burst: Burst) -> Iterator[Datagram]:
     """Copy the frames out of a burst, in order."""
-    frames = burst.frames.view(np.ndarray)
-    for index in range(burst.count):
-        yield Datagram(burst.payload(index), frames[index].copy())
+    descriptors = burst.frames.view(np.ndarray)[: burst.count].copy()
+    for index, descriptor in enumerate(descriptors):
+        yield Datagram(burst.payload(index), descriptor)
 
 
 def fill(burst: Burst, queue: deque[Datagram]) -> int:
