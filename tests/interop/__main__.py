@@ -116,7 +116,8 @@ def run_matrix(opts: argparse.Namespace, records: Path) -> Report:
 
 def complaints(report: Report, parts: Sequence[str]) -> list[str]:
     """List a run's failures, missing cells and forbidden skips."""
-    wrong = [cell.line() for cell in report.cells if cell.outcome is Outcome.FAILED]
+    failed = (cell for cell in report.cells if cell.outcome is Outcome.FAILED)
+    wrong = [f"{cell.line()}\n{cell.detail}" for cell in failed]
     expected = sum(CELLS[part] for part in parts)
     if len(report.cells) != expected:
         wrong.append(f"{len(report.cells)} cells, and there should be {expected}")

@@ -68,8 +68,8 @@ def _send(pair: Pair, nbytes: int, operation: str, invalidate: int = 0) -> dict[
     pair.responder.do("post_recv", nbytes=max(nbytes, 16))
     pair.requester.do("fill", nbytes=nbytes, seed=seed)
     pair.requester.do("post_send", operation=operation, nbytes=nbytes, invalidate=invalidate)
-    received = complete(pair.responder, nbytes)
     complete(pair.requester)
+    received = complete(pair.responder, nbytes)
     require_content(pair.responder, nbytes, seed)
     return received
 
@@ -113,8 +113,8 @@ def write_with_immediate(pair: Pair, nbytes: int) -> None:
     pair.responder.do("post_recv", nbytes=0)
     pair.requester.do("fill", nbytes=nbytes, seed=seed)
     pair.requester.do("post_send", operation="write_imm", nbytes=nbytes)
-    require_immediate(complete(pair.responder, nbytes), nbytes)
     complete(pair.requester)
+    require_immediate(complete(pair.responder, nbytes), nbytes)
     require_content(pair.responder, nbytes, seed)
 
 

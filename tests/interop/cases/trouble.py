@@ -22,9 +22,11 @@ LATE_BY_S = 0.15
 FOR_EVER = 7
 """As ``rnr_retry`` (IBTA 1.7 section 9.7.5.2.8)."""
 LOSS = ("--faults", "drop=0.01", "--seed", "11")
-PATIENT = {"timeout": 14, "retry_cnt": 7}
-"""Soft-RoCE counts each NAK as a retry until it gets an ACK, and ten losses in a thousand packets
-can give seven NAKs in a row; so for ever, which 7 means to it."""
+PATIENT = {RXE: {"timeout": 14, "retry_cnt": 7}, EMULATOR: {"retry_cnt": 7}}
+"""By requester. Soft-RoCE counts each NAK as a retry until it gets an ACK, and ten losses in a
+thousand packets can give seven NAKs in a row; so for ever, which 7 means to it. The emulator tries
+seven times. It keeps the usual timeout, because soft-RoCE answers a repeated READ only after it
+has sent all earlier answers to their end."""
 TWO_TRIES = {"timeout": 17, "retry_cnt": 1}
 """Half a second each, so that a sound message arrives on a busy machine too."""
 LARGE = 1 << 20
@@ -118,7 +120,7 @@ def _losses(ends: Ends, report: Report, wiring: Wiring) -> None:
         before = _dropped(ends)
         with (
             report.cell(case, wiring.setting, wiring.direction, LARGE),
-            connected(ends, wiring, PATIENT) as pair,
+            connected(ends, wiring, PATIENT[wiring.requester]) as pair,
         ):
             operation(pair, LARGE)
             if wiring.mtu == SMALL_MTU:  # else there are too few packets for it to be certain
