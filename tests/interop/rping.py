@@ -74,7 +74,7 @@ def text(number: int) -> bytes:
 
 
 def serve(ip: str, port: str, count: int) -> None:
-    """Take one connection and answer its pings."""
+    """Take one connection, answer its pings, and keep it until standard input ends."""
     address = AddrInfo(
         src=ip, src_service=port, port_space=rdma_port_space.RDMA_PS_TCP, flags=RAI_PASSIVE
     )
@@ -96,6 +96,8 @@ def serve(ip: str, port: str, count: int) -> None:
         peer.sent()
         peer.say()
         print("served", got.rstrip(b"\0")[:20], flush=True)
+    # The client disconnects. rping hangs if it sees a disconnect before it sees the last answer.
+    sys.stdin.read()
 
 
 def ping(ip: str, port: str, count: int) -> None:

@@ -5,18 +5,22 @@ from __future__ import annotations
 import select
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
 from tests.interop.ends import EMULATOR, ROOT, RXE, Ends, emulated
 from tests.interop.network import GUEST_IPV4, GUEST_IPV6, HOST_IPV4, HOST_IPV6
-from tests.interop.report import MismatchError, Report, require
+from tests.interop.report import Report, require
 
 COUNT = 5
 PORT = 7174
 PATIENCE_S = 60.0
 LISTENS = "until rdma resource show cm_id | grep -q LISTEN; do sleep 0.1; done"
 """For sh in the guest: rping says nothing when it listens."""
+WITHOUT_PREEMPTION = ("chrt", "--fifo", "1")
+"""Before rdma-core's commit f3ae6534a, rping fails if its main thread closes the event channel
+while its event thread is between two calls. On the guest's one processor, FIFO prevents that."""
 _PROGRAM = str(Path(__file__).parents[1] / "rping.py")
 
 
@@ -59,7 +63,7 @@ def _rping_connects(ends: Ends, host_ip: str) -> None:
     server = subprocess.Popen(
         emulated((), [_PROGRAM, "server", host_ip, str(PORT), str(COUNT)]),
         cwd=ROOT,
-        stdin=subprocess.DEVNULL,
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -68,19 +72,19 @@ def _rping_connects(ends: Ends, host_ip: str) -> None:
         assert server.stdout is not None
         _await_line(server.stdout, "listening")
         words = ["rping", "-c", "-a", host_ip, "-p", str(PORT), "-C", str(COUNT), "-v", "-V"]
-        rping = ends.rxe.call("start", words=words)
+        rping = ends.rxe.call("start", words=[*WITHOUT_PREEMPTION, *words])
         theirs = ends.rxe.call("finish", program=rping, within_s=30.0)
-        if theirs["status"]:
-            server.kill()
-            said = server.stdout.read()[-600:]
-            raise MismatchError(f"rping: {theirs['output'][-600:]}; our server: {said}")
-        got = theirs["output"].count("ping data: rdma-ping-")
-        require(got == COUNT, f"rping got {got} answers: {theirs['output'][-600:]}")
-        for _ in range(COUNT):
-            _await_line(server.stdout, "served")
+        with suppress(subprocess.TimeoutExpired):
+            server.communicate(timeout=PATIENCE_S)
     finally:
         server.kill()
-        server.wait()
+        output, _ = server.communicate()
+    said = f"our server: {output[-600:]}\nrping: {theirs['output'][-600:]}"
+    require(theirs["status"] == 0, f"{said}\nrping ended with status {theirs['status']}")
+    got = theirs["output"].count("ping data: rdma-ping-")
+    require(got == COUNT, f"{said}\nrping got {got} answers")
+    require(server.returncode == 0, f"{said}\nour server ended with status {server.returncode}")
+    require(output.count("served") == COUNT, f"{said}\nour server missed a ping")
 
 
 def _await_line(output: IO[str], beginning: str) -> None:
