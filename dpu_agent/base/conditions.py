@@ -76,7 +76,7 @@ REMEDIES = {
     "conversations_damaged": "check the device. A repair gives up all commits since the last "
     "backup, so let hosts read what they need first; then stop the agent, move conversations.db "
     "out of all directories, start it, and restore that backup",
-    "conversations_unverified": "a restart accepts the pages as they are. If you distrust the "
+    "conversations_unverified": "a restart ends this condition. If you distrust the "
     "device, stop the agent, move conversations.db out of all directories, start it, and restore "
     "the last backup",
     "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",

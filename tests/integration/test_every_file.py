@@ -145,6 +145,26 @@ def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
     assert faults == {}
 
 
+def test_lost_page_checksums_need_consent_for_one_start_and_spare_the_last_backup(tmp_path):
+    options = *disks(tmp_path / "files", 1), target_in(tmp_path / "target")
+    with running(*options) as agent, host(agent) as dpu:
+        said = say(dpu.conversation("kept"), 0, 40)
+        made = run(agent, "backup create")["backup"]
+    (sums,) = tmp_path.rglob("conversations.db-sums")
+    sums.unlink()
+    with pytest.raises(AssertionError, match=r"conversations\.accept"), running(*options):
+        pass
+    (consent := sums.with_name("conversations.accept")).touch()
+    with running(*options) as agent, host(agent) as dpu:
+        wait_until(lambda: "conversations_unverified" in stats(agent).conditions)
+        assert (heard(dpu.conversation("kept")), consent.exists()) == (said, False)
+    with running(*options) as agent:
+        store(agent, KEPT)
+        run(agent, "backup create")
+        run(agent, "backup prune --keep 1")
+        run(agent, f"backup restore {made}")
+
+
 def test_a_member_without_its_journal_withholds_until_the_operator_keeps_its_blocks(machine):
     machine, _ = machine
     machine.reset()

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import apsw
 
 from dpu_agent.base import witness_file
-from dpu_agent.features.conversations.checked_pages import find_damage
+from dpu_agent.features.conversations.checked_pages import find_damage, has_unlisted_pages
 from dpu_agent.features.conversations.database import (
     DAMAGE,
     FAULTS,
@@ -37,6 +37,8 @@ OWN, COPIES = f"used_ms < {NEVER_MS}", f"used_ms = {NEVER_MS}"
 """The conditions for the agent's own conversations, and for copies, which never expire."""
 SERIAL_FILE = "conversations.serial"
 """It has the serial of the last synced change. A catalogue that is behind it has lost changes."""
+CONSENT_FILE = "conversations.accept"
+"""The operator creates it, so that one start takes pages that nothing can show to be stale."""
 _INSERTED_AT_ONCE = 32
 _log = logging.getLogger(__name__)
 
@@ -55,8 +57,24 @@ def catalogue_path(directories: Sequence[Path]) -> Path | None:
 def require_sound(directories: Sequence[Path]) -> None:
     """Read the file of a catalogue without mirrors, and raise ``StorageError`` for damage."""
     path = catalogue_path(directories)
-    if path and has_copy(path.parent) and has_checksums(path) and (damage := find_damage(path)):
+    if not (path and has_copy(path.parent) and has_checksums(path)):
+        return
+    if damage := find_damage(path):
         raise unusable(path, f"is damaged ({damage})")
+    if has_unlisted_pages(path) and not _has_consent(directories):
+        raise _unverified(path)
+
+
+def _has_consent(directories: Sequence[Path]) -> bool:
+    return any(os.path.exists(each / CONSENT_FILE) for each in directories)
+
+
+def _unverified(path: Path) -> StorageError:
+    return StorageError(
+        f"{path}{SUFFIX} is missing or damaged, so a write that the disk has lost would go "
+        f"unnoticed; move {FILE} away and restore a backup, or run `touch "
+        f"{path.with_name(CONSENT_FILE)}` to take its pages as they are"
+    )
 
 
 def upgraded(db: Database) -> Database:
@@ -86,16 +104,42 @@ class Catalogue:
         self.damage = ""
         """The damage that no mirror could repair, until a scrub finds none."""
         self._is_unverified = False
-        """Whether the opening has taken pages that nothing could show to be stale."""
+        """Whether it has taken pages that nothing could show to be stale."""
+        self._is_opening = True
         with self.explained(), ExitStack() as on_failure:
             self._db = upgraded(Database(path if path and has_copy(path.parent) else None))
             on_failure.callback(self._db.close)
-            self._is_unverified = self._db.has_unlisted_pages()
+            if self._db.has_unlisted_pages():
+                self._take_unlisted(self._db)
             self._check_serial()
             if self._is_unverified:
                 with suppress(apsw.FullError):
                     self.scrub()  # most stale pages contradict others
             on_failure.pop_all()
+        self._end_opening()
+
+    def _take_unlisted(self, db: Database) -> None:
+        """Count a loss for pages that nothing confirms. An opening needs consent for that."""
+        assert db.path is not None
+        if self._is_opening and not _has_consent(self._directories):
+            raise _unverified(db.path)
+        self._note_unverified()
+
+    def _end_opening(self) -> None:
+        self._is_opening = False
+        if _has_consent(self._directories):  # an earlier opening of this start may have used it
+            self._note_unverified()
+
+    def _note_unverified(self) -> None:
+        if not self._is_unverified:
+            self._is_unverified = True
+            self._count_loss()
+
+    def spend_consent(self) -> None:
+        """Remove the operator's consent, once the loss is recorded."""
+        for directory in self._directories:
+            with suppress(OSError):
+                (directory / CONSENT_FILE).unlink()
 
     @property
     def has_file(self) -> bool:
@@ -129,6 +173,7 @@ class Catalogue:
             if not has_copy(self._path.parent):
                 raise apsw.CorruptError("it is empty")
             self._db.check()
+            self._db.repair_sums()
             self.damage = ""
         except DAMAGE as error:
             self._note_damage(error)
@@ -141,8 +186,8 @@ class Catalogue:
             causes["conversations_lost"] = f"{FILE} lacks its last {self.lost_changes} changes"
         if self._is_unverified:
             causes["conversations_unverified"] = (
-                f"{FILE}{SUFFIX} was missing or damaged, so a write that the disk has lost before "
-                f"this start may go unnoticed"
+                f"the pages of {FILE} were taken without {FILE}{SUFFIX}, so a write that the disk "
+                f"has lost may go unnoticed"
             )
         return causes
 

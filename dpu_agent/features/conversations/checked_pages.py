@@ -57,6 +57,13 @@ def find_damage(path: Path) -> str:
     return next((first[at] for at in again if at in first and at not in logged), "")
 
 
+def has_unlisted_pages(path: Path) -> bool:
+    """Return whether pages outside the write-ahead log lack their entries. This writes nothing."""
+    # In this order, a checkpoint of an agent that runs leaves no page uncovered.
+    pages, logged = path.stat().st_size // PAGE_BYTES, _logged_offsets(path)
+    return any(page * PAGE_BYTES not in logged for page in PageSums(str(path)).unlisted(pages))
+
+
 def _damaged_pages(path: Path) -> dict[int, str]:
     sums, found = PageSums(str(path)), {}
     with path.open("rb") as file:

@@ -88,7 +88,7 @@ def has_checksums(path: Path) -> bool:
 
 def lacks_sums(path: Path) -> bool:
     """Return whether a stale page of a file that is not open could pass as sound."""
-    return not page_sums.PageSums(str(path)).covers(path.stat().st_size // PAGE_BYTES)
+    return bool(page_sums.PageSums(str(path)).unlisted(path.stat().st_size // PAGE_BYTES))
 
 
 def has_copy(directory: Path) -> bool:
@@ -168,7 +168,7 @@ class Database:
         return int(self.run("PRAGMA page_count")[0][0]) * PAGE_BYTES
 
     def has_unlisted_pages(self) -> bool:
-        """Return whether the list of checksums has lost entries. Ask before reading any rows."""
+        """Return whether the list of checksums has lost entries."""
         if self.path is None or self.lacks_checksums or not lacks_sums(self.path):
             return False
         with suppress(apsw.FullError):  # a kill may have ended a checkpoint before its list
@@ -181,6 +181,9 @@ class Database:
         self._db.release_memory()
         if (found := self.run("PRAGMA integrity_check(1)")[0][0]) != "ok":
             raise apsw.CorruptError(" ".join(found.split()))
+
+    def repair_sums(self) -> None:
+        """Write the list of checksums again after a ``check``, with its unlisted pages."""
         self._db.file_control("main", checked_pages.REPAIR_SUMS, 0)
 
     # Transactions

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.counters import Values
@@ -46,6 +47,10 @@ class Conversations(Feature):
 
     def services(self) -> Iterable[AddService]:
         return [self._service.add_to]
+
+    async def start(self, control: str) -> Mapping[str, Any]:
+        self.keeper.ledger.catalogue.spend_consent()
+        return {}
 
     def loops(self) -> Mapping[str, Loop]:
         return {"collection": partial(self.keeper.keep_collecting, self.parts.agent.has_session)}

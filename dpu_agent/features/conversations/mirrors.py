@@ -10,7 +10,7 @@ import logging
 import marshal
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -67,11 +67,15 @@ class MirroredCatalogue(Catalogue):
         self._is_suspect, self._directories = False, sound()
         self._lack, self._retry_at_s = "", 0.0
         """The cause for which a sound directory has no copy, and the time of the next try."""
-        with self.explained():
+        self._is_opening = True
+        with self.explained(), ExitStack() as on_failure:
+            on_failure.callback(self.close)
             if paths := self._paths():
                 self._open(paths)
             else:
                 self._check_serial()
+            on_failure.pop_all()
+        self._end_opening()
 
     def _paths(self) -> list[Path]:
         return [each for each in self._sound() if has_copy(each)]
@@ -125,8 +129,12 @@ class MirroredCatalogue(Catalogue):
                 self._copies[path] = db
             else:
                 db.close()
-        if len(self._copies) == 1 and self._copies.keys() <= doubtful:
-            self._is_unverified |= not next(iter(self._copies.values())).lacks_checksums
+        for path, db in self._copies.items():
+            if len(self._copies) == 1 and path in doubtful and db.has_unlisted_pages():
+                self._take_unlisted(db)
+            if reads_all:
+                with suppress(*FAULTS):  # it stays doubtful
+                    db.repair_sums()
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions. Any thread may ask."""

@@ -2,7 +2,7 @@
 
 A page whose last write the SSD has dropped is sound in itself, and only this list shows that it is
 stale. The file has sectors of 127 checksums and their CRC-32, little-endian. The pages of a missing
-or damaged sector are taken as they are found.
+or damaged sector are unlisted: they are taken as they are found, and only ``repair`` lists them.
 """
 
 from __future__ import annotations
@@ -32,26 +32,29 @@ class PageSums:
         self._sectors: defaultdict[int, bytearray] = defaultdict(_unknown_sector)
         self._sectors |= self._saved_sectors()
         self._unsaved: set[int] = set()
+        self._found: dict[int, bytes] = {}
+        """The checksums of the unlisted pages that were read."""
 
     def note(self, page: int, checksum: bytes) -> None:
         """Record the checksum of a page that is written."""
         sector, place = _place_of(page)
         self._sectors[sector][place] = checksum
         self._unsaved.add(sector)
+        self._found.pop(page, None)
 
     def admits(self, page: int, checksum: bytes) -> bool:
         """Return whether a sound page is the one that was written last."""
         sector, place = _place_of(page)
         if self._sectors[sector][place] == _UNKNOWN:
-            self.note(page, checksum)
+            return self._found.setdefault(page, checksum) == checksum
         return self._sectors[sector][place] == checksum
 
-    def covers(self, pages: int) -> bool:
-        """Return whether each of the first pages has an entry."""
+    def unlisted(self, pages: int) -> list[int]:
+        """Return those of the first pages that have no entry."""
         whole, rest = divmod(pages, _PAGES_PER_SECTOR)
         known = [self._sectors[at] for at in range(whole)]
         known.append(self._sectors[whole][: rest * _SUM_BYTES])
-        return bool(np.frombuffer(b"".join(known), "<u4").all())
+        return [*map(int, np.flatnonzero(np.frombuffer(b"".join(known), "<u4") == 0))]
 
     def save(self) -> None:
         """Make the changes durable, or else remove the file. Raise ``OSError`` if it stays old."""
@@ -68,7 +71,9 @@ class PageSums:
             self._unsaved.clear()
 
     def repair(self) -> None:
-        """Read the file, and write the sectors that differ."""
+        """List the pages that were read, then read the file, and write the sectors that differ."""
+        while self._found:
+            self.note(*self._found.popitem())
         saved = self._saved_sectors()
         self._unsaved.update(at for at, sums in self._sectors.items() if saved.get(at) != sums)
         self.save()

@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from dpu_agent.features.conversations import database
-from dpu_agent.features.conversations.catalogue import require_sound
+from dpu_agent.features.conversations.catalogue import CONSENT_FILE, require_sound
 from dpu_agent.features.conversations.checked_pages import PAGE_BYTES
 from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has_checksums
 from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
@@ -195,12 +195,33 @@ def test_an_earlier_file_serves_once_the_later_checksums_are_removed(tmp_path):
     with pytest.raises(StorageError, match=f"remove {SUMS}"), opened(tmp_path, 0):
         pass
     path.with_name(SUMS).unlink()
+    path.with_name(CONSENT_FILE).touch()
     with opened(tmp_path, 0) as catalogue:
         assert (answers(catalogue), catalogue.lost_changes) == (right, 1)
 
 
+def accept_after_refusals(root, parity):
+    for _ in range(2):  # a refused opening erases no evidence
+        with pytest.raises(StorageError, match=f"{CONSENT_FILE}|is damaged"), opened(root, parity):
+            pass
+    (root / "0" / CONSENT_FILE).touch()
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_each_opening_counts_a_loss_until_the_consent_is_spent(tmp_path, parity):
+    right = filled(tmp_path, parity)
+    for path in [tmp_path / "0" / SUMS, *tmp_path.glob(f"[12]/{FILE}*")]:
+        path.unlink()
+    accept_after_refusals(tmp_path, parity)
+    for losses, is_spent in (1, False), (1, True), (0, False):
+        with opened(tmp_path, parity) as catalogue:
+            assert (answers(catalogue), catalogue.losses) == (right, losses)
+            if is_spent:
+                catalogue.spend_consent()
+
+
 @pytest.mark.parametrize("harm", ["flipped", "removed", "cut off"])
-def test_damaged_checksums_are_repaired_and_a_start_reports_them(tmp_path, harm):
+def test_damaged_checksums_are_repaired_and_a_start_needs_consent(tmp_path, harm):
     right = filled(tmp_path, 0)
     sound = (path := tmp_path / "0" / SUMS).read_bytes()
     for is_running in False, True:
@@ -211,19 +232,26 @@ def test_damaged_checksums_are_repaired_and_a_start_reports_them(tmp_path, harm)
                 path.unlink()
             else:
                 path.write_bytes(sound[:100])
+            if not is_running:
+                with pytest.raises(StorageError, match=CONSENT_FILE):
+                    require_sound([path.parent])
+                accept_after_refusals(tmp_path, 0)
+                require_sound([path.parent])
             with nullcontext(running) if is_running else opened(tmp_path, 0) as catalogue:
                 catalogue.scrub()
                 assert answers(catalogue) == right
                 assert list(catalogue.causes()) == ([] if is_running else [UNVERIFIED])
                 assert path.read_bytes() == sound
+                catalogue.spend_consent()
 
 
 @pytest.mark.parametrize("parity", [0, 1])
-def test_a_stale_page_without_checksums_or_a_mirror_is_reported(tmp_path, parity):
+def test_a_stale_page_without_checksums_or_a_mirror_needs_consent(tmp_path, parity):
     causes = set()
     for root, _ in with_stale_pages(tmp_path, parity):
         for path in [root / "0" / SUMS, *root.glob(f"[12]/{FILE}*")]:
             path.unlink()
+        accept_after_refusals(root, parity)
         with suppress(StorageError), opened(root, parity) as catalogue:
             assert UNVERIFIED in catalogue.causes()
             causes |= catalogue.causes().keys()
@@ -239,7 +267,8 @@ def test_doctor_finds_each_stale_page_and_changes_nothing(tmp_path):
     require_sound([tmp_path / "sound/0"])
 
 
-def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkeypatch):
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkeypatch, parity):
     def killed(_):
         shutil.copytree(tmp_path / "running", tmp_path / "killed", dirs_exist_ok=True)
 
@@ -251,7 +280,7 @@ def test_a_kill_in_a_checkpoint_that_adds_pages_is_no_condition(tmp_path, monkey
         patch.setattr(PageSums, "_write_unsaved", killed)
     assert database.lacks_sums(tmp_path / "killed/0" / FILE)
     require_sound([tmp_path / "killed/0"])
-    with opened(tmp_path / "killed", 0) as catalogue:
+    with opened(tmp_path / "killed", parity) as catalogue:  # with parity, it lacks its mirror
         assert (answers(catalogue), catalogue.causes()) == (right, {})
 
 
@@ -266,6 +295,8 @@ def test_a_checkpoint_that_does_not_save_its_checksums_loses_nothing(tmp_path, m
     with monkeypatch.context() as patch, opened(tmp_path / "refused", 0) as catalogue:
         commit(catalogue, 10)
         patch.setattr(PageSums, "_write_unsaved", full)
+    if end == "refused":
+        accept_after_refusals(tmp_path / end, 0)
     with opened(tmp_path / end, 0) as catalogue:
         catalogue.scrub()
         assert answers(catalogue) == right
