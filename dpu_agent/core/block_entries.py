@@ -16,7 +16,7 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.encoded_block import HEADER, RAW
+from dpu_agent.tiers.encoded_block import plain_facts
 from dpu_agent.tiers.lower_tier import Mask, present
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
@@ -93,17 +93,16 @@ class TierReader:
         return both[np.sort(np.unique(keys_in(both), return_index=True)[1])]
 
     def in_files(self) -> Entries:
-        """Return the entries of the files, in the order of the log."""
+        """Return the entries of the files by segments. A key that has moved may come twice."""
         if self._files is None:
             return np.zeros(0, ENTRY)
         rows = self._files.log.live_entries()
-        entries, headers = np.zeros(len(rows), ENTRY), rows["tag"].copy().view(HEADER)
+        entries = np.zeros(len(rows), ENTRY)
         for name in ("key", "tenant", "flags"):
             entries[name] = rows[name]
         entries["write"] = rows["sequence"]
-        for name in ("length", "checksum"):
-            entries[name] = np.where(rows["encoding"] == RAW, rows[name], headers[name])
-            entries[f"stored_{name}"] = rows[name]
+        entries["length"], entries["checksum"] = plain_facts(rows)
+        entries["stored_length"], entries["stored_checksum"] = rows["length"], rows["checksum"]
         return entries
 
     def _in_memory(self, tier: int, store: BlockStore) -> Entries:

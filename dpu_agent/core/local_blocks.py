@@ -97,14 +97,14 @@ class LocalBlocks(VersionedAccess):
         held_back = lowest.shape.capacity_bytes // 2 if self.files else 0
         return min(max(0, lowest.free_bytes - held_back) // self.usual_bytes, lowest.free_slots)
 
-    async def persistent_bytes(self) -> int:
+    def persistent_bytes(self) -> int:
         """The bytes of the persistent blocks."""
-        return await asyncio.to_thread(self.files.persistent_bytes) if self.files else 0
+        return self.files.persistent_bytes() if self.files else 0
 
-    async def spare_persistent_bytes(self) -> int:
+    def spare_persistent_bytes(self) -> int:
         """The room for further persistent blocks that displace none of the present ones."""
         room = int(_MOST_PERSISTENT * self.files.usable_bytes()) if self.files else 0
-        return max(0, room - await self.persistent_bytes())
+        return max(0, room - self.persistent_bytes())
 
     def keeps(self, keys: KeyArray) -> Mask:
         """True for each block that the files have as persistent, and can read."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -17,11 +19,13 @@ import numpy as np
 from dpu_agent.segments import layout
 from dpu_agent.segments.batching import Pending, Placed, batch_nbytes, entries_of, pieces_of
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of
-from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
+from dpu_agent.segments.entry_list import Life
+from dpu_agent.segments.layout import NO_SUMMARY, PAGE_BYTES, SegmentState
 from dpu_agent.segments.locations import MAX_ORDINAL, location_of
 from dpu_agent.segments.requests import ItemStatus
-from dpu_agent.segments.segment_table import FreeSegment, Life, Segment
-from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, write_superblock
+from dpu_agent.segments.segment_table import FreeSegment, Segment
+from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, Move, write_superblock
+from dpu_agent.segments.summaries import can_have_summary, reserved_bytes, write_summary
 
 BATCH_BYTES = 4 << 20
 """The payload limit of a batch with several records. Longer writes only add latency."""
@@ -124,7 +128,14 @@ class Appender:
         if first is None:
             return False
         crowded = len(segment.entries) + layout.MAX_ENTRIES_PER_BATCH > MAX_ORDINAL
-        return crowded or batch_nbytes([Placed(first, self._shadows(first))]) > room
+        placed = Placed(first, self._shadows(first))
+        room -= self._kept_for_summary(segment, placed.entry_count)
+        return crowded or batch_nbytes([placed]) > room
+
+    def _kept_for_summary(self, segment: Segment, more_entries: int) -> int:
+        """The last segment keeps nothing, so that no room is lacking where it is scarce."""
+        entries = len(segment.entries) + more_entries
+        return reserved_bytes(self._log.config, entries) if self._may_open() else 0
 
     def _must_wait(self, item: Pending) -> bool:
         """An append waits for an earlier append of its key, because it must shadow that record."""
@@ -137,10 +148,11 @@ class Appender:
             chain = [item.ends]
         elif item.ends:
             chain = log.chain_of(item.ends)
-        else:
-            key = b"" if item.record is None else item.record.key
-            before = log.index.get(key) or log.ended.get(key)
+        elif item.record is not None:
+            before = log.table.location_of(item.record.key, Life.LIVE, Life.DELETED)
             chain = log.chain_of(before) if before else []
+        else:
+            chain = []
         return tuple(place for place in self._with_older(chain) if log.table.is_needed(place))
 
     def _with_older(self, chain: list[int]) -> list[int]:
@@ -152,9 +164,8 @@ class Appender:
             if known is None:
                 continue
             segment, entry = known
-            older = int(entry["shadow"])
             is_durable = int(entry["page"]) * PAGE_BYTES < segment.commit.synced_through
-            if older and not is_durable and older not in found:
+            if not is_durable and (older := int(entry["shadow"])) and older not in found:
                 found.append(older)
         return found
 
@@ -181,7 +192,8 @@ class Appender:
             entries += each.entry_count
             payload += item.nbytes
             crowded = placed and (payload > BATCH_BYTES or entries > layout.MAX_ENTRIES_PER_BATCH)
-            if crowded or layout.header_nbytes(entries) + payload > room:
+            nbytes = layout.header_nbytes(entries) + payload
+            if crowded or nbytes + self._kept_for_summary(segment, entries) > room:
                 self.waiting.appendleft(item)
                 break
             placed.append(each)
@@ -326,6 +338,7 @@ class Appender:
         """Complete all items of a batch with ``status``, and update the index."""
         at = write.place.first_ordinal
         good = status is ItemStatus.OK
+        write.segment.has_gaps |= not good
         for each in write.placed:
             here = location_of(write.segment.incarnation, at)
             for number in range(at, at + each.entry_count):
@@ -346,17 +359,14 @@ class Appender:
         log.writing.discard(record.key)
         if not good:
             log.copies.pop(item.ends, None)
-            if log.ended.get(record.key) == here:
-                log.ended[record.key] = item.ends
         elif item.ends:
-            log.move_record(item.ends, here)
+            log.move_record(Move(item.ends, here, record.key))
             log.counters.compacted_bytes += item.nbytes
         else:
-            if record.key in log.index:
-                log.end_record(log.index[record.key])
+            if former := log.table.index.get(record.key):
+                log.end_record(former)
             log.table.set_life(here, Life.LIVE)
-            log.index[record.key] = here
-            log.ended.pop(record.key, None)
+            log.table.index.put(record.key, here)
             log.counters.user_bytes += record.length
 
     def _may_open(self) -> bool:
@@ -371,9 +381,10 @@ class Appender:
         # Prefer a new file to a reserved one: creating a file later may fail.
         if free and (self._reserved or len(free) > self._log.reserved(directory) or not may_grow):
             return free[-1]
-        taken = table.numbers[directory.number] | directory.claimed
-        taken |= {segment.number for segment in free}
-        return FreeSegment(next(n for n in range(len(taken) + 1) if n not in taken))
+        used, others = table.numbers[directory.number], {each.number for each in free}
+        others |= directory.claimed
+        numbers = count(len(used) + len(others))
+        return FreeSegment(next(n for n in numbers if n not in used and n not in others))
 
     def _open(self) -> None:
         if self._opening:
@@ -437,17 +448,30 @@ class Appender:
         segment.state = state
         segment.end = segment.commit.written_through
         segment.sealing = True
-        self._directory.upkeep.submit(lambda: self._run_write_end(segment))
+        self._log.table.note_state(segment)
+        may_add = state is SegmentState.SEALED and not self._directory.failed
+        adds_summary = may_add and can_have_summary(self._log.config, segment)
+        self._directory.upkeep.submit(lambda: self._run_write_end(segment, adds_summary))
 
-    def _run_write_end(self, segment: Segment) -> None:
+    def _run_write_end(self, segment: Segment, adds_summary: bool) -> None:
+        log, summary, refusal = self._log, NO_SUMMARY, None
+        try:
+            summary = write_summary(log.config, segment) if adds_summary else NO_SUMMARY
+        except OSError as error:
+            refusal = None if error.errno in FULL_DISK else error
+        write = partial(write_superblock, summary=summary, is_closed=True)
         failure = failure_of(segment.file.sync) or failure_of(
-            write_superblock, self._log, segment, segment.state, segment.end
+            write, log, segment, segment.state, segment.end
         )
-        with self._log.lock:
+        with log.lock:
             segment.sealing = False
             if failure is None:
                 segment.commit.synced_through = segment.end
+                if summary != NO_SUMMARY:
+                    segment.entries.shrink()
             else:
                 segment.commit.fail()
-                self._log.fail_directory(self._directory, failure, "sealing a segment")
-            self._log.lock.notify_all()
+            if cause := failure or refusal:
+                log.fail_directory(self._directory, cause, "sealing a segment")
+            log.table.note_state(segment)
+            log.lock.notify_all()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -15,13 +16,16 @@ from dpu_agent.segments import layout
 from dpu_agent.segments.appender import BATCH_BYTES, Appender
 from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of
+from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import SegmentState, padded
-from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
-from dpu_agent.segments.segment_table import DESCRIBING, Segment, emptiest, victims
+from dpu_agent.segments.segment_table import Segment, emptiest, mostly_dead, victims
 from dpu_agent.segments.state import LogState, write_superblock
+from dpu_agent.segments.summaries import make_whole
 from dpu_agent.segments.tickets import Ticket
+
+_FREED_AT_ONCE = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,30 +66,22 @@ class Compactor:
         """Choose mostly dead segments, or the emptiest ones of a directory that lacks room; then
         the condemned ones."""
         with self._log.lock:
-            log, config = self._log, self._log.config
-            settled = [segment for segment in log.healthy_segments() if segment.is_settled]
-            shares = self._shares(settled)
-            chosen = victims(shares, config.compact_below, log.table.next_incarnation)
-            helped = {segment.directory for segment in chosen}
-            for directory in log.directories:
-                if directory.number not in helped and log.is_short(directory):
-                    own = [segment for segment in settled if segment.directory == directory.number]
-                    chosen += emptiest(log.table, own, config.compact_at_most)
-            return chosen + [each for each in settled if each.is_condemned and each not in chosen]
-
-    def _shares(self, segments: Sequence[Segment]) -> dict[Segment, float]:
-        """Return the fraction that must be kept of each segment that may be mostly dead."""
-        table = self._log.table
-        most = self._log.config.compact_below * table.segment_bytes
-        # ``live_bytes`` rules out most segments without a scan of their entries.
-        weights = {each: table.weight(each) for each in segments if each.live_bytes < most}
-        return {s: weight / table.segment_bytes for s, weight in weights.items() if weight}
+            log, config, table = self._log, self._log.config, self._log.table
+            shares: dict[Segment, float] = {}
+            costly: list[Segment] = []
+            for directory in (each for each in log.directories if not each.failed):
+                shares |= (own := mostly_dead(table, directory.number, config.compact_below))
+                if not own and log.is_short(directory):
+                    costly += emptiest(table, directory.number, config.compact_at_most)
+            chosen = victims(shares, config.compact_below, table.next_incarnation) + costly
+            condemned = filter(log.is_healthy, table.condemned.values())
+            return chosen + [each for each in condemned if each.is_settled and each not in chosen]
 
     def _fits(self, victim: Segment) -> bool:
         """Return whether there is room to move the whole segment; a part would free nothing."""
         with self._log.lock:
             table = self._log.table
-            entries = sum(1 for _ in table.live(victim)) + table.needed_entries(victim)
+            entries = victim.records + table.needed_entries(victim)
             batches = 2 + victim.live_bytes // BATCH_BYTES + entries // layout.MAX_ENTRIES_PER_BATCH
             headers = entries * layout.ENTRY.itemsize + batches * self._log.config.stripe_bytes
             room = self._appenders[victim.directory].room_for_moves()
@@ -93,6 +89,8 @@ class Compactor:
 
     def _empty(self, victim: Segment, budget_bytes: int) -> int:
         """Move a segment's live records within the budget, and return the bytes moved."""
+        if victim.records and failure_of(make_whole, self._log, victim):
+            return 0
         moved = 0
         refused: set[int] = set()
         while moved < budget_bytes:
@@ -115,7 +113,7 @@ class Compactor:
         """Choose the records of one step. Entries are copied, as their list may be reallocated."""
         chosen: list[tuple[int, Any]] = []
         nbytes = 0
-        for location, entry in self._log.table.live(victim):
+        for location, entry in self._log.table.live(victim) if victim.records else ():
             size = padded(int(entry["length"]))
             if location in refused:
                 continue
@@ -167,18 +165,19 @@ class Compactor:
         for first in range(0, len(shadows), layout.MAX_ENTRIES_PER_BATCH):
             part = shadows[first : first + layout.MAX_ENTRIES_PER_BATCH]
             done = self._write(victim, [(shadow, None, 0) for shadow in part])
+            settled = ItemStatus.OK, ItemStatus.NOT_FOUND
+            carried = [each for each, s in zip(part, done.statuses, strict=True) if s in settled]
             with self._log.lock:
-                for shadow, status in zip(part, done.statuses, strict=True):
-                    if status in (ItemStatus.OK, ItemStatus.NOT_FOUND):
-                        rows = victim.entries.rows
-                        rows["shadow"][rows["shadow"] == shadow] = NOWHERE
+                left = victim.entries.shadows
+                victim.entries.shadows = left[~np.isin(left, carried)]
 
     def _carry_marks(self, victim: Segment) -> None:
         """Write the segment's marks again, as far as their records live."""
         appender = self._appenders[victim.directory]
         with self._log.lock:
-            ordinals = [ordinal for ordinal, _ in self._log.table.needed_marks(victim)]
-            marks = victim.entries.rows[ordinals][["key", "sequence", "flags", "stamp"]].tolist()
+            pairs = self._log.table.needed_marks(victim)
+        needed = np.array([mark for mark, _ in pairs], HELD_ENTRY)
+        marks = needed[["key", "sequence", "flags", "stamp"]].tolist()
 
         def put(ticket: Ticket) -> None:
             for index, (key, sequence, flags, stamp) in enumerate(marks):
@@ -189,10 +188,7 @@ class Compactor:
 
         statuses = self._await(len(marks), put).statuses if marks else ()
         with self._log.lock:
-            kinds = victim.entries.rows["kind"]
-            refused = [o for o, s in zip(ordinals, statuses, strict=True) if s is not ItemStatus.OK]
-            kinds[kinds == layout.EntryKind.MARK] = layout.EntryKind.TOMBSTONE
-            kinds[refused] = layout.EntryKind.MARK
+            victim.entries.marks = needed[np.array(statuses) != ItemStatus.OK]
 
     def _write(
         self, victim: Segment, items: Sequence[tuple[int, Record | None, int]]
@@ -221,15 +217,19 @@ class Compactor:
     def _free_empty(self) -> int:
         """Free the empty segments without readers or unconfirmed moves. Return their count."""
         with self._log.lock:
-            able, kept = self._log.healthy_segments(), self._log.unsure_incarnations()
-            empty = [s for s in able if s.incarnation not in kept and self._is_empty(s)]
-            others = [segment for segment in able if segment not in empty]
+            log, kept = self._log, self._log.unsure_incarnations()
+            healthy = [each.number for each in log.directories if not each.failed]
+            unused = (each for number in healthy for each in log.table.settled_up_to(number, 0))
+            candidates = (s for s in unused if s.incarnation not in kept and self._is_empty(s))
+            empty = list(islice(candidates, _FREED_AT_ONCE))
+            unsynced = filter(log.is_healthy, log.table.unsynced.values())
+            others = [segment for segment in unsynced if segment not in empty]
             for segment in empty:
                 segment.holders += 1
         if not empty:
             return 0
         freed = 0
-        # Sync all other segments first: any of them may hold the replacement of a record.
+        # Any unsynced segment may hold the replacement of a record.
         stable = all(self._did(segment, lambda s: s.file.sync()) for segment in others)
         for segment in empty:
             done = stable and self._did(segment, self._mark_free)
@@ -244,7 +244,7 @@ class Compactor:
 
     def _is_empty(self, segment: Segment) -> bool:
         is_used = segment.holders or segment.unfollowed or segment.live_bytes
-        return segment.is_settled and not is_used and not self._log.table.needed_entries(segment)
+        return not is_used and not self._log.table.needed_entries(segment)
 
     def _mark_free(self, segment: Segment) -> None:
         write_superblock(self._log, segment, SegmentState.FREE)

@@ -17,10 +17,13 @@ MIN_SEGMENTS = 4
 _SPARE_PART = 16
 """One segment in this many should stay free, plus one for compaction and one for appends."""
 _SEGMENTS_PER_TOMBSTONES = 200
-"""A segment takes the tombstones of 42 segments of the shortest records. That is a fifth of so
-many, so one of them is then worth compacting."""
+"""One segment in so many is reserved for tombstones. It holds those of 42 segments of the shortest
+records, which is a fifth of 200. Once a fifth is dead, some segment is worth compacting."""
 _USUAL_SEGMENTS, _FEW_SEGMENTS = 64, 8
 _USUAL_SEGMENT_BYTES = 256 << 20
+_USUAL_FILES, _MOST_FILES = 2_000, 16_000
+"""Each file takes a descriptor, and 2 ms of a start. Large tiers have longer segments instead."""
+_LONG_SEGMENT_BYTES = 8 << 30
 _USUAL_BLOCKS = 16
 """With so many blocks in a segment, its unused end is small."""
 
@@ -46,7 +49,11 @@ def longest_block_in(segment_bytes: int) -> int:
 
 
 def fitting_segment_bytes(
-    capacity_bytes: int, max_block_bytes: int, usual_block_bytes: int, found_bytes: int
+    capacity_bytes: int,
+    max_block_bytes: int,
+    usual_block_bytes: int,
+    found_bytes: int,
+    directories: int = 1,
 ) -> int:
     """Choose a segment size; ``found_bytes`` is that of the existing files, or 0."""
     least = padded(_segment_bytes_for(max_block_bytes))
@@ -54,7 +61,10 @@ def fitting_segment_bytes(
         return found_bytes
     usual = min(capacity_bytes // _USUAL_SEGMENTS, _USUAL_SEGMENT_BYTES)
     roomy = min(capacity_bytes // _FEW_SEGMENTS, _USUAL_BLOCKS * padded(usual_block_bytes))
-    fitting = max(usual, roomy) // PAGE_BYTES * PAGE_BYTES
+    whole_bytes = capacity_bytes * directories
+    for_few_files = min(whole_bytes // _USUAL_FILES, _LONG_SEGMENT_BYTES)
+    fitting = max(usual, roomy, for_few_files, whole_bytes // _MOST_FILES)
+    fitting -= fitting % PAGE_BYTES
     if usual_block_bytes < max_block_bytes:
         # Without room for headers, a few long blocks of a power of two would leave one's length.
         fitting = padded(_segment_bytes_for(fitting))

@@ -1,6 +1,6 @@
 """The bytes of a segment file: two superblocks, then batches, each a header and its payloads.
 
-    segment = superblock (page) | superblock (page) | batch | batch | ...
+    segment = superblock (page) | superblock (page) | batch | batch | ... | summary
     batch   = header (128) | entry (96) x entry_count | zeros to a page | payload, padded | ...
 
 Numbers are little-endian; everything begins at a multiple of ``PAGE_BYTES``. The dtypes are the
@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -85,16 +85,18 @@ SUPERBLOCK = np.dtype(
             "magic",
             "version",
             "state",
+            "is_closed",
             "segment_bytes",
             "log_id",
             "incarnation",
             "revision",
             "end",
             "stripes",
+            "summary",
             "checksum",
         ],
-        "formats": ["<u4", "<u2", "u1", "<u8", "V16", "<u8", "<u8", "<u8", "V16", "<u4"],
-        "offsets": [0, 4, 6, 8, 16, 32, 40, 48, 56, _CHECKSUM_AT],
+        "formats": ["<u4", "<u2", "u1", "u1", "<u8", "V16", *["<u8"] * 3, "V16", "2<u4", "<u4"],
+        "offsets": [0, 4, 6, 7, 8, 16, 32, 40, 48, 56, 72, _CHECKSUM_AT],
         "itemsize": 128,
     }
 )
@@ -140,6 +142,8 @@ ENTRY = np.dtype(
         ("stamp", "<i8"),  # the write's place in a cluster's order; 0 = none
     ]
 )
+SUMMARY_ENTRY = np.dtype([("page" if n == "reserved" else n, t) for n, t, *_ in ENTRY.descr])
+"""``page`` is where the payload begins. A summary has one for each ordinal; skipped ones are 0."""
 _NEWER = "was written by a newer kvlane ({}); use that, or another directory"
 
 assert ENTRY.itemsize == 96
@@ -159,6 +163,16 @@ def header_nbytes(entry_count: int) -> int:
 MAX_HEADER_BYTES = header_nbytes(MAX_ENTRIES_PER_BATCH)
 
 
+class Summary(NamedTuple):
+    """The length and the CRC-32 of the array of ``SUMMARY_ENTRY`` at a sealed segment's end."""
+
+    entries: int
+    checksum: int
+
+
+NO_SUMMARY = Summary(0, 0)
+
+
 @dataclass(frozen=True, slots=True)
 class Superblock:
     """A segment's state, and the log that it belongs to."""
@@ -170,6 +184,9 @@ class Superblock:
     """Numbers this use of the segment file. A log never repeats an incarnation."""
     revision: int
     end: int = 0
+    summary: Summary = NO_SUMMARY
+    is_closed: bool = False
+    """Whether the appends had ended, so that no batch follows ``end`` in this revision."""
 
     def emit(self) -> bytes:
         """Serialise the superblock into one page."""
@@ -178,7 +195,7 @@ class Superblock:
         row["magic"], row["version"], row["state"] = SUPERBLOCK_MAGIC, FORMAT_VERSION, self.state
         row["segment_bytes"], row["log_id"] = self.segment_bytes, np.void(self.log_id)
         row["incarnation"], row["revision"] = self.incarnation, self.revision
-        row["end"] = self.end
+        row["end"], row["summary"], row["is_closed"] = self.end, self.summary, self.is_closed
         row["checksum"] = zlib.crc32(record.tobytes()[:_CHECKSUM_AT])
         return record.tobytes().ljust(PAGE_BYTES, b"\0")
 
@@ -210,6 +227,8 @@ def _parse_superblock(page: bytes) -> Superblock | None:
         incarnation=int(row["incarnation"]),
         revision=int(row["revision"]),
         end=int(row["end"]),
+        summary=Summary(*row["summary"].tolist()),
+        is_closed=bool(row["is_closed"]),
     )
 
 

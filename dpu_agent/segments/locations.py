@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+_Locations = TypeVar("_Locations", int, NDArray[np.int64])
 _ORDINAL_BITS = 24
 MAX_ORDINAL = (1 << _ORDINAL_BITS) - 1
 NOWHERE = 0
@@ -13,11 +19,11 @@ def location_of(incarnation: int, ordinal: int) -> int:
     return incarnation << _ORDINAL_BITS | ordinal
 
 
-def incarnation_of(location: int) -> int:
+def incarnation_of(location: _Locations) -> _Locations:
     """Return the incarnation of the location's segment."""
     return location >> _ORDINAL_BITS
 
 
-def ordinal_of(location: int) -> int:
+def ordinal_of(location: _Locations) -> _Locations:
     """Return the entry's number within its segment."""
     return location & MAX_ORDINAL

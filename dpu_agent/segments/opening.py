@@ -3,29 +3,36 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.direct_file import SegmentFile
+from dpu_agent.segments.direct_file import SegmentFile, failure_of
+from dpu_agent.segments.entry_list import EntryList, found_rows
 from dpu_agent.segments.group_commit import GroupCommit
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState
-from dpu_agent.segments.page_reader import PageReader
-from dpu_agent.segments.recovery import Contents, load, resolve
+from dpu_agent.segments.page_reader import PageReader, scanned
+from dpu_agent.segments.recovery import Contents, Resolver, entries_in
 from dpu_agent.segments.revision_witness import Revisions
 from dpu_agent.segments.salvage import advice_on, end_records_of_set_aside, ended_in
-from dpu_agent.segments.scrubbing import mend_batch, scanned
+from dpu_agent.segments.scrubbing import mend_batch
 from dpu_agent.segments.segment_table import FreeSegment, Segment
 from dpu_agent.segments.state import FULL_DISK, LogState, write_superblock
 from dpu_agent.segments.striped_file import StripedFile
+from dpu_agent.segments.summaries import can_have_summary, make_whole, read_summary, write_summary
 from dpu_agent.segments.volume import MOVE_BY_BACKUP, Manifest, Volume
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
 _log = logging.getLogger(__name__)
 _OPEN_SEGMENTS = 2
 """One for callers, one for compaction."""
+_PROGRESS_EVERY_S = 5.0
 _LOST_DELETES = (
     "; blocks whose delete records lay there are back. To be sure that none is, empty all "
     "directories of the log"
@@ -78,45 +85,71 @@ def enrol(volumes: Sequence[Volume], log_id: bytes, *, only_new: bool) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _FoundFile:
-    """A segment file, with its contents where it is in use."""
+    """A segment file, with its entries where it is in use."""
 
     directory: int
     number: int
     file: SegmentFile
     superblock: layout.Superblock | None
     revisions: Revisions
+    summary: Any = None
+    """A sound summary. Without one, ``contents`` has the result of a scan."""
     contents: Contents | None = None
     unreadable: int = 0
     """Pages that the device could not read."""
 
 
-def find_segments(log: LogState) -> list[Segment]:
-    """Scan all segment files into the table, and return the segments in use."""
-    names = [(d, number) for d in log.directories for number in d.volume.segments()]
-    depth = log.config.read_depth * len(log.directories)
-    with ThreadPoolExecutor(depth, "segments-scan") as pool:
-        looked_at = list(pool.map(lambda name: _look_at(log, name[0].number, name[1]), names))
-    for each in looked_at:
-        if isinstance(each, _FoundFile):
-            _add_to_table(log, each)
-    segments = list(log.table.in_use.values())
-    end_records_of_set_aside([d.volume for d in log.directories], log.table, log.log_id)
-    for each in looked_at:
+def find_segments(log: LogState) -> list[int]:
+    """Read all segment files into the table. Return the records that still need tombstones."""
+    resolver, heads, unusable = Resolver(log.table), list[Revisions](), list[_Damaged]()
+    damaged: dict[int, int] = {}
+    for each in _looked_at(log):
         if isinstance(each, _Damaged):
-            resolve(log.table, segments)
-            volume = log.directories[each.directory].volume
-            where = f"{volume.name}: segment {each.number}"
-            advice = advice_on(volume, each.number, each.ended, log.table)
-            raise StorageFormatError(f"{where} {each.reason}; {advice}")
-    found = [each for each in looked_at if isinstance(each, _FoundFile)]
-    damaged = {
-        each.superblock.incarnation: each.contents.damaged
-        for each in found
-        if each.superblock and each.contents and each.contents.damaged
-    }
-    if log.witness is not None and log.witness.begin([each.revisions for each in found], damaged):
+            unusable.append(each)
+            continue
+        _add_to_table(log, each, resolver)
+        heads.append(each.revisions)
+        if each.superblock and each.contents and each.contents.damaged:
+            damaged[each.superblock.incarnation] = each.contents.damaged
+    end_records_of_set_aside([d.volume for d in log.directories], log.table, log.log_id)
+    resolver.end_shadowed()
+    losers = resolver.index_keys()
+    for each in unusable:
+        volume = log.directories[each.directory].volume
+        advice = advice_on(volume, each.number, each.ended, log.table)
+        raise StorageFormatError(f"{volume.name}: segment {each.number} {each.reason}; {advice}")
+    if log.witness is not None and log.witness.begin(heads, damaged):
         log.losses.add((0, 0))
-    return segments
+    log.next_sequence = resolver.highest_sequence + 1
+    return losers
+
+
+def _looked_at(log: LogState) -> Iterator[_FoundFile | _Damaged]:
+    """Read the files on all devices at once, but only a few ahead of the caller."""
+    names = sorted((number, d.number) for d in log.directories for number in d.volume.segments())
+    depth, progress = log.config.read_depth * len(log.directories), _Progress("read", len(names))
+    with ThreadPoolExecutor(depth, "segments-scan") as pool:
+        ahead: deque[Future[_FoundFile | _Damaged]] = deque()
+        for number, directory in names:
+            ahead.append(pool.submit(_look_at, log, directory, number))
+            if len(ahead) > depth:
+                yield ahead.popleft().result()
+                progress.advance()
+        yield from (each.result() for each in ahead)
+
+
+class _Progress:
+    """Logs how far a long step of the opening has come."""
+
+    def __init__(self, verb: str, segments: int) -> None:
+        self._verb, self._segments, self._done = verb, segments, 0
+        self._next_s = time.monotonic() + _PROGRESS_EVERY_S
+
+    def advance(self) -> None:
+        self._done += 1
+        if (now_s := time.monotonic()) >= self._next_s:
+            self._next_s = now_s + _PROGRESS_EVERY_S
+            _log.info("%s %d of %d segments", self._verb, self._done, self._segments)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,18 +190,27 @@ def _read(log: LogState, directory: int, number: int, file: SegmentFile) -> _Fou
         )
     if superblock is not None:
         _check(superblock, log, file)
-    contents = None
+    summary = contents = None
     if superblock is not None and superblock.state is not SegmentState.FREE:
-        name = superblock.incarnation, superblock.revision
-        synced = log.witness.synced_end(directory, name) if log.witness else 0
-        contents = scanned(reader, file, superblock, synced)
-        for batch in contents.batches:
-            if isinstance(file, StripedFile) and batch.offset >= contents.stable:
-                file.record_losses()  # its data is whole, but its parity may be torn
-                mend_batch(file, batch)
+        summary = read_summary(file, superblock.end, superblock.summary)
+        if summary is None:
+            contents = _scanned(log, directory, reader, file, superblock)
     return _FoundFile(
-        directory, number, file, superblock, revisions, contents, len(reader.unreadable)
+        directory, number, file, superblock, revisions, summary, contents, len(reader.unreadable)
     )
+
+
+def _scanned(
+    log: LogState, directory: int, reader: PageReader, file: SegmentFile, made: layout.Superblock
+) -> Contents:
+    name = made.incarnation, made.revision
+    synced = log.witness.synced_end(directory, name) if log.witness else 0
+    contents = scanned(reader, file, made, synced)
+    for batch in contents.batches:
+        if isinstance(file, StripedFile) and batch.offset >= contents.stable:
+            file.record_losses()  # its data is whole, but its parity may be torn
+            mend_batch(file, batch)
+    return contents
 
 
 def require_segment_bytes(superblock: layout.Superblock, config: SegmentLogConfig) -> None:
@@ -192,7 +234,7 @@ def _check(superblock: layout.Superblock, log: LogState, file: SegmentFile) -> N
         raise layout.DamagedSegmentError("is shorter than it was made")
 
 
-def _add_to_table(log: LogState, found: _FoundFile) -> None:
+def _add_to_table(log: LogState, found: _FoundFile, resolver: Resolver) -> None:
     superblock, contents = found.superblock, found.contents
     where = f"{log.directories[found.directory].volume.name}: segment {found.number}"
     if found.unreadable:
@@ -201,19 +243,29 @@ def _add_to_table(log: LogState, found: _FoundFile) -> None:
     if superblock is not None:
         table = log.table
         table.next_incarnation = max(table.next_incarnation, superblock.incarnation + 1)
-    if superblock is None or contents is None:
+    if superblock is None or superblock.state is SegmentState.FREE:
         revision = 0 if superblock is None else superblock.revision
         log.table.free[found.directory].append(FreeSegment(found.number, revision, found.file))
         return
+    end = contents.end if contents else superblock.end
     segment = Segment(
-        found.directory, found.number, superblock.incarnation, superblock.revision, found.file
+        found.directory,
+        found.number,
+        superblock.incarnation,
+        superblock.revision,
+        found.file,
+        superblock.state,
+        end,
+        entries_in(contents) if contents else EntryList(found_rows(found.summary)),
+        layout.NO_SUMMARY if contents else superblock.summary,
+        takes_more=not found.unreadable,
+        has_gaps=bool(found.unreadable or (contents and contents.damaged)),
+        commit=GroupCommit(end),
     )
-    segment.takes_more = not found.unreadable
-    load(segment, contents)
-    log.table.add(segment)
-    if contents.damaged:
+    resolver.add(segment)
+    if contents and contents.damaged:
         log.losses.add((segment.incarnation, 0))
-    if contents.damaged or contents.torn:
+    if contents and (contents.damaged or contents.torn):
         _log.warning(
             "%s: %d batches were torn and are dropped, %d pages are damaged%s",
             where,
@@ -221,8 +273,27 @@ def _add_to_table(log: LogState, found: _FoundFile) -> None:
             contents.damaged,
             _LOST_DELETES if contents.damaged else "",
         )
-    segment.state = superblock.state
-    segment.commit = GroupCommit(segment.end)
+
+
+def add_summaries(log: LogState) -> None:
+    """Write the summaries that are damaged, or that an earlier version has not written."""
+    lacking = [
+        each
+        for each in log.table.in_use.values()
+        if each.is_settled and each.summary == layout.NO_SUMMARY
+        if can_have_summary(log.config, each)
+    ]
+
+    def add(segment: Segment) -> None:
+        summary = write_summary(log.config, segment)
+        segment.file.sync()
+        write_superblock(log, segment, segment.state, segment.end, summary=summary)
+        segment.entries.shrink()
+
+    progress = _Progress("wrote summaries for", len(lacking))
+    with ThreadPoolExecutor(log.config.write_depth * len(log.directories), "segments-scan") as pool:
+        for _ in pool.map(partial(failure_of, add), lacking):  # the next start tries again
+            progress.advance()
 
 
 def keep_room(log: LogState) -> None:
@@ -244,7 +315,7 @@ def keep_room(log: LogState) -> None:
         free.append(FreeSegment(number, 0, file))
 
 
-def reopen(log: LogState, segments: Sequence[Segment]) -> list[list[Segment]]:
+def reopen(log: LogState) -> list[list[Segment]]:
     """Return up to two open segments of each directory, emptiest first, and seal the others.
 
     A segment with unreadable pages is always sealed. A directory without an open or free segment
@@ -252,6 +323,7 @@ def reopen(log: LogState, segments: Sequence[Segment]) -> list[list[Segment]]:
     Each gets a new revision, which invalidates unacknowledged batches beyond its end.
     """
     kept: list[list[Segment]] = [[] for _ in log.directories]
+    segments = log.table.in_use.values()
     was_open = [s for s in segments if s.state is SegmentState.OPEN]
     for directory, free in zip(log.directories, log.table.free, strict=True):
         own = [s for s in segments if s.directory == directory.number and s.takes_more]
@@ -260,9 +332,11 @@ def reopen(log: LogState, segments: Sequence[Segment]) -> list[list[Segment]]:
     for segment in sorted(was_open, key=lambda each: each.end):
         goes_on = segment.takes_more and len(kept[segment.directory]) < _OPEN_SEGMENTS
         state = SegmentState.OPEN if goes_on else SegmentState.SEALED
+        make_whole(log, segment)
         segment.file.sync()
         write_superblock(log, segment, state, segment.end)
         segment.state = state
+        log.table.note_state(segment)
         if goes_on:
             # Skip ordinals that the crash lost: existing shadows would end the new records.
             segment.entries.skip_to(segment.shadowed_ordinals)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 
 from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
-from dpu_agent.segments.layout import PAGE_BYTES
+from dpu_agent.segments.layout import PAGE_BYTES, Superblock
+from dpu_agent.segments.recovery import Contents, scan
+from dpu_agent.segments.striped_file import StripedFile, repaired
 
 _OF_THE_MEDIUM = (errno.EIO, errno.EILSEQ, errno.EBADMSG, errno.ENODATA)
 """Error numbers that mean lost data. Other errors may be temporary and are raised."""
@@ -33,3 +35,20 @@ class PageReader:
             self.unreadable.add(offset)
             return bytes(nbytes)
         return bytes(buffer)
+
+
+def scanned(
+    reader: PageReader, file: SegmentFile, superblock: Superblock, synced: int = 0
+) -> Contents:
+    """Scan a segment, and repair a header or payload before it is judged."""
+    steps = scan(superblock, repairs=isinstance(file, StripedFile), synced=synced)
+    try:
+        ask = next(steps)
+        while True:
+            if ask.vouch is None:
+                ask = steps.send(reader.read(ask.offset, ask.nbytes))
+            else:
+                ask = steps.send(repaired(file, ask.offset, ask.nbytes, ask.vouch) or b"")
+    except StopIteration as stop:
+        contents: Contents = stop.value
+        return contents

@@ -10,9 +10,10 @@ from operator import attrgetter
 import numpy as np
 
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of, memory_at
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.layout import PAGE_BYTES, padded, vouch_for
 from dpu_agent.segments.requests import ItemStatus, Read
-from dpu_agent.segments.segment_table import Life, Segment
+from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import read_errors, repaired
 from dpu_agent.segments.tickets import Ticket

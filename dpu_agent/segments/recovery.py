@@ -1,24 +1,28 @@
-"""Rebuilds the index from batch headers. Payload is read only where a write may be torn.
+"""Scans batch headers, and decides which records live. Only unsynced payload is read.
 
 The module does no I/O: ``scan`` is a generator that yields byte ranges and is sent their bytes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from dpu_agent.segments import layout
+from dpu_agent.segments.entry_list import EntryList, Life
+from dpu_agent.segments.key_index import FINGERPRINT
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, padded
-from dpu_agent.segments.locations import NOWHERE, incarnation_of, ordinal_of
-from dpu_agent.segments.segment_table import Life, Segment, SegmentTable
-from kvlane.limits import KEY_BYTES
+from dpu_agent.segments.locations import incarnation_of, location_of, ordinal_of
+from dpu_agent.segments.segment_table import Segment, SegmentTable
+from kvlane.limits import MAX_BLOCK_BYTES
 
 _SEARCH_BYTES = 1 << 20
 """The size of each read while searching for a header."""
+_LONGEST_GAP_BYTES = MAX_BLOCK_BYTES + (256 << 20)
+"""Beyond the synced part, the search ends after the longest batch and 256 MiB of damage."""
 
 
 class Ask(NamedTuple):
@@ -55,11 +59,15 @@ def scan(superblock: layout.Superblock, *, repairs: bool = False, synced: int = 
     stable = min(max(superblock.end, synced, FIRST_BATCH), superblock.segment_bytes)
     contents = Contents(stable=stable)
     sealed = superblock.state is SegmentState.SEALED
-    limit = stable if sealed else superblock.segment_bytes
     place = layout.BatchPlace(
         superblock.log_id, superblock.incarnation, FIRST_BATCH, 0, superblock.segment_bytes, 0
     )
-    while (batch := (yield from _next_batch(place, superblock, limit, repairs))) is not None:
+
+    def limit() -> int:
+        searched = max(stable, place.offset) + _LONGEST_GAP_BYTES
+        return stable if sealed else min(searched, superblock.segment_bytes)
+
+    while (batch := (yield from _next_batch(place, superblock, limit(), repairs))) is not None:
         contents.batches.append(batch)
         end, ordinal = batch.offset + batch.nbytes, batch.first_ordinal + len(batch.entries)
         place = replace(place, offset=end, first_ordinal=ordinal)
@@ -80,6 +88,8 @@ def _next_batch(
     batch = yield from _header(_within(place, superblock))
     if batch is None and repairs:
         batch = yield from _repaired_header(_within(place, superblock), limit)
+    if superblock.is_closed and place.offset == superblock.end:
+        return batch  # the rest of the file is unused, and is not searched
     at = place.offset + PAGE_BYTES
     while batch is None and at + PAGE_BYTES <= limit:
         pages = yield Ask(at, min(_SEARCH_BYTES, limit - at) // PAGE_BYTES * PAGE_BYTES)
@@ -149,64 +159,83 @@ def _is_whole(batch: layout.Batch, repairs: bool) -> Generator[Ask, bytes, bool]
     return True
 
 
-def load(segment: Segment, contents: Contents) -> None:
-    """Add the scanned entries to a segment: blocks as LIVE, tombstones as DEAD."""
+def entries_in(contents: Contents) -> EntryList:
+    """Return the scanned entries: blocks as LIVE, tombstones as DEAD."""
+    entries = EntryList()
     for batch in contents.batches:
         # Skip the ordinals of lost entries, so that later entries keep their locations.
-        segment.entries.skip_to(batch.first_ordinal)
-        first = segment.entries.add(batch.entries, batch.payload_offsets, Life.DEAD)
-        rows = segment.entries.rows[first:]
-        rows["life"][rows["kind"] == layout.EntryKind.BLOCK] = Life.LIVE
-    segment.end = contents.end
+        entries.skip_to(batch.first_ordinal)
+        entries.add(batch.entries, batch.payload_offsets, Life.DEAD)
+    rows = entries.rows.copy()
+    rows["life"][rows["kind"] == layout.EntryKind.BLOCK] = Life.LIVE
+    return EntryList(rows)
 
 
-def resolve(table: SegmentTable, segments: Sequence[Segment]) -> list[int]:
-    """Mark shadowed records as DEAD, and also each older record of a key that has several. Return
-    the locations of these older records, which still need tombstones."""
-    _end_shadowed(table, segments)
-    losers = _older_of_each_key(table, segments)
-    for location in losers:
-        segment = table.in_use[incarnation_of(location)]
-        segment.entries.rows[ordinal_of(location)]["life"] = Life.DEAD
-    for segment in segments:
-        rows = segment.entries.rows
-        lengths = rows["length"][rows["life"] == Life.LIVE].astype(np.int64)
-        segment.live_bytes = int((-(-lengths // PAGE_BYTES) * PAGE_BYTES).sum())
-    return losers
+class Resolver:
+    """Takes the segments of a log that is being opened, and decides which records live."""
+
+    def __init__(self, table: SegmentTable) -> None:
+        self._table = table
+        self._fingerprints, self._locations = bytearray(), bytearray()
+        """Those of all blocks. One growing buffer leaves no holes in the heap."""
+        self.highest_sequence = 0
+
+    def add(self, segment: Segment) -> None:
+        """Register a segment whose entries are whole. One with a summary then shrinks."""
+        entries, table = segment.entries, self._table
+        blocks = entries.live_rows()
+        self._fingerprints += table.index.fingerprints_of(entries.rows["key"][blocks]).tobytes()
+        self._locations += (location_of(segment.incarnation, 0) + blocks).tobytes()
+        highest = int(entries.rows["sequence"].max(initial=0))
+        self.highest_sequence = max(self.highest_sequence, highest)
+        if segment.summary != layout.NO_SUMMARY:
+            entries.shrink()
+        table.add(segment)
+        table.recount(segment)
+
+    def end_shadowed(self) -> None:
+        """Mark the records as DEAD that any entry shadows."""
+        table = self._table
+        shadows = np.concatenate([[0], *(each.entries.shadows for each in table.in_use.values())])
+        shadows.sort()
+        # Never reuse a lost segment's incarnation: its shadows would end new records.
+        table.next_incarnation = max(table.next_incarnation, incarnation_of(shadows.item(-1)) + 1)
+        for part in np.split(shadows, np.flatnonzero(np.diff(incarnation_of(shadows))) + 1):
+            if (target := table.in_use.get(incarnation_of(part.item(0)))) is not None:
+                target.shadowed_ordinals = ordinal_of(part.item(-1)) + 1
+                target.entries.end(ordinal_of(part))
+                table.recount(target)
+
+    def index_keys(self) -> list[int]:
+        """Index the live records, and end each older one of a key that has several.
+
+        Return the locations of these older records, which still need tombstones.
+        """
+        table = self._table
+        fingerprints = np.frombuffer(self._fingerprints, FINGERPRINT)
+        locations = np.frombuffer(self._locations, np.int64)
+        self._fingerprints, self._locations = bytearray(), bytearray()
+        if len(locations) > table.records:
+            lives = [_lives_of_blocks(each) for each in table.in_use.values()]
+            is_live = np.concatenate(lives) == Life.LIVE
+            fingerprints, locations = fingerprints.compress(is_live), locations[is_live]
+
+        def age(location: int) -> tuple[int, int]:
+            found = table.find(location)
+            assert found is not None
+            return int(found[1]["sequence"]), location
+
+        losers = table.index.load(fingerprints, locations, age)
+        for location in losers:
+            table.set_life(location, Life.DEAD)
+        for segment in table.in_use.values():
+            if not segment.entries.is_whole and segment.records < len(segment.entries.rows):
+                segment.entries.shrink()
+        return losers
 
 
-def _older_of_each_key(table: SegmentTable, segments: Sequence[Segment]) -> list[int]:
-    """Return the locations of live records whose key has a newer record. They are rare, so only
-    keys with equal first 8 bytes are compared."""
-    pairs = [table.live_keys(segment) for segment in segments]
-    keys = [key for of_segment, _ in pairs for key in of_segment]
-    locations = [location for _, of_segment in pairs for location in of_segment]
-    beginnings = np.frombuffer(b"".join(keys), np.uint64)[:: KEY_BYTES // 8]
-    order = np.argsort(beginnings, kind="stable")
-    is_alike = beginnings[order][1:] == beginnings[order][:-1]
-    suspects = np.unique(np.concatenate([order[1:][is_alike], order[:-1][is_alike]]))
-    newest: dict[bytes, tuple[int, int]] = {}
-    losers: list[int] = []
-    for row in suspects.tolist():
-        found = table.find(locations[row])
-        assert found is not None
-        mine = (int(found[1]["sequence"]), locations[row])
-        other = newest.get(keys[row])
-        newest[keys[row]] = mine if other is None else max(mine, other)
-        if other is not None:
-            losers.append(min(mine, other)[1])
-    return losers
-
-
-def _end_shadowed(table: SegmentTable, segments: Sequence[Segment]) -> None:
-    for segment in segments:
-        shadows = segment.entries.rows["shadow"]
-        for shadow in map(int, shadows[shadows != NOWHERE]):
-            # Never reuse a lost segment's incarnation: this shadow would end a new record.
-            table.next_incarnation = max(table.next_incarnation, incarnation_of(shadow) + 1)
-            target = table.in_use.get(incarnation_of(shadow))
-            if target is not None:
-                target.shadowed_ordinals = max(target.shadowed_ordinals, ordinal_of(shadow) + 1)
-            found = table.find(shadow)
-            if found is not None:
-                found[1]["life"] = Life.DEAD
+def _lives_of_blocks(segment: Segment) -> Any:
+    rows = segment.entries.rows
+    if segment.entries.is_whole:
+        return rows["life"][rows["kind"] == layout.EntryKind.BLOCK]
+    return rows["life"]

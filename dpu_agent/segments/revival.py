@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 
 from dpu_agent.segments.direct_file import failure_of
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
-from dpu_agent.segments.segment_table import Life, Segment
+from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogFolder, LogState, write_superblock
 
 _log = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ def revive(log: LogState, directory: LogFolder) -> None:
 
 
 def _uncut(log: LogState, directory: LogFolder) -> list[Segment]:
-    own = (each for each in log.table.in_use.values() if each.directory == directory.number)
+    own = (each for each in log.table.unsynced.values() if each.directory == directory.number)
     return [each for each in own if each.commit.sound_end is not None]
 
 
@@ -48,3 +49,4 @@ def _cut(log: LogState, segment: Segment) -> None:
     with log.lock:
         segment.end = segment.commit.synced_through = end
         segment.commit.sound_end = None
+        log.table.note_state(segment)

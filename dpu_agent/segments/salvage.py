@@ -14,10 +14,11 @@ import numpy as np
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.page_reader import PageReader
-from dpu_agent.segments.segment_table import Life, SegmentTable
+from dpu_agent.segments.segment_table import SegmentTable
 from dpu_agent.segments.volume import Volume
 
 _READ_BYTES = 1 << 20

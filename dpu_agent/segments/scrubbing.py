@@ -9,34 +9,19 @@ import numpy as np
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, Superblock, padded
-from dpu_agent.segments.locations import location_of
-from dpu_agent.segments.page_reader import PageReader
-from dpu_agent.segments.recovery import Contents, scan
+from dpu_agent.segments.locations import NOWHERE, location_of
+from dpu_agent.segments.page_reader import PageReader, scanned
+from dpu_agent.segments.recovery import Contents
 from dpu_agent.segments.requests import Advance
-from dpu_agent.segments.segment_table import Life, Segment
+from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import StripedFile, repaired
+from dpu_agent.segments.summaries import make_whole, mend_summary
 
 TellDamaged = Callable[[list[bytes]], None]
 """Is told the keys of live records that parity cannot repair, and may append them anew."""
-
-
-def scanned(
-    reader: PageReader, file: SegmentFile, superblock: Superblock, synced: int = 0
-) -> Contents:
-    """Scan a segment, and repair a header or payload before it is judged."""
-    steps = scan(superblock, repairs=isinstance(file, StripedFile), synced=synced)
-    try:
-        ask = next(steps)
-        while True:
-            if ask.vouch is None:
-                ask = steps.send(reader.read(ask.offset, ask.nbytes))
-            else:
-                ask = steps.send(repaired(file, ask.offset, ask.nbytes, ask.vouch) or b"")
-    except StopIteration as stop:
-        contents: Contents = stop.value
-        return contents
 
 
 def mend_batch(file: SegmentFile, batch: layout.Batch) -> list[int]:
@@ -67,6 +52,7 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
     counts.update(repaired_pages=0, renewed_blocks=0)
     with log.lock:
         ends = {each: each.commit.synced_through for each in log.table.in_use.values()}
+        condemned = set(log.table.condemned.values())
     total = sum(end - FIRST_BATCH for end in ends.values())
     emptied = []
 
@@ -80,7 +66,7 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
             is_needed = segment.live_bytes or log.table.needed_entries(segment)
             if segment.incarnation not in log.table.in_use or not is_needed:
                 total -= end - FIRST_BATCH
-                if segment.is_condemned:
+                if segment in condemned:
                     emptied.append(segment.incarnation)
                 continue
             segment.holders += 1
@@ -106,13 +92,18 @@ def _scrub_segment(
         _renew(log, segment, mend_batch(segment.file, batch), count, tell)
         count("checked_bytes", batch.nbytes)
     if contents.damaged:
-        # The table still has the entries of a damaged header. A restart would lose them.
+        # Memory or the summary still has the entries of a damaged header.
         _renew(log, segment, _outside_of(log, segment, contents), count, tell)
-        segment.is_condemned = True  # compaction then moves its tombstones
+    has_bad_summary = not mend_summary(log.config, segment)
+    count("damaged_pages", has_bad_summary)
+    if contents.damaged or has_bad_summary:
+        with log.lock:
+            log.table.condemned[segment.incarnation] = segment  # compaction moves the rest
 
 
 def _outside_of(log: LogState, segment: Segment, contents: Contents) -> list[int]:
     """Return the ordinals of the scanned part that belong to no valid batch."""
+    make_whole(log, segment)
     with log.lock:
         is_outside = segment.entries.rows["page"] < contents.end // PAGE_BYTES
     for batch in contents.batches:
@@ -129,15 +120,18 @@ def _renew(
     tell: TellDamaged,
 ) -> None:
     """Have the live ones of these records appended anew, and count those that stay damaged."""
+    if damaged:
+        make_whole(log, segment)
     with log.lock:
         places = {each: location_of(segment.incarnation, each) for each in damaged}
         live = [each for each in damaged if log.table.life(places[each]) is Life.LIVE]
-        keys = [segment.entries.rows["key"][each].tobytes() for each in live]
+        rows = segment.entries.rows
+        keys = [rows["key"][each].tobytes() for each in live if rows["kind"][each]]
         log.counters.checksum_failures += len(live)
     if live:
         tell(keys)
         with log.lock:
-            former = zip(keys, map(places.get, live), strict=True)
-            renewed = sum(log.index.get(key, old) != old for key, old in former)
+            newest = (log.table.location_of(key, Life.LIVE) for key in keys)
+            renewed = len({*newest} - {NOWHERE, *places.values()})
         count("renewed_blocks", renewed)
         count("damaged_blocks", len(live) - renewed)

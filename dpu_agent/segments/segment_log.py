@@ -19,18 +19,20 @@ from dpu_agent.segments.appender import BATCH_BYTES, Appender
 from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
+from dpu_agent.segments.key_index import SECRET_BYTES
 from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.reading import Reader
-from dpu_agent.segments.recovery import resolve
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
 from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.revival import revive
 from dpu_agent.segments.scrubbing import TellDamaged, scrub
-from dpu_agent.segments.segment_table import DESCRIBING, HELD_ENTRY, Life, Segment, SegmentTable
-from dpu_agent.segments.state import LogFolder, LogState, usage_of
+from dpu_agent.segments.segment_table import Segment, SegmentTable
+from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
 from dpu_agent.segments.striped_volume import StripedVolume
+from dpu_agent.segments.summaries import LiveRecords, live_records
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError
@@ -64,7 +66,7 @@ class SegmentLog:
         self._reader = Reader(log)
         self._compactor = Compactor(log, self._reader, self._for_compaction, self._give_up)
         self._compacting = threading.Lock()
-        self._told: list[tuple[int, int]] = []
+        self._told: list[Move] = []
         self._held: Counter[int] = Counter()
         self._closed = False
 
@@ -93,19 +95,18 @@ class SegmentLog:
             undo.pop_all()
         return log
 
+    def listed(self, on_loss: Callable[[], None] | None = None) -> Iterator[LiveRecords]:
+        """Yield the live records by segments, beside other work; see ``live_records``."""
+        return live_records(self._log, on_loss or self._reader.on_loss)
+
     def records(self) -> Iterator[Kept]:
         """Return all live records, including the recovered ones."""
-        with self._log.lock:
-            table = self._log.table
-            kept = [each for s in list(table.in_use.values()) for each in _kept_in(table, s)]
-        return iter(kept)
+        kept = (each for part in self.listed() for each in _kept_in(part))
+        return iter({each.key: each for each in kept}.values())
 
     def live_entries(self) -> Any:
-        """Return the same as an array of ``HELD_ENTRY``, which takes little time and memory."""
-        with self._log.lock:
-            rows = [each.entries.rows for each in self._log.table.in_use.values()]
-            live = [each[each["life"] == Life.LIVE] for each in rows]
-        return np.concatenate([np.zeros(0, HELD_ENTRY), *live])
+        """Return the entries of ``listed`` as one array of ``HELD_ENTRY``."""
+        return np.concatenate([np.zeros(0, HELD_ENTRY), *(each.entries for each in self.listed())])
 
     def fetch(self, records: Sequence[Record]) -> Sequence[ItemStatus]:
         """Read records by key, and wait. One with another checksum or length is NOT_FOUND."""
@@ -114,7 +115,8 @@ class SegmentLog:
             self._require_open()
             reads = []
             for each in records:
-                found = self._log.table.find(location := self._log.index.get(each.key, NOWHERE))
+                location = self._log.table.location_of(each.key, Life.LIVE)
+                found = self._log.table.find(location)
                 is_same = found and found[1][DESCRIBING[:2]].item() == (each.length, each.checksum)
                 reads.append(Read(location if is_same else NOWHERE, each.address, each.length))
             self._reader.start(Ticket(0, len(reads), ended.append), reads)
@@ -135,7 +137,7 @@ class SegmentLog:
             raise StorageError(f"scrubbing has failed ({error}); check the devices") from error
         with self._log.lock:
             for appender in (*self._for_callers, *self._for_compaction):
-                if appender.segment is not None and appender.segment.is_condemned:
+                if appender.segment in self._log.table.condemned.values():
                     appender.seal()
         return counts
 
@@ -184,9 +186,8 @@ class SegmentLog:
         for each key that could still reappear, or one NOT_FOUND item if no key could."""
         with self._log.lock:
             self._require_open()
-            ended = self._log.ended
-            places = [ended[key] for key in keys if key in ended]
-            return self._end(places or [NOWHERE], durable=True)
+            places = [self._log.table.location_of(key, Life.DELETED) for key in keys]
+            return self._end([*filter(None, places)] or [NOWHERE], durable=True)
 
     def mark(self, keys: Sequence[bytes]) -> int:
         """Start to note durably that the records of these keys are persistent; return a ticket."""
@@ -199,13 +200,13 @@ class SegmentLog:
     def _mark(self, keys: Sequence[bytes], flags: int, stamps: Sequence[int]) -> int:
         with self._log.lock:
             self._require_open()
-            ticket = self._log.desk.open(len(keys))
+            ticket, table = self._log.desk.open(len(keys)), self._log.table
             for index, (key, stamp) in enumerate(zip(keys, stamps, strict=True)):
-                if (found := self._log.table.find(self._log.index.get(key, NOWHERE))) is None:
+                if (found := table.find(table.location_of(key, Life.LIVE))) is None:
                     ticket.finish(index, ItemStatus.NOT_FOUND)
                     continue
                 segment, entry = found
-                _apply_mark(entry, flags, stamp)
+                entry["flags"] = flags or entry["flags"]
                 item = Pending(ticket, index, True, sequence=int(entry["sequence"]), marks=key)
                 item.flags, item.stamp = flags, stamp
                 self._put_tombstone(item, segment.directory)
@@ -225,7 +226,8 @@ class SegmentLog:
     def has_records(self, keys: Sequence[bytes]) -> list[bool]:
         """Return for each key whether it has a record, or a crash could bring one back."""
         with self._log.lock:
-            return [key in self._log.index or key in self._log.ended for key in keys]
+            table = self._log.table
+            return [bool(table.location_of(key, Life.LIVE, Life.DELETED)) for key in keys]
 
     def takes_appends(self) -> bool:
         """Whether a directory is left whose device has not failed."""
@@ -299,16 +301,16 @@ class SegmentLog:
         """Return the old and new location of each record moved since the last call. Calling also
         confirms that the caller no longer uses the old locations from the previous call."""
         with self._log.lock:
-            for old, _ in self._told:
-                self._log.table.in_use[incarnation_of(old)].unfollowed -= 1
+            for move in self._told:
+                self._log.table.in_use[incarnation_of(move.old)].unfollowed -= 1
             self._told, self._log.moved = self._log.moved, []
-            return list(self._told)
+            return [(move.old, move.new) for move in self._told]
 
     def keys_at(self, locations: Sequence[int]) -> list[bytes]:
         """Return the keys at old or new locations that ``moved`` has just reported."""
         with self._log.lock:
-            found = map(self._log.table.find, locations)
-            return [each[1]["key"].tobytes() for each in found if each is not None]
+            keys = {place: move.key for move in self._told for place in (move.old, move.new)}
+            return [keys[place] for place in locations if place in keys]
 
     def usage(self) -> Usage:
         """Return the log's use of space and its counters."""
@@ -364,7 +366,7 @@ class SegmentLog:
         )
         for appender in appenders:
             appender.leave_open()
-        segments = self._log.table.in_use.values()
+        segments = self._log.table.unsynced.values()
         self._log.lock.wait_for(lambda: not any(s.sealing for s in segments), _CLOSE_TIMEOUT_S)
 
     def _close_files(self) -> None:
@@ -461,23 +463,20 @@ def _recovered(
     ]
     desk = TicketDesk(lock, config.max_waiting)
     undo.callback(desk.close)
-    table = SegmentTable(len(volumes), config.segment_bytes)
+    table = SegmentTable(len(volumes), config.segment_bytes, secrets.token_bytes(SECRET_BYTES))
     state = LogState(config, log_id, lock, table, directories, desk, witness=witness)
-    segments = opening.find_segments(state)
+    losers = opening.find_segments(state)
     opening.enrol(volumes, log_id, only_new=True)
     opening.keep_room(state)
-    losers = resolve(table, segments)
-    for segment in segments:
-        rows = segment.entries.rows
-        if len(rows):
-            state.next_sequence = max(state.next_sequence, int(rows["sequence"].max()) + 1)
-        state.index.update(zip(*table.live_keys(segment), strict=True))
     state.next_sequence += secrets.randbits(_SEQUENCE_GAP_BITS)
-    for segment in segments:
-        for ordinal, entry in table.needed_marks(segment):
-            _apply_mark(entry, *segment.entries.rows[["flags", "stamp"]][ordinal].item())
+    for segment in table.in_use.values():
+        for mark, entry in table.needed_marks(segment):
+            entry["flags"] = mark["flags"] or entry["flags"]
     log = SegmentLog(state)
-    log._resume(opening.reopen(state, segments))
+    log._resume(opening.reopen(state))
+    # A write of stripes would make a directory stale that is only missing at this start.
+    if log.stripes is None or not log.stripes.directories.lost:
+        opening.add_summaries(state)
     if witness is not None:
         witness.forget_synced()
     opening.enrol(volumes, log_id, only_new=False)
@@ -488,13 +487,6 @@ def _recovered(
     return log
 
 
-def _apply_mark(entry: Any, flags: int, stamp: int) -> None:
-    entry["flags"] = flags or entry["flags"]
-    entry["stamp"] = max(entry["stamp"], stamp)
-
-
-def _kept_in(table: SegmentTable, segment: Segment) -> Iterator[Kept]:
-    rows = segment.entries.rows
-    live = rows[rows["life"] == Life.LIVE]
-    fields = (live[name].tolist() for name in DESCRIBING)
-    return map(Kept, *table.live_keys(segment), *fields)
+def _kept_in(live: LiveRecords) -> Iterator[Kept]:
+    fields = (live.entries[name].tolist() for name in DESCRIBING)
+    return map(Kept, live.entries["key"].tolist(), live.locations.tolist(), *fields)

@@ -4,92 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import IntEnum
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import Any
 
 import numpy as np
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
+from dpu_agent.segments.entry_list import EntryList, Life
+from dpu_agent.segments.fill_levels import FillLevels
 from dpu_agent.segments.group_commit import GroupCommit
+from dpu_agent.segments.key_index import KeyIndex
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, padded
 from dpu_agent.segments.locations import NOWHERE, incarnation_of, location_of, ordinal_of
 
-
-class Life(IntEnum):
-    """The states of an entry."""
-
-    WRITING = 0
-    LIVE = 1
-    MOVED = 2
-    """Compaction has copied the record. The old bytes stay readable until the segment is freed."""
-    DEAD = 3
-
-
-HELD_ENTRY = np.dtype(
-    [
-        ("key", "V32"),
-        ("tag", "V16"),
-        ("sequence", "<u8"),
-        ("shadow", "<u8"),
-        ("tenant", "<u8"),
-        ("stamp", "<i8"),
-        ("page", "<u4"),
-        ("length", "<u4"),
-        ("checksum", "<u4"),
-        ("encoding", "<u2"),
-        ("kind", "u1"),
-        ("flags", "u1"),
-        ("life", "u1"),
-    ]
-)
-"""97 bytes of memory for each entry; ``page`` is where the payload begins."""
-DESCRIBING = ["length", "checksum", "tag", "encoding", "tenant", "flags", "stamp"]
-"""The last fields of ``Record`` and ``Kept``, in their order."""
-_FROM_FILE = [name for name in HELD_ENTRY.names or () if name not in ("page", "life")]
-
-
-class EntryList:
-    """Entries of one segment by ordinal."""
-
-    def __init__(self) -> None:
-        self._rows = np.zeros(16, HELD_ENTRY)
-        self._count = 0
-        self.longest_bytes = 0
-
-    def __len__(self) -> int:
-        return self._count
-
-    @property
-    def rows(self) -> Any:
-        """A writable view of all entries."""
-        return self._rows[: self._count]
-
-    def add(self, entries: Any, offsets: Any, life: Life) -> int:
-        """Append entries of dtype ENTRY, and return the ordinal of the first."""
-        first, count = self._count, len(entries)
-        self._grow_to(first + count)
-        rows = self._rows[first : first + count]
-        for name in _FROM_FILE:
-            rows[name] = entries[name]
-        rows["page"] = np.asarray(offsets) // PAGE_BYTES
-        rows["life"] = life
-        self._count += count
-        self.longest_bytes = max(self.longest_bytes, int(rows["length"].max(initial=0)))
-        return first
-
-    def skip_to(self, ordinal: int) -> None:
-        """Pad the list with dead entries, so that the next entry gets ``ordinal``."""
-        if ordinal > self._count:
-            self._grow_to(ordinal)
-            self._rows[self._count : ordinal]["life"] = Life.DEAD
-            self._count = ordinal
-
-    def _grow_to(self, count: int) -> None:
-        if count > len(self._rows):
-            more = max(len(self._rows), count - len(self._rows))
-            self._rows = np.concatenate([self._rows, np.zeros(more, HELD_ENTRY)])
+_WEIGHED_AT_ONCE = 64
 
 
 @dataclass(eq=False, slots=True)
@@ -106,13 +36,16 @@ class Segment:
     state: SegmentState = SegmentState.OPEN
     end: int = FIRST_BATCH
     entries: EntryList = field(default_factory=EntryList)
+    summary: layout.Summary = layout.NO_SUMMARY
     live_bytes: int = 0
+    records: int = 0
+    """The number of its live records."""
     writing: int = 0
     """Entries whose write has not ended."""
     takes_more: bool = True
     """False where the device could not read all of it when the log was opened."""
-    is_condemned: bool = False
-    """Whether a scrub has found a header beyond repair, so that compaction must empty it."""
+    has_gaps: bool = False
+    """Whether a write has failed or a header is lost, so that memory and disk differ."""
     sealing: bool = False
     """Whether a superblock with the segment's end is being written."""
     holders: int = 0
@@ -140,54 +73,113 @@ class FreeSegment:
 
 
 class SegmentTable:
-    """The segments in use by incarnation, and the free segments by directory."""
+    """The segments in use by incarnation, and the free segments by directory.
 
-    def __init__(self, directories: int, segment_bytes: int) -> None:
+    It keeps running totals and short lists, so that no request has to look at all segments.
+    """
+
+    def __init__(self, directories: int, segment_bytes: int, secret: bytes) -> None:
+        """``secret`` goes to the ``KeyIndex``."""
         self.segment_bytes = segment_bytes
         self.in_use: dict[int, Segment] = {}
+        self.unsynced: dict[int, Segment] = {}
+        """The segments that are open, are being sealed, or have had a failed write or sync."""
+        self.condemned: dict[int, Segment] = {}
+        """The segments that compaction must empty, because a scrub cannot repair them."""
+        self.sealed = [FillLevels(segment_bytes) for _ in range(directories)]
         self.numbers: list[set[int]] = [set() for _ in range(directories)]
         """The numbers of the files in use, by directory."""
         self.free: list[list[FreeSegment]] = [[] for _ in range(directories)]
         self.next_incarnation = 1
-        self.index: dict[bytes, int] = {}
-        """Location of the record of each key."""
+        self.index = KeyIndex(secret, self.in_use)
+        self.live_bytes = self.records = 0
 
     def add(self, segment: Segment) -> None:
         """Register a segment as in use."""
         self.in_use[segment.incarnation] = segment
         self.numbers[segment.directory].add(segment.number)
         self.next_incarnation = max(self.next_incarnation, segment.incarnation + 1)
+        self.note_state(segment)
+
+    def note_state(self, segment: Segment) -> None:
+        """Follow a change of a segment's ``state`` or ``sealing``, or a repair of its end."""
+        if segment.state is SegmentState.SEALED:
+            self.sealed[segment.directory].put(segment.incarnation, self.taken_bytes(segment))
+        else:
+            self.sealed[segment.directory].discard(segment.incarnation)
+        if segment.is_settled and segment.commit.sound_end is None:
+            self.unsynced.pop(segment.incarnation, None)
+        else:
+            self.unsynced[segment.incarnation] = segment
 
     def retire(self, segment: Segment) -> None:
-        """Move a segment to the free list."""
+        """Move a segment without live records to the free list."""
         del self.in_use[segment.incarnation]
+        self.unsynced.pop(segment.incarnation, None)
+        self.condemned.pop(segment.incarnation, None)
+        self.sealed[segment.directory].discard(segment.incarnation)
         self.numbers[segment.directory].discard(segment.number)
         self.free[segment.directory].append(
             FreeSegment(segment.number, segment.revision, segment.file)
         )
 
+    def settled_up_to(self, directory: int, share: float) -> Iterator[Segment]:
+        """Yield the settled segments that take at most about this share, the emptiest first."""
+        segments = map(self.in_use.__getitem__, self.sealed[directory].up_to(share))
+        return (each for each in segments if each.is_settled)
+
+    # Records
+
     def find(self, location: int) -> tuple[Segment, Any] | None:
-        """Return the segment and entry of a location, or None if it is unknown or freed."""
+        """Return the segment and entry of a location, or None if it is unknown or long dead."""
         segment = self.in_use.get(incarnation_of(location))
-        ordinal = ordinal_of(location)
-        if segment is None or ordinal >= len(segment.entries):
+        if segment is None or (entry := segment.entries.at(ordinal_of(location))) is None:
             return None
-        return segment, segment.entries.rows[ordinal]
+        return segment, entry
 
     def life(self, location: int) -> Life:
         """Return an entry's state; DEAD for an unknown location."""
         found = self.find(location)
         return Life.DEAD if found is None else Life(int(found[1]["life"]))
 
+    def location_of(self, key: bytes, *lives: Life) -> int:
+        """Return the location of a key's newest record if it has one of these states."""
+        location = self.index.get(key)
+        return location if self.life(location) in lives else NOWHERE
+
     def set_life(self, location: int, life: Life) -> None:
-        """Set an entry's state, and update its segment's live bytes."""
+        """Set an entry's state, and update the totals."""
         found = self.find(location)
         if found is None:
             return
         segment, entry = found
-        size = padded(int(entry["length"]))
-        segment.live_bytes += size * ((life is Life.LIVE) - (int(entry["life"]) == Life.LIVE))
+        sign = (life is Life.LIVE) - (int(entry["life"]) == Life.LIVE)
         entry["life"] = life
+        if sign:
+            self._count(segment, sign, sign * padded(int(entry["length"])))
+
+    def recount(self, segment: Segment) -> None:
+        """Update the totals from a segment's entries."""
+        lengths = segment.entries.rows["length"][segment.entries.live_rows()]
+        live_bytes = PAGE_BYTES * int(((lengths + (PAGE_BYTES - 1)) // PAGE_BYTES).sum())
+        self._count(segment, len(lengths) - segment.records, live_bytes - segment.live_bytes)
+
+    def _count(self, segment: Segment, records: int, nbytes: int) -> None:
+        segment.records += records
+        segment.live_bytes += nbytes
+        self.records += records
+        self.live_bytes += nbytes
+        if segment.incarnation in (sealed := self.sealed[segment.directory]):
+            sealed.put(segment.incarnation, self.taken_bytes(segment))
+
+    def live(self, segment: Segment) -> Iterator[tuple[int, Any]]:
+        """Location and entry of each live record of a whole segment, unless its key is lost."""
+        rows = segment.entries.rows
+        for ordinal in segment.entries.live_rows():
+            if rows["kind"][ordinal] == layout.EntryKind.BLOCK:
+                yield location_of(segment.incarnation, int(ordinal)), rows[ordinal]
+
+    # What compaction must keep
 
     def is_needed(self, shadow: int) -> bool:
         """Whether a shadow must be kept, because the segment of its record is still in use."""
@@ -195,27 +187,27 @@ class SegmentTable:
 
     def needed_shadows(self, segment: Segment) -> list[int]:
         """Return the locations that a segment shadows in other segments in use."""
-        shadows = segment.entries.rows["shadow"]
-        shadows = shadows[shadows != NOWHERE]
+        if not len(shadows := segment.entries.shadows):
+            return []
         lives = incarnation_of(shadows)
         others = [n for n in np.unique(lives).tolist() if n in self.in_use]
         needed = np.isin(lives, others) & (lives != segment.incarnation)
         found: list[int] = shadows[needed].tolist()
         return found
 
-    def needed_marks(self, segment: Segment) -> list[tuple[int, Any]]:
-        """Return the ordinal of each mark of a segment whose record lives, with that record.
+    def needed_marks(self, segment: Segment) -> list[tuple[Any, Any]]:
+        """Return each mark of a segment whose record lives, with that record.
 
         Of several stamps for one record, only the highest is needed.
         """
-        rows, needed = segment.entries.rows, []
-        marks = np.flatnonzero(rows["kind"] == layout.EntryKind.MARK)
-        marks = marks[np.argsort(rows["stamp"][marks], kind="stable")]
-        names = rows[["key", "sequence", "flags"]][marks].tolist()
-        for ordinal in dict(zip(names, marks.tolist(), strict=True)).values():
-            found = self.find(self.index.get(rows["key"][ordinal].tobytes(), NOWHERE))
-            if found is not None and found[1]["sequence"] == rows["sequence"][ordinal]:
-                needed.append((ordinal, found[1]))
+        if not len(marks := segment.entries.marks):
+            return []
+        marks, needed = marks[np.argsort(marks["stamp"], kind="stable")], []
+        names = marks[["key", "sequence", "flags"]].tolist()
+        for (key, sequence, _), mark in dict(zip(names, marks, strict=True)).items():
+            found = self.find(self.location_of(key, Life.LIVE))
+            if found is not None and found[1]["sequence"] == sequence:
+                needed.append((mark, found[1]))
         return needed
 
     def needed_entries(self, segment: Segment) -> int:
@@ -232,22 +224,11 @@ class SegmentTable:
         """Bytes that a sealed segment's contents will take elsewhere, once it is compacted."""
         return self.taken_bytes(segment) + self.needed_entries(segment) * layout.ENTRY.itemsize
 
-    def live_keys(self, segment: Segment) -> tuple[list[bytes], list[int]]:
-        """Keys and locations of the live records of a segment."""
-        rows = segment.entries.rows
-        ordinals = np.flatnonzero(rows["life"] == Life.LIVE)
-        keys = rows["key"][ordinals].tolist()
-        return keys, (location_of(segment.incarnation, 0) + ordinals).tolist()
-
-    def live(self, segment: Segment) -> Iterator[tuple[int, Any]]:
-        """Location and entry of each live record of a segment."""
-        rows = segment.entries.rows
-        for ordinal in np.flatnonzero(rows["life"] == Life.LIVE):
-            yield location_of(segment.incarnation, int(ordinal)), rows[ordinal]
-
 
 def unsure_lives(segment: Segment) -> list[int]:
     """Return the incarnations that hold records which unsynced records of this segment replace."""
+    if not segment.entries.is_whole:
+        return []
     rows = segment.entries.rows
     is_unsure = rows["page"].astype(np.int64) * PAGE_BYTES >= segment.commit.synced_through
     shadows = rows["shadow"][is_unsure & (rows["kind"] == layout.EntryKind.BLOCK)]
@@ -267,9 +248,24 @@ def victims(shares: Mapping[Segment, float], below: float, newest: int) -> list[
     return sorted(chosen, key=lambda s: worth(shares[s], newest - s.incarnation), reverse=True)
 
 
-def emptiest(table: SegmentTable, segments: Iterable[Segment], most: float) -> list[Segment]:
+def mostly_dead(table: SegmentTable, directory: int, below: float) -> dict[Segment, float]:
+    """Return the kept fraction of some of the emptiest segments, where it is under ``below``."""
+    segments = table.settled_up_to(directory, below)
+    shares = ((each, table.weight(each) / table.segment_bytes) for each in segments)
+    return dict(islice((each for each in shares if 0 < each[1] < below), _WEIGHED_AT_ONCE))
+
+
+def emptiest(table: SegmentTable, directory: int, most: float) -> list[Segment]:
     """Return the emptiest segments, enough to gain about one, each with a kept fraction under
     ``most``. Shadows are costly to count, so only segments with few live bytes are weighed."""
+    segments = table.settled_up_to(directory, most)
+    while some := list(islice(segments, _WEIGHED_AT_ONCE)):
+        if chosen := _emptiest_among(table, some, most):
+            return chosen
+    return []
+
+
+def _emptiest_among(table: SegmentTable, segments: Iterable[Segment], most: float) -> list[Segment]:
     size = table.segment_bytes
     queue = [(table.taken_bytes(segment), segment.incarnation, False) for segment in segments]
     heapify(queue)

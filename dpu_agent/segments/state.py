@@ -7,15 +7,17 @@ import logging
 import os
 import threading
 from dataclasses import asdict, dataclass, field
+from typing import Any, NamedTuple
 
 from dpu_agent.segments.config import SegmentLogConfig, reserved_of
 from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.io_queue import JobQueue
-from dpu_agent.segments.layout import PAGE_BYTES, EntryKind, SegmentState, Superblock
-from dpu_agent.segments.locations import NOWHERE, incarnation_of
+from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, Superblock
+from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.revision_witness import RevisionWitness
-from dpu_agent.segments.segment_table import Life, Segment, SegmentTable, unsure_lives
+from dpu_agent.segments.segment_table import Segment, SegmentTable, unsure_lives
 from dpu_agent.segments.tickets import TicketDesk
 from dpu_agent.segments.volume import Volume
 
@@ -75,6 +77,14 @@ class Counters:
     io_errors: int = 0
 
 
+class Move(NamedTuple):
+    """A record that compaction has copied."""
+
+    old: int
+    new: int
+    key: bytes
+
+
 @dataclass(eq=False, slots=True)
 class LogState:
     """The log in memory."""
@@ -87,11 +97,9 @@ class LogState:
     desk: TicketDesk
     writing: set[bytes] = field(default_factory=set)
     """Keys with an unfinished append. Another append of such a key waits."""
-    ended: dict[bytes, int] = field(default_factory=dict)
-    """The location of each deleted key whose tombstone is not durable yet."""
     copies: dict[int, int] = field(default_factory=dict)
     """Maps a location to its copy, from the start of the move until the old segment is freed."""
-    moved: list[tuple[int, int]] = field(default_factory=list)
+    moved: list[Move] = field(default_factory=list)
     counters: Counters = field(default_factory=Counters)
     next_sequence: int = 1
     losses: set[tuple[int, int]] = field(default_factory=set)
@@ -99,11 +107,6 @@ class LogState:
     stands for the entries that a segment lacked when the log was opened, and the incarnation 0 for
     whole files."""
     witness: RevisionWitness | None = None
-
-    @property
-    def index(self) -> dict[bytes, int]:
-        """Location of the record of each key."""
-        return self.table.index
 
     def segments_left(self, directory: LogFolder) -> int:
         """Return how many more segments may be opened, in free files or new ones."""
@@ -146,14 +149,14 @@ class LogState:
         few = max(self.config.spare_segments // 2, self.reserved(directory))
         return self.segments_left(directory) <= few
 
-    def healthy_segments(self) -> list[Segment]:
-        """Return the segments in use whose device has not failed."""
-        return [s for s in self.table.in_use.values() if not self.directories[s.directory].failed]
+    def is_healthy(self, segment: Segment) -> bool:
+        """Whether a segment's device has not failed."""
+        return not self.directories[segment.directory].failed
 
     def unsure_incarnations(self) -> set[int]:
         """Return the segments that must not be freed, because records that replace theirs were
         never synced on a device that has failed."""
-        failed = (s for s in self.table.in_use.values() if self.directories[s.directory].failed)
+        failed = (each for each in self.table.unsynced.values() if not self.is_healthy(each))
         return {incarnation for segment in failed for incarnation in unsure_lives(segment)}
 
     def chain_of(self, location: int) -> list[int]:
@@ -165,55 +168,42 @@ class LogState:
 
     def is_there(self, location: int) -> bool:
         """Whether a record is live, or deleted without a durable tombstone."""
-        chain = self.chain_of(location)
-        if any(self.table.life(place) in (Life.LIVE, Life.WRITING) for place in chain):
-            return True
-        found = self.table.find(location)
-        return found is not None and self.ended.get(found[1]["key"].tobytes()) in chain
+        lives = map(self.table.life, self.chain_of(location))
+        return any(life in (Life.LIVE, Life.WRITING, Life.DELETED) for life in lives)
 
     def mark_deleted(self, location: int) -> None:
         """End a record in memory, and note that its tombstone is not durable yet."""
-        found = self.table.find(location)
-        if found is not None:
-            self.ended[found[1]["key"].tobytes()] = self.chain_of(location)[-1]
-        self.end_record(location)
+        self.end_record(location, Life.DELETED)
 
     def bury(self, location: int) -> None:
         """Note that a deleted record's tombstone has become durable."""
-        found = self.table.find(location)
-        key = b"" if found is None else found[1]["key"].tobytes()
-        if self.ended.get(key) in self.chain_of(location):
-            del self.ended[key]
-
-    def end_record(self, location: int) -> None:
-        """Mark a record and its copies as DEAD, and remove them from the index."""
         for place in self.chain_of(location):
-            found = self.table.find(place)
-            if found is None or found[1]["life"] == Life.WRITING:
-                continue
-            self.table.set_life(place, Life.DEAD)
-            key = found[1]["key"].tobytes()
-            if self.index.get(key) == place:
-                del self.index[key]
+            if self.table.life(place) is Life.DELETED:
+                self.table.set_life(place, Life.DEAD)
 
-    def move_record(self, old: int, new: int) -> None:
-        """Point the index to a finished copy, unless the source was ended during the move."""
-        found = self.table.find(old)
-        if found is None or found[1]["life"] != Life.LIVE:
-            self.table.set_life(new, Life.DEAD)
+    def end_record(self, location: int, life: Life = Life.DEAD) -> None:
+        """Give a record's last written copy this state. The earlier ones are DEAD."""
+        chain = self.chain_of(location)
+        written = [place for place in chain if self.table.life(place) is not Life.WRITING]
+        for place in written:
+            self.table.set_life(place, life if place == written[-1] else Life.DEAD)
+
+    def move_record(self, move: Move) -> None:
+        """Hand a record's state and key on to its finished copy, unless it has ended for good."""
+        table = self.table
+        old, new = table.find(move.old), table.find(move.new)
+        if not (old and new and (life := table.life(move.old)) in (Life.LIVE, Life.DELETED)):
             return
-        self.table.set_life(new, Life.LIVE)
-        self.table.set_life(old, Life.MOVED)
-        self.index[found[1]["key"].tobytes()] = new
-        found[0].unfollowed += 1
-        self.moved.append((old, new))
+        new[1]["flags"] = old[1]["flags"]  # a mark may have come during the move
+        table.set_life(move.new, life)
+        table.set_life(move.old, Life.MOVED if life is Life.LIVE else Life.DEAD)
+        table.index.put(move.key, move.new)
+        if life is Life.LIVE:
+            old[0].unfollowed += 1
+            self.moved.append(move)
 
     def forget(self, segment: Segment) -> None:
-        """Remove the notes on deletes and copies of a segment that is being freed."""
-        rows = segment.entries.rows
-        for key in rows["key"][rows["kind"] == EntryKind.BLOCK].tolist():
-            if incarnation_of(self.ended.get(key, NOWHERE)) == segment.incarnation:
-                del self.ended[key]
+        """Remove the notes on the copies of a segment that is being freed."""
         for old in [old for old in self.copies if incarnation_of(old) == segment.incarnation]:
             del self.copies[old]
 
@@ -258,14 +248,19 @@ class LogState:
             )
 
 
-def write_superblock(log: LogState, segment: Segment, state: SegmentState, end: int = 0) -> None:
-    """Write a segment's next superblock beside the current one, and sync it. Needs no lock."""
+def write_superblock(
+    log: LogState, segment: Segment, state: SegmentState, end: int = 0, **more: Any
+) -> None:
+    """Write a segment's next superblock beside the current one, and sync it. Needs no lock.
+
+    ``more`` has further fields of ``Superblock``.
+    """
     size, revision = log.config.segment_bytes, segment.revision + 1
-    superblock = Superblock(state, size, log.log_id, segment.incarnation, revision, end)
+    superblock = Superblock(state, size, log.log_id, segment.incarnation, revision, end, **more)
     page = aligned_buffer(PAGE_BYTES)
     page[:] = superblock.emit()
     segment.file.write([page], superblock.page)
-    segment.revision = revision
+    segment.revision, segment.summary = revision, superblock.summary
     segment.file.sync()
     if log.witness is not None:
         log.witness.add(1)
@@ -275,27 +270,32 @@ def usage_of(log: LogState) -> Usage:
     """Compute a log's use of space. The caller must hold the lock."""
     table, config = log.table, log.config
     capacity = sum(map(log.segments_of, log.directories)) * config.segment_bytes
-    segments = list(table.in_use.values())
-    live = sum(segment.live_bytes for segment in segments)
-    able, unsure = log.healthy_segments(), log.unsure_incarnations()
     unwritten = sum(
         config.segment_bytes - segment.commit.given
-        for segment in able
-        if segment.state is SegmentState.OPEN
+        for segment in table.unsynced.values()
+        if segment.state is SegmentState.OPEN and log.is_healthy(segment)
     )
-    used = len(segments) * config.segment_bytes - unwritten
-    sealed = [
-        table.taken_bytes(segment)
-        for segment in able
-        if segment.state is SegmentState.SEALED and segment.incarnation not in unsure
-    ]
+    used = len(table.in_use) * config.segment_bytes - unwritten
     return Usage(
         capacity_bytes=capacity,
-        live_bytes=live,
-        dead_bytes=used - live,
+        live_bytes=table.live_bytes,
+        dead_bytes=used - table.live_bytes,
         free_bytes=max(capacity - used, 0),
-        records=len(log.index),
+        records=table.records,
         **asdict(log.counters),
         failed_directories=tuple(d.volume.name for d in log.directories if d.failed),
-        sealed_share=sum(sealed) / (len(sealed) * config.segment_bytes) if sealed else 1.0,
+        sealed_share=_sealed_share(log),
     )
+
+
+def _sealed_share(log: LogState) -> float:
+    table = log.table
+    healthy = [table.sealed[each.number] for each in log.directories if not each.failed]
+    unsure = [
+        table.in_use[incarnation]
+        for incarnation in log.unsure_incarnations()
+        if any(incarnation in each for each in healthy)
+    ]
+    count = sum(map(len, healthy)) - len(unsure)
+    taken_bytes = sum(each.taken_bytes for each in healthy) - sum(map(table.taken_bytes, unsure))
+    return taken_bytes / (count * table.segment_bytes) if count else 1.0

@@ -253,7 +253,8 @@ class StripedFile:
         made = layout.current_superblock(bytes(pages))
         if made is None or made.state is SegmentState.FREE:
             return 0
-        end = made.end if made.state is SegmentState.SEALED else self.nbytes()
+        summary_bytes = made.summary.entries * layout.SUMMARY_ENTRY.itemsize
+        end = made.end + summary_bytes if made.state is SegmentState.SEALED else self.nbytes()
         return -(-(end - FIRST_BATCH) // (self._code.data * PAGE_BYTES))
 
     def fill(self, first: int, count: int) -> None:

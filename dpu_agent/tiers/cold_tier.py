@@ -5,12 +5,10 @@ A block store holds the metadata, and a parallel array maps each slot to a locat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from enum import IntEnum
-from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +21,8 @@ from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
-from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
+from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
+from dpu_agent.tiers.found_blocks import FoundBlocks, Worth
 from dpu_agent.tiers.lower_tier import (
     LowerTier,
     Mask,
@@ -35,6 +34,7 @@ from dpu_agent.tiers.lower_tier import (
 from dpu_agent.tiers.medium import DurableNotes, Medium, RecentMoves, Told, newest_of
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
+from kvlane.limits import KEY_BYTES
 
 _LEAVING_FOR_ONE = 2
 """Bytes evicted per new byte while space is short: a segment is freed only when mostly dead."""
@@ -42,12 +42,6 @@ _MOST_REFUSED = 64
 """The most refused blocks that one retry evicts for; their arrival caused evictions already."""
 _LOADED_AT_ONCE, _EVICTED_AT_ONCE = 4096, 256
 _PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
-
-
-class _Worth(IntEnum):
-    """The order in which blocks get room."""
-
-    HELD, PERSISTENT, CACHE = range(3)
 
 
 class _Copy(NamedTuple):
@@ -102,12 +96,16 @@ class ColdTier(LowerTier):
         self._has_room, self._is_squeezed = has_room, is_squeezed
         self._unsure = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the blocks from files of version 1, which may be persistent."""
-        self._locations = np.full(store.capacity_blocks, NOWHERE, np.int64)
+        self._locations = np.zeros(store.capacity_blocks, np.int64)
+        """0 is ``NOWHERE``, so slots that were never used take no memory."""
         self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the slots whose last read or mark has failed. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
         self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
+        self._promised_lengths = np.zeros(store.capacity_blocks, np.uint32)
+        """A slot may have its next block by the time that the mark of an evicted one goes."""
+        self._promised_bytes = 0
         self._had_promised = False
         """Whether any block has been persistent. Until then the store may choose all victims."""
         self.evicted_promised = 0
@@ -122,81 +120,58 @@ class ColdTier(LowerTier):
 
     def load(
         self,
-        kept: Iterable[Kept],
+        found: FoundBlocks,
         now: int,
         held_keys: Callable[[], Container[bytes]] = set,
         record_loss: Callable[[int], None] = lambda _blocks: None,
     ) -> int:
-        """Index the medium's existing blocks in batches; delete and count any that do not fit.
+        """Index the medium's blocks, the oldest first; delete and count any that do not fit.
 
         ``held_keys()`` gives the keys of held blocks. It is asked only if some block must go.
         ``record_loss(blocks)`` counts the persistent and held ones before any block is deleted.
         """
-        blocks, shape = list(kept), self.store.shape
-        lengths = [each.length for each in blocks]
-        all_fit = (
-            shape.rooms_of(lengths).sum() <= shape.capacity_bytes
-            and len(blocks) <= shape.slots
-            and max(lengths, default=0) <= self.store.block_bytes
-        )
-        held = () if all_fit else held_keys()
-
-        def worth_of(each: Kept) -> _Worth:
-            if each.key in held:
-                return _Worth.HELD
-            return _Worth.PERSISTENT if each.flags & _PERSISTENT else _Worth.CACHE
-
-        unfit: list[Kept] = []
-        waiting = iter(blocks if all_fit else self._by_claim(blocks, worth_of))
-        while some := list(islice(waiting, _LOADED_AT_ONCE)):
-            unfit += self._load_some(some, now)
-        self.discarded_promised = sum(worth_of(each) is not _Worth.CACHE for each in unfit)
+        rows, owners = found.oldest_first, found.owners(self.tenants.owner_of)
+        worths = None if found.fit(self.store.shape) else found.worths(held_keys())
+        if worths is not None:
+            rows = rows[found.chosen_for(self.store, worths, owners)[rows]]
+        is_unfit = np.ones(len(found.blocks), np.bool_)
+        for first in range(0, len(rows), _LOADED_AT_ONCE):
+            blocks = found.blocks.take(some := rows[first : first + _LOADED_AT_ONCE])
+            is_unfit[some] = ~self._load_some(blocks, owners[blocks["tenant"]], now)
+        if not is_unfit.any():
+            return 0
+        worths = found.worths(held_keys()) if worths is None else worths
+        self.discarded_promised = int(np.count_nonzero(worths[is_unfit] != Worth.CACHE))
         if self.discarded_promised:
             record_loss(self.discarded_promised)
+        unfit = found.blocks["location"][is_unfit]
         for first in range(0, len(unfit), _LOADED_AT_ONCE):
-            self._forget([each.location for each in unfit[first : first + _LOADED_AT_ONCE]])
+            self._forget(unfit[first : first + _LOADED_AT_ONCE].tolist())
         return len(unfit)
 
-    def _by_claim(self, blocks: list[Kept], worth_of: Callable[[Kept], _Worth]) -> list[Kept]:
-        """Order blocks by worth, and within each so that the shares get room in proportion."""
-        blocks = sorted(blocks, key=worth_of)
-        entitled = [max(1, each.entitled) for each in self.store.owner_figures()]
-        taken, shape = [0] * len(entitled), self.store.shape
+    def _load_some(self, blocks: Any, owners: NDArray[np.int64], now: int) -> Mask:
+        """Index blocks for which there is room, and return those that the policy has taken."""
+        keys = blocks["key"].copy().view(np.uint8).reshape(-1, KEY_BYTES)
+        slots, _ = reserve_for(self.store, keys, blocks["length"].astype(np.int64), owners)
+        has_slot: Mask = slots >= 0
+        slots, blocks = slots[has_slot], blocks.compress(has_slot)
+        self._set_promised(slots[blocks["flags"] & _PERSISTENT != 0], is_promised=True)
+        self._unsure[slots[blocks["flags"] & _UNSURE != 0]] = True
+        self._locations[slots] = blocks["location"]
+        self.store.stamps.assign(slots, blocks["stamp"])
+        self.store.publish(slots, blocks["checksum"], now)
+        return has_slot
 
-        def claim(each: Kept) -> tuple[_Worth, float]:
-            share = self.tenants.owner_of(each.tenant) & SHARE_MASK
-            taken[share] += shape.room_of(each.length)
-            return worth_of(each), taken[share] / entitled[share]
-
-        return sorted(blocks, key=claim) if entitled else blocks
-
-    def _load_some(self, kept: Sequence[Kept], now: int) -> list[Kept]:
-        """Index blocks without evicting any; return those that do not fit."""
-        fits, free_bytes, longest = [], self.store.free_bytes, self.store.block_bytes
-        rooms = self.store.shape.rooms_of([each.length for each in kept]).tolist()
-        for each, room in zip(kept, rooms, strict=True):
-            if each.length <= longest and room <= free_bytes:
-                fits.append(each)
-                free_bytes -= room
-        fits = fits[: self.store.free_slots]
-        keys = key_rows([each.key for each in fits])
-        lengths = np.array([each.length for each in fits], np.int64)
-        owners = np.array([self.tenants.owner_of(each.tenant) for each in fits], np.int64)
-        slots, _ = reserve_for(self.store, keys, lengths, owners)
-        has_slot = slots >= 0
-        flags = np.array([each.flags for each in fits], np.uint8)[has_slot]
-        self._promised[slots[has_slot]], self._unsure[slots[has_slot]] = (
-            flags & _PERSISTENT,
-            flags & _UNSURE,
-        )
-        self._had_promised |= bool((flags & _PERSISTENT).any())
-        self._locations[slots[has_slot]] = np.array([each.location for each in fits])[has_slot]
-        stamps = np.array([each.stamp for each in fits], np.int64)
-        self.store.stamps.assign(slots[has_slot], stamps[has_slot])
-        checksums = np.array([each.checksum for each in fits], np.uint32)
-        self.store.publish(slots[has_slot], checksums[has_slot], now)
-        known = set(self._locations[slots[has_slot]].tolist())
-        return [each for each in kept if each.location not in known]
+    def _set_promised(self, slots: SlotArray, *, is_promised: bool) -> None:
+        """Change the marks of slots. Those that gain one must be reserved or published."""
+        if not len(slots := slots[self._promised[slots] != is_promised]):
+            return
+        slots = np.unique(slots)
+        if is_promised:
+            self._promised_lengths[slots], self._had_promised = self.store.lengths(slots), True
+        self._promised[slots] = is_promised
+        nbytes = int(self.store.shape.rooms_of(self._promised_lengths[slots]).sum())
+        self._promised_bytes += nbytes if is_promised else -nbytes
 
     def _follow(self, moved: Sequence[tuple[int, int]]) -> None:
         """Update the locations of blocks that compaction has moved."""
@@ -318,10 +293,12 @@ class ColdTier(LowerTier):
         stamps = self.store.stamps.of(np.array(slots)).tolist()
         for record, slot, owner, stamp in zip(records, slots, owners, stamps, strict=True):
             was_promised = slot in self._former and self._former[slot].is_promised
-            self._promised[slot] = flags = record.flags | was_promised * _PERSISTENT
-            self._had_promised |= bool(flags & _PERSISTENT)
+            flags = record.flags | was_promised * _PERSISTENT
             tenant = self.tenants.id_of(owner)
             described.append(replace(record, tenant=tenant, flags=flags, stamp=stamp))
+        taken = np.array(slots, np.int64)
+        self._set_promised(taken, is_promised=False)
+        self._set_promised(taken[[bool(each.flags) for each in described]], is_promised=True)
         turn = self._moves.begin()
         ticket = self._medium.append(described, durable=True)
         self._turns[ticket] = turn
@@ -339,11 +316,12 @@ class ColdTier(LowerTier):
             former = self._former.pop(slot, None)
             if was_written and not was_deleted:
                 if former is not None:
-                    self.store.trim(slot, done.lengths[position])
+                    self._trim(slot, done.lengths[position])
                 self._publish(slot, places[position], checksum, now)
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
-                self._promised[slot], self.unreadable[slot] = former.is_promised, True
+                self._set_promised(np.array([slot]), is_promised=former.is_promised)
+                self.unreadable[slot] = True
                 self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
                 self._publish(slot, former.location, former.checksum, now)
             else:
@@ -351,9 +329,15 @@ class ColdTier(LowerTier):
                     self._forget([former.location])
                 if was_written:
                     useless.append(places[position])
-                self._promised[slot] = False
+                self._set_promised(np.array([slot]), is_promised=False)
                 self.store.abort(np.array([slot]))
         self._forget(useless)
+
+    def _trim(self, slot: int, length: int) -> None:
+        was_promised = bool(self._promised[slot])
+        self._set_promised(np.array([slot]), is_promised=False)
+        self.store.trim(slot, length)
+        self._set_promised(np.array([slot]), is_promised=was_promised)
 
     def read(self, slots: SlotArray, addresses: NDArray[np.int64]) -> int:
         """Start reading pinned blocks from the medium."""
@@ -392,7 +376,10 @@ class ColdTier(LowerTier):
         def end(is_durable: bool) -> None:
             there = self._slots_of(keys[is_new])
             # An unmarked copy counts as none: this STORE is NOT_PERSISTENT, the next writes it.
-            (self._promised if is_durable else self.unreadable)[there[there >= 0]] = True
+            if is_durable:
+                self._set_promised(there[there >= 0], is_promised=True)
+            else:
+                self.unreadable[there[there >= 0]] = True
             tell()
 
         if is_new.any():
@@ -433,10 +420,7 @@ class ColdTier(LowerTier):
 
     def kept_bytes(self) -> int:
         """Return the room of the persistent blocks. Thread-safe."""
-        lengths = self.store.used_table["length"]
-        # numpy counts a mask and then reads it again, so one that changes overruns the heap.
-        is_promised = self._promised[: len(lengths)].copy()
-        return int(self.store.shape.rooms_of(lengths[is_promised]).sum())
+        return self._promised_bytes
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
@@ -547,7 +531,8 @@ class ColdTier(LowerTier):
         """Reset slots, and return the locations that they referred to."""
         places = dict.fromkeys(self._locations[slots].tolist())
         self._locations[slots] = NOWHERE
-        self._promised[slots] = self._unsure[slots] = self.unreadable[slots] = False
+        self._set_promised(slots, is_promised=False)
+        self._unsure[slots] = self.unreadable[slots] = False
         return [place for place in places if place != NOWHERE]
 
 

@@ -6,13 +6,13 @@ checksum without reading the block.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.segments.layout import TAG_BYTES
-from dpu_agent.segments.requests import Kept
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 
@@ -70,17 +70,20 @@ class BlockHeader:
         return header
 
 
-def as_blocks(kept: Iterable[Kept]) -> Iterator[Kept]:
-    """Yield a log's records with their uncompressed lengths and checksums. Raise
-    ``StorageFormatError`` for an unknown encoding."""
-    for each in kept:
-        if each.encoding == RAW:
-            yield each
-        elif each.encoding == ZSTD:
-            header = BlockHeader.parse(each.tag)
-            yield replace(each, length=header.length, checksum=header.checksum)
-        else:
-            raise StorageFormatError(
-                f"a block is kept with encoding {each.encoding}, which this version does not "
-                f"know; use the version that wrote it, or empty the directories"
-            )
+def plain_facts(entries: Any) -> tuple[NDArray[np.uint32], NDArray[np.uint32]]:
+    """Return the uncompressed lengths and checksums of a log's entries. Raise
+    ``StorageFormatError`` for an unknown encoding or header."""
+    if (encoding := int(entries["encoding"].max(initial=RAW))) == RAW:
+        return entries["length"], entries["checksum"]
+    if encoding != ZSTD:
+        raise StorageFormatError(
+            f"a block is kept with encoding {encoding}, which this version does not know; use the "
+            f"version that wrote it, or empty the directories"
+        )
+    is_raw, headers = entries["encoding"] == RAW, entries["tag"].copy().view(HEADER)
+    kinds = headers[~is_raw]
+    kinds["checksum"] = 0  # few different headers are left
+    for each in set(kinds.view(entries.dtype["tag"]).tolist()):
+        BlockHeader.parse(each)
+    lengths, checksums = (np.where(is_raw, entries[n], headers[n]) for n in ("length", "checksum"))
+    return lengths, checksums

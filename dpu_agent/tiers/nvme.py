@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from functools import partial
@@ -31,7 +31,7 @@ from dpu_agent.segments.config import (
 )
 from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import PAGE_BYTES
-from dpu_agent.segments.requests import Kept, Usage
+from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import longest_segment_bytes
@@ -39,8 +39,8 @@ from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigures
 from dpu_agent.tiers.discard_record import DiscardRecord
-from dpu_agent.tiers.encoded_block import RAW, as_blocks
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.found_blocks import FoundBlocks, found_in
 from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
@@ -98,7 +98,7 @@ class Room:
     def is_short(self, nbytes: int) -> bool:
         """Return whether to evict blocks before writing ``nbytes``."""
         self._unseen_bytes += nbytes
-        # A check scans all segments, so its result is reused for a while.
+        # A check asks Linux for the room of each disk, so its result is reused for a while.
         if self._unseen_bytes >= self._look_after_bytes:
             self._unseen_bytes = 0
             self._is_short = self._look()
@@ -197,10 +197,9 @@ class NvmeTier:
         )
         with ExitStack() as undo:
             undo.callback(self._segments.close)
-            kept = list(self._segments.records())
-            is_compressed = compresses or any(each.encoding != RAW for each in kept)
-            kept = list(as_blocks(kept))
-            shape = _shape_of(config, above.shape, kept, is_compressed=is_compressed)
+            found = found_in(log)
+            is_compressed = compresses or found.has_compressed
+            shape = _shape_of(config, above.shape, found, is_compressed=is_compressed)
             promised = np.zeros(shape.slots, np.bool_)
             policy = new_policy(config.policy, shape.slots)
             self.store = BlockStore.lowest(shape, policy, seed, persistent=promised)
@@ -222,7 +221,7 @@ class NvmeTier:
             )
             self._tier.tenants = tenants or TenantIds()
             self.discards = DiscardRecord(readable_directories(config).split(":"))
-            lost = self._tier.load(kept, clock(), partial(held_keys, log), self.discards.add)
+            lost = self._tier.load(found, clock(), partial(held_keys, log), self.discards.add)
             undo.pop_all()
         recovered = self.store.stats().blocks
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
@@ -386,15 +385,23 @@ def readable_directories(config: NvmeConfig) -> str:
 
 
 def _shape_of(
-    config: NvmeConfig, above: StoreShape, kept: Sequence[Kept], *, is_compressed: bool
+    config: NvmeConfig, above: StoreShape, found: FoundBlocks, *, is_compressed: bool
 ) -> StoreShape:
     """Return the shape of the tier's index, or raise ``ConfigError`` if it would lose blocks."""
-    longest = max((each.length for each in kept), default=0)
+    longest = found.longest_bytes
     if longest > above.block_bytes and not above.stated_bytes:
         raise ConfigError(
             f"the files have a block of {longest} bytes, but the capacities limit blocks to "
             f"{above.block_bytes}; set store.block_bytes to {longest}, or lower to discard it"
         )
+    shape = index_shape_of(config, above, is_compressed=is_compressed)
+    if not (config.mean_block_bytes and is_compressed):
+        return shape
+    return replace(shape, capacity_bytes=max(shape.capacity_bytes, found.room_bytes(shape)))
+
+
+def index_shape_of(config: NvmeConfig, above: StoreShape, *, is_compressed: bool) -> StoreShape:
+    """Return the shape of the tier's index, as the settings give it."""
     factor = (len(_paths_of(config)) - config.parity) * (_COMPRESSED_FACTOR if is_compressed else 1)
     shape = StoreShape.of_tier(
         config.capacity_bytes * factor, above.block_bytes, above.stated_bytes
@@ -404,9 +411,7 @@ def _shape_of(
     slots = (
         max(1, config.capacity_bytes // min(config.mean_block_bytes, above.block_bytes)) * factor
     )
-    shape = replace(shape, slots=slots, least_bytes=min(shape.least_bytes, PAGE_BYTES))
-    kept_bytes = int(shape.rooms_of([each.length for each in kept]).sum()) * is_compressed
-    return replace(shape, capacity_bytes=max(shape.capacity_bytes, kept_bytes))
+    return replace(shape, slots=slots, least_bytes=min(shape.least_bytes, PAGE_BYTES))
 
 
 def longest_block_for(config: NvmeConfig) -> int:
@@ -419,7 +424,8 @@ def longest_block_for(config: NvmeConfig) -> int:
 def segment_bytes_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> int:
     """Return the size of the tier's files: as it is set, as they exist, or as suits the tier."""
     found, usual = longest_segment_bytes(_paths_of(config)), usual_bytes or block_bytes
-    fitting = fitting_segment_bytes(config.capacity_bytes, block_bytes, usual, found)
+    directories = len(_paths_of(config))
+    fitting = fitting_segment_bytes(config.capacity_bytes, block_bytes, usual, found, directories)
     return config.segment_bytes or fitting
 
 

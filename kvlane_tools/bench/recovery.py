@@ -1,8 +1,8 @@
 """``recovery``: the blocks per second that a file tier recovers after a restart.
 
-Recovery reads the log's headers, not the payload, and fills the tier's index. One reference is the
-same reads alone at the same depth. The other is a log a quarter as large, to check that the time
-grows linearly.
+Recovery reads the log's summaries, not the payload, and fills the tier's index. One reference is
+the same reads alone at the same depth. The other is a log a quarter as large, to check that the
+time grows linearly.
 """
 
 from __future__ import annotations
@@ -19,12 +19,19 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
-from dpu_agent.segments.layout import FIRST_BATCH, SegmentState, current_superblock
+from dpu_agent.segments.layout import (
+    FIRST_BATCH,
+    SUMMARY_ENTRY,
+    SegmentState,
+    current_superblock,
+    padded,
+)
 from dpu_agent.segments.recovery import Ask, scan
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import DirectoryVolume
 from dpu_agent.tiers.cold_tier import ColdTier
+from dpu_agent.tiers.found_blocks import found_in
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 from kvlane.native.rawmem import crc32
@@ -74,7 +81,7 @@ class FilledLog:
                 policy=make_policy("lru", self._blocks),
                 seed=1,
             )
-            lost = ColdTier(store, log).load(log.records(), 1)
+            lost = ColdTier(store, log).load(found_in(log), 1)
             found = store.stats().blocks
         if lost or found != self._blocks:
             raise KvlaneError(f"{self._blocks} blocks were written, and {found} are found")
@@ -104,6 +111,9 @@ def _asks_of(file: SegmentFile) -> Iterator[Ask]:
     yield first
     superblock = current_superblock(_read(file, first))
     if superblock is None or superblock.state is SegmentState.FREE:
+        return
+    if superblock.summary.entries:
+        yield Ask(superblock.end, padded(superblock.summary.entries * SUMMARY_ENTRY.itemsize))
         return
     steps = scan(superblock)
     ask = next(steps, None)

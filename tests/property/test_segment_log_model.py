@@ -17,6 +17,7 @@ from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, append, contents, delete, fetch, payload_of
+from tests.support.segment_logs import require_right_totals
 
 BLOCK_BYTES = 20 << 10
 NUMBERS = st.integers(0, 9)
@@ -115,6 +116,7 @@ class SegmentLogMachine(RuleBasedStateMachine):
         kept = {int.from_bytes(k.key, "little"): k for k in self.log.records()}
         assert {n: int.from_bytes(k.tag, "little") for n, k in kept.items()} == self.model
         assert {n: k.location for n, k in kept.items()} == self.index
+        require_right_totals(self.log)
         usage = self.log.usage()
         assert usage.records == len(self.model)
         assert usage.live_bytes == sum(-(-k.length // 4096) * 4096 for k in kept.values())

@@ -35,6 +35,7 @@ from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.promotion import Wish
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from kvlane.capsule import KeyStatus
+from tests.support.segment_logs import require_right_totals
 from tests.support.tiered_model import Counts, TieredModel
 from tests.support.tiered_requests import Held, Request, Writer
 from tests.support.tiered_store import (
@@ -390,6 +391,10 @@ class TieredStoreMachine(RuleBasedStateMachine):
                 assert (number, version) in self.model.rotten, f"block {number} cannot be read"
             else:
                 assert payload == block_of(number, version)[0], f"block {number}: wrong bytes"
+        slots = np.array([*store.slots_of(store.cold).values()], np.int64)
+        promised = store.cold.lengths(slots[store.tier._promised[slots]])
+        assert store.tier.kept_bytes() == store.cold.shape.rooms_of(promised).sum()
+        require_right_totals(store.log)
         if not self.is_troubled and not self.model.rotten:
             kept = {each.location for each in store.log.records()}
             known = {store.tier.location(s) for s in store.slots_of(store.cold).values()}

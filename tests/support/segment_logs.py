@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.layout import SegmentState, padded
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from tests.support.faulty_volume import Faults, FaultyVolume
@@ -62,3 +63,20 @@ def delete_for_good(log: SegmentLog, number: int, location: int) -> int:
 def append_one(log: SegmentLog, nbytes: int) -> Completion:
     memory = Memory(BLOCK_BYTES)
     return append(log, [memory.record(1, 1, nbytes)])
+
+
+def require_right_totals(log: SegmentLog) -> None:
+    """Compare the running totals and lists with a scan of all segments."""
+    with log._log.lock:
+        table = log._log.table
+        segments = table.in_use.values()
+        lengths = [n for s in segments for n in s.entries.rows["length"][s.entries.live_rows()]]
+        assert (table.records, table.live_bytes) == (
+            len(lengths),
+            sum(map(padded, map(int, lengths))),
+        )
+        for number, levels in enumerate(table.sealed):
+            own = [s for s in segments if (s.directory, s.state) == (number, SegmentState.SEALED)]
+            assert sorted(levels.up_to(1)) == sorted(each.incarnation for each in own)
+            assert levels.taken_bytes == sum(map(table.taken_bytes, own))
+        assert all(each.is_settled or each.incarnation in table.unsynced for each in segments)

@@ -16,12 +16,13 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.segments.segment_table import Life
 from dpu_agent.tiers._block_copy_kernels import WITHIN_HOST
 from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.found_blocks import found_in
 from dpu_agent.tiers.memory_tier import BlockCopies, MemoryTier
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.stacked_mover import Mover, StackedMover
@@ -148,7 +149,7 @@ class TieredStore:
         self.is_full = False
         self.tier = ColdTier(self.cold, self.medium, self._note_full)
         self.now = 1
-        self.unfit = self.tier.load(self.kept, self.now)
+        self.unfit = self.tier.load(found_in(self.log), self.now)
         self.warm = self._new_warm() if sizes.warm_blocks else None
         if self.warm is None:
             self.upper: TierMover | None = None
@@ -215,7 +216,7 @@ class TieredStore:
         table = self.log._log.table
         found = table.find(location)
         is_there = found is not None and found[1]["life"] in (Life.LIVE, Life.MOVED)
-        return is_there and found[1]["key"].tobytes() == key_of(number)
+        return is_there and table.index.get(key_of(number)) in self.log._log.chain_of(location)
 
     def read_files(self, location: int) -> bytes | None:
         """The bytes at a location, None where they cannot be had; the log does all it has to."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.features.cluster.edge import Edge
@@ -23,7 +23,7 @@ class Advisor:
         self,
         edge: Edge,
         meter: LoadMeter,
-        kept_bytes: Callable[[], Awaitable[int]],
+        kept_bytes: Callable[[], int],
         known: KnownMembers,
     ) -> None:
         """``kept_bytes()`` gives the bytes of the persistent and the held blocks."""
@@ -44,7 +44,7 @@ class Advisor:
     async def keep_advising(self) -> None:
         """Take a reading each second."""
         while True:
-            self._kept = await self._kept_bytes() / self._meter.room_bytes
+            self._kept = self._kept_bytes() / self._meter.room_bytes
             self._advise()
             await asyncio.sleep(_LOOK_EVERY_S)
 

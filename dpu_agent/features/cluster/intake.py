@@ -144,18 +144,18 @@ class Intake:
     async def persist(self, keys: KeyArray, *, spares_persistent: bool) -> Statuses:
         """Sync blocks, and if asked only as many as displace no persistent one."""
         own, statuses = self._own, np.full(len(keys), _NO_SPACE, np.uint8)
-        fits = await self._fitting(keys) if spares_persistent else np.ones(len(keys), np.bool_)
+        fits = self._fitting(keys) if spares_persistent else np.ones(len(keys), np.bool_)
         if fits.any():
             statuses[fits] = await own.persist(keys[fits])
         return statuses
 
-    async def _fitting(self, keys: KeyArray) -> Mask:
-        """A measurement reads all slots, so it serves for a while."""
+    def _fitting(self, keys: KeyArray) -> Mask:
+        """A measurement serves for a while, so that the copies under way count against it."""
         own = self._own
         rooms = own.stores[-1].shape.rooms_of(own.lengths(keys)) * ~own.may_be_persistent(keys)
         lasts_s = _SHORT_FOR_S if rooms.sum() > self._spare_bytes else _MEASURED_FOR_S
         if self._edge.now_s() >= self._measured_at_s + lasts_s:
-            self._spare_bytes = await own.spare_persistent_bytes()
+            self._spare_bytes = own.spare_persistent_bytes()
             self._measured_at_s = self._edge.now_s()
         count = fitting_count(rooms, self._spare_bytes)
         self._spare_bytes -= int(rooms[:count].sum())

@@ -408,5 +408,5 @@ class ClusterMember:
         await self._conversations.copies.remove_all()
         return count
 
-    async def _kept_bytes(self) -> int:
-        return await self.own.persistent_bytes() + self._keeper.ledger.holds.nbytes
+    def _kept_bytes(self) -> int:
+        return self.own.persistent_bytes() + self._keeper.ledger.holds.nbytes

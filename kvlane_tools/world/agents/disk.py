@@ -20,12 +20,14 @@ import numpy as np
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
-from dpu_agent.segments.segment_table import DESCRIBING, HELD_ENTRY
+from dpu_agent.segments.summaries import LiveRecords
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
+from dpu_agent.tiers.found_blocks import FoundBlocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
@@ -218,7 +220,9 @@ class SimulatedFiles:
         self.store = BlockStore.lowest(shape, make_policy("lru", shape.slots), 0, None, promised)
         tier = ColdTier(self.store, log, takes_blocks=log.takes_appends, promised=promised)
         tier.tenants = TenantIds(sources.id_of, sources.owner_of_id)
-        tier.load(log.records(), 0)
+        entries = log.live_entries()
+        found = LiveRecords(entries["sequence"].astype(np.int64), entries)
+        tier.load(FoundBlocks([found], len(entries)), 0)
         self.unreadable, self.may_be_persistent = tier.unreadable, tier.may_be_promised
         self.persistent_bytes, self.outdate = tier.kept_bytes, tier.outdate
         self.sync_stamps = tier.sync_stamps

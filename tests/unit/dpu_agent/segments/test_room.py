@@ -20,6 +20,7 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.cold_tier import ColdTier
+from dpu_agent.tiers.found_blocks import found_in
 from dpu_agent.tiers.lower_tier import WrittenBlock
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.nvme import Room
@@ -73,7 +74,7 @@ class FullTier:
             self.log.has_room,
             lambda: room.was_squeezed,
         )
-        self.loaded = self.tier.load(self.log.records(), 0)
+        self.loaded = self.tier.load(found_in(self.log), 0)
         self.memory = Memory(BATCH * BLOCK_BYTES)
         self.now = 0
 
@@ -213,13 +214,13 @@ def test_few_files_refuse_a_delete_and_evict_no_persistent_block(folder: Path) -
             full.step()
         return told.pop()
 
-    refused = [number for number in stored[::14] if not delete([number])]
+    refused = [number for number in stored[::28] if not delete([number])]
     assert refused
     assert delete([*stored[:BATCH], *refused])
     assert full.tier.evicted_promised == 0
     full.log.close()
     full = FullTier(folder, segments=8)
-    assert set(full.there(BLOCKS)) == set(stored[BATCH:]) - set(stored[::14])
+    assert set(full.there(BLOCKS)) == set(stored[BATCH:]) - set(stored[::28])
     full.log.close()
 
 

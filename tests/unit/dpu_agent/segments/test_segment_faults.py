@@ -213,7 +213,7 @@ def test_a_page_that_cannot_be_read_costs_no_more_than_its_batch(
     faults = Faults(bad_pages=frozenset([page * PAGE_BYTES]))
     open_volume = partial(FaultyVolume, faults=faults)
     log = SegmentLog.open(config, open_volume)
-    lost = {2: {0}, 5: {1}}.get(page, set())
+    lost = set() if is_sealed else {2: {0}, 5: {1}}.get(page, set())  # a summary has them
     wanted = {number: 1 for number in range(12) if number not in lost}
     assert contents(log, BLOCK_BYTES) == wanted
     assert append(log, [memory.record(20, 1, 5000)]).statuses == (ItemStatus.OK,)

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.entry_list import EntryList
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.requests import ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.segments.segment_table import EntryList, Segment
+from dpu_agent.segments.segment_table import Segment
 from kvlane.errors import CapacityError, ConfigError, StorageError
 from tests.support.segment_blocks import (
     TIMEOUT_S,
@@ -319,7 +320,7 @@ class CountedTable(dict[int, Segment]):
         return super().values()
 
 
-def test_an_append_does_not_go_through_all_segments(tmp_path: Path) -> None:
+def test_appends_usage_and_compaction_do_not_go_through_all_segments(tmp_path: Path) -> None:
     """There may be thousands, and it has the lock of the log."""
     log = SegmentLog.open(config_for(tmp_path / "a", tmp_path / "b"))
     table = log._log.table
@@ -327,6 +328,8 @@ def test_an_append_does_not_go_through_all_segments(tmp_path: Path) -> None:
     locations = fill(log)
     delete(log, list(locations.values()))
     assert len(segments) > 4
+    log.usage()
+    assert log.compact_once(1 << 30).freed_segments
     assert segments.listings == 0
     log.close()
 
@@ -335,11 +338,11 @@ def watched_entries(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """Collect the entry lists that are scanned from now on."""
     looks: set[int] = set()
 
-    def rows(entries: EntryList) -> object:
-        looks.add(id(entries))
-        return entries._rows[: len(entries)]
+    def watched(former: property) -> property:
+        return former.getter(lambda entries: looks.add(id(entries)) or former.fget(entries))
 
-    monkeypatch.setattr(EntryList, "rows", property(rows))
+    for name in ("rows", "shadows", "marks"):
+        monkeypatch.setattr(EntryList, name, watched(getattr(EntryList, name)))
     return looks
 
 

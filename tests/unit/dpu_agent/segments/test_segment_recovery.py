@@ -7,6 +7,7 @@ import zlib
 import numpy as np
 import pytest
 
+from dpu_agent.segments.entry_list import EntryList, Life
 from dpu_agent.segments.layout import (
     ENTRY,
     FIRST_BATCH,
@@ -18,7 +19,7 @@ from dpu_agent.segments.layout import (
     emit_header,
 )
 from dpu_agent.segments.recovery import Ask, Contents, Scan, scan
-from dpu_agent.segments.segment_table import EntryList, Life, Segment, victims
+from dpu_agent.segments.segment_table import Segment, victims
 
 LOG_ID = bytes(range(16))
 SEGMENT_BYTES = 64 * PAGE_BYTES

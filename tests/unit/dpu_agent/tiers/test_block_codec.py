@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import zlib
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -19,12 +18,12 @@ from dpu_agent.tiers.encoded_block import (
     HEADER_BYTES,
     ZSTD,
     BlockHeader,
-    as_blocks,
 )
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane_tools.bench.kv_blocks import kv_block
 from tests.support.cold_payloads import BlockMemory, noise, numbers
+from tests.support.found_records import found_of
 
 BLOCK_BYTES = 256 << 10
 LONG = 200_001
@@ -186,10 +185,11 @@ def test_headers_that_this_version_does_not_write_are_refused(at: int, value: in
 def test_a_log_tells_of_blocks_as_they_will_be() -> None:
     raw = Kept(bytes(32), 1, 100, 5, bytes(16), 0)
     compressed = Kept(bytes(32), 2, 60, 6, BlockHeader(100, 7, 2).emit(), ZSTD)
-    assert list(as_blocks([raw, compressed])) == [raw, replace(compressed, length=100, checksum=7)]
+    blocks = found_of([raw, compressed]).blocks
+    assert blocks[["length", "checksum"]].tolist() == [(100, 5), (100, 7)]
 
 
 @pytest.mark.parametrize("encoding", [2, 0xFFFF])
 def test_an_encoding_of_another_version_is_refused(encoding: int) -> None:
     with pytest.raises(StorageFormatError, match=f"encoding {encoding}"):
-        list(as_blocks([Kept(bytes(32), 1, 100, 5, bytes(16), encoding)]))
+        found_of([Kept(bytes(32), 1, 100, 5, bytes(16), encoding)])

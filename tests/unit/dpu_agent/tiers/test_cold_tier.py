@@ -17,6 +17,7 @@ from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.promotion import Wish
 from tests.support.capsule_host import key_array
+from tests.support.found_records import found_of
 from tests.support.tier_rig import BLOCK_BYTES, Rig
 
 
@@ -163,7 +164,7 @@ def test_millions_that_do_not_fit_are_forgotten_a_part_at_a_time() -> None:
         Kept(number.to_bytes(32, "little"), 1000 + number, BLOCK_BYTES, 0, bytes(TAG_BYTES), 0)
         for number in range(count)
     ]
-    assert rig.tier.load(kept, 1) == count - 8
+    assert rig.tier.load(found_of(kept), 1) == count - 8
     asked = [len(items) for _, items in rig.medium.pending]
     assert sum(asked) == count - 8
     assert max(asked) < 5000

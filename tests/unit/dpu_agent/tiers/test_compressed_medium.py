@@ -20,7 +20,8 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.compressed_medium import CompressedMedium
-from dpu_agent.tiers.encoded_block import RAW, ZSTD, BlockHeader, as_blocks
+from dpu_agent.tiers.encoded_block import RAW, ZSTD, BlockHeader
+from dpu_agent.tiers.found_blocks import found_in
 from dpu_agent.tiers.medium import PollableMedium
 from kvlane.errors import ConfigError
 from kvlane.native.rawmem import crc32
@@ -168,11 +169,12 @@ def test_both_kinds_are_read_after_a_restart_with_any_setting(
     assert isinstance(again.log, SegmentLog)
     kept = {each.key: each for each in again.log.records()}
     assert [kept[key_of(n)].encoding for n in (0, 1)] == [ZSTD, RAW]
-    for each in as_blocks(kept.values()):
-        number = int.from_bytes(each.key, "little")
+    blocks = found_in(again.log).blocks[["key", "location", "length", "checksum"]]
+    for key, location, length, checksum in blocks.tolist():
+        number = int.from_bytes(key, "little")
         wanted = (block, raw)[number].tobytes()
-        assert again.read((each.location, each.length)) == [(OK, wanted)]
-        assert crc32(0, again.memory.address(0), each.length) == each.checksum
+        assert again.read((location, length)) == [(OK, wanted)]
+        assert crc32(0, again.memory.address(0), length) == checksum
     close(again)
 
 

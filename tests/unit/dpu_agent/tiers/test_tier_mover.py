@@ -14,6 +14,7 @@ from dpu_agent.tiers.promotion import Wish
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
+from tests.support.found_records import found_of
 from tests.support.shares import lru_shares
 from tests.support.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
 
@@ -339,7 +340,7 @@ def kept_blocks(count: int, length: int = BLOCK_BYTES) -> list[Kept]:
 def test_no_block_leaves_for_others_when_the_files_are_found_again() -> None:
     rig = Rig(cold=8)
     rig.is_short = True
-    assert rig.tier.load(kept_blocks(8), 1) == 0
+    assert rig.tier.load(found_of(kept_blocks(8)), 1) == 0
     assert rig.cold.stats().blocks == 8
     assert rig.medium.removed == []
     slots = rig.cold.pin(key_array(*range(1, 9)), 2)
@@ -351,6 +352,6 @@ def test_what_does_not_fit_is_forgotten_when_the_files_are_found_again() -> None
     rig = Rig(cold=8)
     too_long = kept_blocks(1, BLOCK_BYTES + 1)
     kept = [*too_long, *kept_blocks(10)[1:]]
-    assert rig.tier.load(kept, 1) == 2
+    assert rig.tier.load(found_of(kept), 1) == 2
     assert rig.cold.stats().blocks == 8
-    assert rig.medium.removed == [1000, 1009]
+    assert rig.medium.removed == [1000, 1001]
