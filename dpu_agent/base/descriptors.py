@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import logging
 import os
 import resource
+from contextlib import ExitStack, suppress
 
 from kvlane.errors import CapacityError
 
@@ -22,7 +24,6 @@ _FOR_CONTROL_PLANE = 8
 """Descriptors that gRPC needs to listen; with fewer it aborts the process."""
 _MOST_WANTED = 65536
 _LOOK_EVERY_S = 5.0
-_FOLDER = "/proc/self/fd"
 _REMEDY = "raise the limit of open files: ulimit -n, or LimitNOFILE= of a systemd unit"
 WITHOUT_DESCRIPTORS = f"no file descriptors left to start with; {_REMEDY}"
 _log = logging.getLogger(__name__)
@@ -36,18 +37,23 @@ def raise_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
 
 
-def left() -> int:
-    """Return how many more descriptors this process can open."""
-    try:
-        used = len(os.listdir(_FOLDER)) - 1  # listdir itself uses one
-    except OSError:
-        return 0
-    return max(0, _limit() - used)
+def left(most: int = _MOST_WANTED) -> int:
+    """Return how many more descriptors this process can open, up to ``most``.
+
+    It tries the free numbers one by one, because thousands of segment files may have the others.
+    """
+    count = 0
+    with suppress(OSError), ExitStack() as stack:
+        first = number = os.open("/", os.O_PATH)
+        stack.callback(os.close, first)
+        while (count := count + 1) < most:
+            os.close(number := fcntl.fcntl(first, fcntl.F_DUPFD_CLOEXEC, number + 1))
+    return count
 
 
 def require_for_session() -> None:
     """Raise ``CapacityError`` if a new session would use one of the ``KEPT`` descriptors."""
-    if left() < KEPT:
+    if left(KEPT) < KEPT:
         # ``watch`` misses this: a refused host gives its descriptor back at once.
         _log.warning("a host is refused for lack of file descriptors; %s", _REMEDY)
         raise CapacityError(
@@ -58,13 +64,13 @@ def require_for_session() -> None:
 
 def require_for_start() -> None:
     """Raise ``CapacityError`` if too few descriptors are left to serve any host."""
-    if left() < KEPT + _FOR_CONTROL_PLANE:
+    if left(wanted := KEPT + _FOR_CONTROL_PLANE) < wanted:
         raise CapacityError(f"{WITHOUT_DESCRIPTORS} (it is {_limit()})")
 
 
 def warn_of_few(sessions: int) -> None:
     """Log a warning if the descriptors do not suffice for this number of sessions."""
-    room = max(0, left() - KEPT)
+    room = max(0, left(sessions + KEPT) - KEPT)
     if room < sessions:
         _log.warning(
             "file descriptors will do for %d hosts at most, and sessions.max_sessions is %d; %s",
@@ -78,7 +84,7 @@ async def watch() -> None:
     """Log when descriptors run out, and when they are available again."""
     was_short = False
     while True:
-        is_short = left() < KEPT
+        is_short = left(KEPT) < KEPT
         if is_short and not was_short:
             _log.error(
                 "no file descriptors left (limit %d): hosts are refused; %s", _limit(), _REMEDY

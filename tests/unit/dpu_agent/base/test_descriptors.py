@@ -68,7 +68,7 @@ async def test_each_time_that_they_run_out_is_logged_once(
 ) -> None:
     caplog.set_level("INFO")
     left = iter([9, 0, 0, 9, 0])
-    monkeypatch.setattr(descriptors, "left", lambda: next(left))
+    monkeypatch.setattr(descriptors, "left", lambda _: next(left))
     monkeypatch.setattr(descriptors, "_LOOK_EVERY_S", 0)
     with pytest.raises(RuntimeError, match="StopIteration"):
         await asyncio.create_task(descriptors.watch())
