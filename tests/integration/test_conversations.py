@@ -365,8 +365,8 @@ async def test_awaited_conversations_have_all_calls(agent, tenant):
 
 
 @pytest.mark.slow
-def test_nothing_is_left_after_the_last_drop_and_a_full_catalogue_gives_up_its_flooder():
-    with AgentProcess("--capacity=64MiB", "--set=conversations.catalogue_bytes=1MiB") as agent:
+def test_a_full_catalogue_gives_up_its_flooder_whose_blocks_alone_outlast_the_last_drop():
+    with AgentProcess("--capacity=128MiB", "--set=conversations.catalogue_bytes=1MiB") as agent:
         empty = figure(agent, "catalogue_bytes")
         with host(agent, "quiet") as quiet, host(agent, "loud", block_tokens=1) as loud:
             said = say(chat := quiet.conversation("a"), 0, 40)
@@ -379,7 +379,8 @@ def test_nothing_is_left_after_the_last_drop_and_a_full_catalogue_gives_up_its_f
             for number in range(40):
                 loud.conversation(str(number)).drop()
         left = stats(agent)
-        assert (left.store.blocks, left.conversations["listed_blocks"]) == (0, 0)
+        as_cache = 500 * left.conversations["displaced_total"]
+        assert (left.store.blocks, left.conversations["listed_blocks"]) == (as_cache, 0)
         assert (left.conversations["kept"], left.conversations["catalogue_bytes"]) == (0, empty)
 
 

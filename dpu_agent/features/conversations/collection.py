@@ -81,6 +81,10 @@ class Collection:
         ledger.remove(due, durable=False)
         keys = ledger.drafts.end_all(each.facts.id for each in due)
         ledger.counts[f"{counter}_total"] += len(due)
+        # The catalogue lacks room, and not the tiers: a displaced conversation's blocks stay.
+        while counter == "displaced" and ledger.tree.has_garbage:
+            with ledger.catalogue.transaction(durable=False):
+                ledger.tree.collect(_NODES_AT_ONCE)
         return Collected(self.free(keys), due, True, is_crowded)
 
     def _due(self, now_ms: int) -> list[ConversationRecord]:
