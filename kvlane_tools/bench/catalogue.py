@@ -30,6 +30,7 @@ from kvlane_tools.bench import (
     perftest,
     policy,
     recovery,
+    scale,
     security,
     trace,
 )
@@ -78,5 +79,6 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     breakdown.BREAKDOWN: breakdown.run,
     first_start.NAME: first_start.run,
     ceiling.NAME: ceiling.run,
+    scale.NAME: scale.run,
 }
-"""Measurements without a goal, which ``all`` leaves out."""
+"""Measurements of their own kind, which ``all`` leaves out."""

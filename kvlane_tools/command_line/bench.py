@@ -10,7 +10,7 @@ import click
 from kvlane.errors import KvlaneError
 from kvlane.report.page import check_can_write, write_page
 from kvlane.settings.config import load_file
-from kvlane_tools.bench import conversations, fabric, packing, policy
+from kvlane_tools.bench import conversations, fabric, packing, policy, scale
 from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
@@ -44,6 +44,13 @@ _TRACED: dict[str, Callable[..., Report]] = {
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
 @click.option("--only-sessions", is_flag=True, help="Run only the rows of gains for AI agents.")
+@click.option(
+    "--blocks",
+    multiple=True,
+    type=click.IntRange(*scale.BLOCKS_RANGE),
+    help="Blocks of 2 MiB for scale; each takes 200 bytes of disk and of memory.  "
+    "[default: 200000, 2000000]",
+)
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
 @click.option(
@@ -60,20 +67,24 @@ def bench(  # noqa: PLR0913 - one for each option
     inputs: Path | None,
     html: Path | None,
     only_sessions: bool,
+    blocks: tuple[int, ...],
     as_json: bool,
     as_markdown: bool,
     charts_folder: Path,
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
-    Missing peers are reported; make bench-peers installs them. "all" leaves out five studies:
+    Missing peers are reported; make bench-peers installs them. "all" leaves out six studies:
     charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes),
     first-start (from an empty cache to the first block), ceiling (the serial work that limits an
-    agent with many cores) and gains (the claims made for a tier).
+    agent with many cores), scale (terabytes on sparse files) and gains (the claims made for a
+    tier).
     """
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
     form = Form.JSON if as_json else Form.MARKDOWN if as_markdown else Form.TEXT
+    if blocks and name != scale.NAME:
+        raise click.UsageError(f"--blocks is for {scale.NAME} only")
     if name == gains.NAME:
         given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
         if html:
@@ -91,7 +102,7 @@ def bench(  # noqa: PLR0913 - one for each option
     if only_sessions:
         raise click.UsageError(f"--only-sessions is for {gains.NAME} only")
     if name in STUDIES:
-        study = STUDIES[name](rounds, _say)
+        study = scale.run(rounds, _say, blocks) if blocks else STUDIES[name](rounds, _say)
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
             _say(f"written: {path}")
         show(study, form)
