@@ -47,7 +47,7 @@ class StoreShape:
         nominal = stated_bytes or max(fitting - fitting % unit, min(_PAGE_BYTES, block_bytes))
         least = min(capacity_bytes // _FEW_SLOTS, _SMALL_BLOCK_BYTES)
         least = max(least, -(-capacity_bytes // MAX_DEFAULT_SLOTS), _PAGE_BYTES)
-        least = min(least - least % _PAGE_BYTES, nominal)
+        least = min(least - least % _PAGE_BYTES, nominal, NOMINAL_BLOCK_BYTES)
         whole = capacity_bytes - capacity_bytes % unit
         return cls(whole // least, whole, block_bytes, unit, least, nominal, stated_bytes)
 

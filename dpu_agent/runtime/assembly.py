@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from dpu_agent.base import descriptors
@@ -65,6 +65,8 @@ class OpenedParts:
     guard: Guard
     reloader: Reloader
     threads: Sequence[LoopThread] = ()
+    causes: Mapping[str, str] = field(default_factory=dict)
+    """The conditions that the opening has found, which last until the agent stops."""
 
 
 async def assemble(
@@ -73,6 +75,7 @@ async def assemble(
     """Start the core, and open the features. ``undo`` stops all, also after an error here."""
     parts = _start_core(opened, environment, undo)
     agent = parts.agent
+    agent.conditions.sources.append(lambda: opened.causes)
     closers = await undo.enter_async_context(AsyncExitStack())
     undo.push_async_callback(_stop_features, parts)
     for kind in features_of(parts.config()):

@@ -16,8 +16,10 @@ from functools import partial
 from typing import Any
 
 from dpu_agent.base import descriptors
+from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.index_memory import index_causes
 from dpu_agent.core.open_tiers import open_tiers, policies_tried
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.assembly import OpenedParts, assemble, listen_and_start
@@ -38,6 +40,7 @@ from kvlane.jit import mark_warm
 from kvlane.jit.ahead import compile_sets
 from kvlane.limits import MAX_WORKERS
 from kvlane.settings.config import parse_endpoint
+from kvlane.system.memory_left import memory_left_bytes
 from kvlane.system.processors import usable_processors
 from kvlane.verbs.backends import open_device, open_ports
 from kvlane.verbs.protocols import Device
@@ -120,13 +123,16 @@ def _run(
         def held_keys(log: SegmentLog) -> set[bytes]:
             return {key for feature in features for key in feature.held_keys(log)}
 
+        causes = index_causes(config, memory_left_bytes())
+        for name, cause in causes.items():  # now, because the start may not survive the index
+            _log.warning("%s; %s", cause, REMEDIES[name])
         tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
         _rehearse(devices[0], config, colder=has_tiers, events=has_events)
         threads = [guard.audit.thread] if guard.audit.thread else []
         if events := open_events(config.events, tiers.ports[0], tenants.sources):
             undo.callback(events.close)
             threads.append(events.thread)
-        opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads)
+        opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads, causes)
         _log.info("%d data workers", len(devices))
         try:
             return asyncio.run(_serve(opened, announce, signals, manager, stop_at_stdin_eof))

@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import os
 from dataclasses import asdict
+from typing import NamedTuple
 
 import click
 
+from dpu_agent.core.index_memory import block_index_bytes
+from dpu_agent.segments.layout import padded
 from kvlane.errors import ConfigError
 from kvlane.report.terminal import pairs_table, terminal_text
 from kvlane.report.units import bytes_text
 from kvlane.text.byte_sizes import parse_bytes
 from kvlane_tools.command_line import options
-from kvlane_tools.model_size.blocks import CacheSize, size_of
+from kvlane_tools.model_size.blocks import CacheSize, StoredBlocks, size_of
 from kvlane_tools.model_size.config_file import read_config
 from kvlane_tools.model_size.groups import STATE
 from kvlane_tools.model_size.heads import KvHeads
@@ -26,6 +29,12 @@ MAX_PROMPT_TOKENS = 1 << 30
 MAX_CAPACITY_BYTES = 1 << 60
 
 
+class _Files(NamedTuple):
+    mean_block_bytes: int
+    blocks: int
+    index_bytes: int
+
+
 @click.command()
 @click.argument("model")
 @click.option(
@@ -36,6 +45,7 @@ MAX_CAPACITY_BYTES = 1 << 60
 )
 @click.option("--ranks", type=click.IntRange(1, MAX_RANKS), default=1, help="Tensor-parallel size.")
 @click.option("--capacity", default="4GiB", metavar="SIZE", help="The agent's memory for blocks.")
+@click.option("--nvme-capacity", metavar="SIZE", help="The SSD room of one agent, without parity.")
 @click.option(
     "--kv-dtype",
     type=click.Choice(list(ELEMENT_BYTES), case_sensitive=False),
@@ -61,6 +71,7 @@ def size(  # noqa: PLR0913 - one for each option
     engine: str,
     ranks: int,
     capacity: str,
+    nvme_capacity: str | None,
     kv_dtype: str | None,
     block_tokens: int | None,
     prompt_tokens: int,
@@ -73,8 +84,8 @@ def size(  # noqa: PLR0913 - one for each option
     in the Hugging Face cache; otherwise only its configuration is fetched. HF_HOME, HF_HUB_CACHE,
     HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE apply.
     """
-    if (capacity_bytes := parse_bytes(capacity)) > MAX_CAPACITY_BYTES:
-        raise ConfigError(f"--capacity is too large; give at most {bytes_text(MAX_CAPACITY_BYTES)}")
+    capacity_bytes = _bytes_of("--capacity", capacity)
+    nvme_bytes = _bytes_of("--nvme-capacity", nvme_capacity) if nvme_capacity else 0
     setup = EngineSetup(
         engine,
         ranks,
@@ -89,20 +100,43 @@ def size(  # noqa: PLR0913 - one for each option
     except ConfigError as error:
         raise ConfigError(f"{model}: {error}") from error
     cache = size_of(layers, setup)
+    files = _files_for(cache.stored, nvme_bytes) if cache.stored and nvme_bytes else None
     if as_json:
         asked = {"engine": engine, "ranks": ranks, "capacity_bytes": capacity_bytes}
+        asked |= {"nvme": files._asdict()} if files else {}
         click.echo(json.dumps({"model": asdict(layers), **asked, **asdict(cache)}, indent=2))
         return
     title = f"{layers.model_type} with {engine} on {ranks} rank{'s' * (ranks > 1)}"
-    click.echo(terminal_text(pairs_table(title, _rows(layers, setup, cache))), nl=False)
+    rows = _rows(layers, setup, cache)
+    if files:
+        rows += [
+            (f"blocks in {bytes_text(nvme_bytes)} of SSD", f"{files.blocks:,}"),
+            ("memory of their index with lru", bytes_text(files.index_bytes)),
+        ]
+    click.echo(terminal_text(pairs_table(title, rows)), nl=False)
     if cache.stored is None:
         click.echo(f"No settings: {cache.obstacle}")
         return
     click.echo("Settings:")
     for place, words in cache.stored.settings.items():
         click.echo(f"  {place + ':':16} {words}")
+    if files:
+        click.echo(f"  {'nvme tier:':16} --set nvme.mean_block_bytes={files.mean_block_bytes}")
     for note in cache.stored.notes:
         click.echo(note)
+
+
+def _bytes_of(option: str, text: str) -> int:
+    if (nbytes := parse_bytes(text)) > MAX_CAPACITY_BYTES:
+        raise ConfigError(f"{option} is too large; give at most {bytes_text(MAX_CAPACITY_BYTES)}")
+    return nbytes
+
+
+def _files_for(stored: StoredBlocks, capacity_bytes: int) -> _Files:
+    """Count with the shortest kind of block, so that the slots never run out."""
+    block_bytes = min(stored.slot_bytes, *(padded(each.block_bytes) for each in stored.groups))
+    blocks = capacity_bytes // block_bytes
+    return _Files(block_bytes, blocks, blocks * block_index_bytes(["lru"]))
 
 
 def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tuple[str, str]]:

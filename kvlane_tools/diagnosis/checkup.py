@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
@@ -40,11 +41,15 @@ def examine(machine: ExaminedMachine) -> list[Finding]:
 def _memory(machine: ExaminedMachine) -> Iterator[Finding]:
     store, hbm = machine.config.store, machine.config.hbm
     emulated_bytes = hbm.capacity_bytes if hbm.memory == "host" else 0
-    wanted = store.capacity_bytes + emulated_bytes + BESIDE_BLOCKS_BYTES
+    index_bytes = full_index_bytes(machine.config)
+    wanted = store.capacity_bytes + emulated_bytes + index_bytes + BESIDE_BLOCKS_BYTES
     left = memory_left_bytes(machine.root) or 0
     found = f"{bytes_text(left)} left, the agent needs {bytes_text(wanted)}"
     sizes = "store.capacity_bytes" + (" or hbm.capacity_bytes" if emulated_bytes else "")
     remedy = f"lower {sizes}, unless the agent runs already"
+    if index_bytes:
+        found += f", with {bytes_text(index_bytes)} for the full index of the nvme tier"
+        remedy = f"set nvme.mean_block_bytes, or {remedy}"
     yield judged(left >= wanted, WARNING, "memory", found, remedy)
     switch = "sys/kernel/mm/transparent_hugepage/enabled"
     mode = "".join(re.findall(r"\[(\w+)]", text_of(machine.root / switch))) or "never"

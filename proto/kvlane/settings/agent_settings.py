@@ -144,7 +144,8 @@ class NvmeConfig:
         0,
         "Average block length, which sets the tier's number of slots; 0 follows capacity_bytes.",
         unit=BYTES,
-        rule="Set it for small blocks in more than 64 GiB. A block costs 80 bytes of memory.",
+        rule="Set it for small blocks in more than 64 GiB, and to bound the index of large files. "
+        "A block costs up to 210 bytes of memory with lru.",
         minimum=0,
     )
     policy: str = setting("lru", "Eviction policy of the nvme tier.", choices=POLICY_NAMES)
