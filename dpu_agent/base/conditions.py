@@ -63,8 +63,8 @@ REMEDIES = {
     "cluster_clock_refused": "check the time service on both members",
     "cluster_settings_differ": "give all members the same values",
     "cluster_settings_stale": "correct the key file, or the document in etcd",
-    "etcd_failed": "the last shared settings stay in force, and no conversation commits; check "
-    "etcd and cluster.etcd",
+    "etcd_failed": "the last shared settings stay in force, and commits and conditional NVMe "
+    "Stores are refused; check etcd and cluster.etcd",
     "etcd_full": "run `etcdctl compact` with the revision of `etcdctl endpoint status -w json`, "
     "then `etcdctl defrag` and `etcdctl alarm disarm`, and start etcd with "
     "--auto-compaction-retention=10m",
@@ -81,7 +81,8 @@ REMEDIES = {
     "conversations_unverified": "a restart ends this condition. If you distrust the "
     "device, stop the agent, move conversations.db out of all directories, start it, and restore "
     "the last backup",
-    "conversation_forked": "compare both sides, and drop the one with ~fork- in its name",
+    "conversation_forked": "compare both sides, since either may have the commits that you need. "
+    "Fork the one with ~fork- in its name if you want to keep it, and then drop it",
 }
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20

@@ -47,6 +47,9 @@ class SharedValues(Protocol):
     ) -> ValueStore | None:
         """Begin a Store; return None if its condition fails."""
 
+    def refusal(self, cause: str) -> Exception:
+        """Log why a command is refused. For any thread."""
+
 
 class Replicas:
     """Its methods run on the agent's loop."""

@@ -228,7 +228,8 @@ class Warden:
         with suppress(KvlaneError):  # there may be no target; backup_failed tells of a bad one
             self._spare_backup(repository := self.repository())
             return [
-                f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}`."
+                f"Backup {each} is the last from before a loss; run `kvlane backup restore {each}` "
+                f"if data is missing. That also brings back what was deleted since."
                 for each in repository.spared()[-_MOST_TOLD:]
             ]
         return []

@@ -72,8 +72,9 @@ def _has_consent(directories: Sequence[Path]) -> bool:
 def _unverified(path: Path) -> StorageError:
     return StorageError(
         f"{path}{SUFFIX} is missing or damaged, so a write that the disk has lost would go "
-        f"unnoticed; move {FILE} away and restore a backup, or run `touch "
-        f"{path.with_name(CONSENT_FILE)}` to take its pages as they are"
+        f"unnoticed; run `touch {path.with_name(CONSENT_FILE)}` to take the pages as they are. If "
+        f"you distrust the disk, move {FILE} away, start the agent and restore a backup, which "
+        f"gives up all commits since"
     )
 
 

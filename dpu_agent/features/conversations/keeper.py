@@ -431,7 +431,7 @@ class Keeper:
         causes = {"conversations_failed": self._failure} if self._failure else {}
         causes |= self.ledger.catalogue.causes()
         if rivals := ", ".join(map(repr, self.ledger.rivals)):
-            causes["conversation_forked"] = f"a partition has forked conversations, as in {rivals}"
+            causes["conversation_forked"] = f"members have committed apart, as in {rivals}"
         return causes
 
     async def figures(self) -> dict[str, int]:

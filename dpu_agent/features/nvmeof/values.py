@@ -118,6 +118,8 @@ class Values:
     async def _remove(self, session: LaneSession, blocks: list[bytes]) -> bool:
         statuses = await session.ask(Opcode.DELETE, blocks)
         if _ABORTED in statuses:
+            if self._shared is not None:
+                self._shared.refusal("a member or a disk has not confirmed its deletion")
             raise NvmeStatusError(Status.INTERNAL_ERROR)
         return _OK in statuses
 
