@@ -29,13 +29,13 @@ from dpu_agent.features.conversations.ledger import (
     is_cold,
     new_record,
     require_base,
-    split_by_window,
     stamp_of,
     tip_of,
 )
 from dpu_agent.features.conversations.members import Members, out_of_reach
 from dpu_agent.features.conversations.opening import open_catalogue
 from dpu_agent.features.conversations.tree import StoredBlock
+from dpu_agent.features.conversations.windows import Windows, split_by_window
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.control.conversations import blocks_message, blocks_of, conversation_id, version_made_by
@@ -83,6 +83,7 @@ class Keeper:
         catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.collection = Collection(self.ledger, self.blocks.discard)
+        self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
         self._failure = ""
         self.on_outside: dict[str, Callable[[KeyArray], None]] = {}
@@ -135,6 +136,8 @@ class Keeper:
                 last = request.last_tokens
                 blocks = tree.listed(tip, tree.measure(tip)[1] - last if last else -1)
             self._use(record)
+            if not request.last_tokens:
+                self._windows.forget(conversation)
             columns = blocks_message(blocks)
             return messages.ReadConversationResponse(
                 conversation=self.shown(record), blocks=columns
@@ -187,6 +190,8 @@ class Keeper:
         missing = has_bytes[~self.blocks.is_readable(keys_of(blocks))].tolist()
         if not request.commits or (missing and request.needs_all):
             return messages.WriteConversationResponse(missing=missing)
+        starts = (block.start for block in draft.blocks)
+        kept_tokens = 0 if request.overwrites else min([request.kept_tokens, *starts])
         try:
             record = await self._commit(draft, request)
         except StaleVersionError:
@@ -194,14 +199,22 @@ class Keeper:
             await self.run(self.ledger.drafts.discard, draft)
             raise
         if record.facts.terms.window_tokens:
-            await self._follow_window(record.facts)
+            await self._follow_window(record.facts, request.base, kept_tokens)
         return messages.WriteConversationResponse(conversation=self.shown(record))
 
-    async def _follow_window(self, facts: Conversation) -> None:
+    async def _follow_window(self, facts: Conversation, base: bytes, kept_tokens: int) -> None:
         told = [self.on_outside[e] for e in names_of(facts.namespace) if e in self.on_outside][:1]
         if not (told or len(self.blocks.stores) > 1):
             return
-        ends, middle = split_by_window(await self._newest(facts.id), facts.terms)
+
+        def split() -> tuple[list[StoredBlock], list[StoredBlock]]:
+            record = self.ledger.catalogue.load(facts.id)
+            if not (record and record.tips):
+                return [], []
+            is_next = stamp_of(record) == facts.versions[-1].stamp
+            return self._windows.split(record, base, kept_tokens * is_next)
+
+        ends, middle = await self.run(split)
         if len(self.blocks.stores) > 1:
             await self.blocks.keep(keys_of(middle if not self.blocks.has_files else []))
             self.blocks.demote(keys_of(middle))
@@ -334,6 +347,7 @@ class Keeper:
                 case _:
                     await self.run(self._use, record)
         if request.prefetch:
+            await self.run(self._windows.forget, conversation)
             ends, middle = split_by_window(await self._newest(conversation), record.facts.terms)
             await self.blocks.prefetch(keys_of(ends + middle))
         return self.shown(record)

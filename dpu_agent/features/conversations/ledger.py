@@ -17,6 +17,7 @@ from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
+from dpu_agent.features.conversations.windows import split_by_window
 from kvlane.control.conversations import TOKEN_BYTES, conversation_id, version_kept_by
 from kvlane.control.v1.conversations_pb2 import (
     Conversation,
@@ -79,18 +80,6 @@ def require_base(record: ConversationRecord | None, base: bytes) -> None:
 def is_cold(facts: Conversation) -> bool:
     """Return whether a window will demote the conversation's blocks."""
     return bool(facts.terms.window_tokens) and not facts.terms.drop_middle
-
-
-def split_by_window(
-    blocks: Sequence[StoredBlock], terms: ConversationTerms
-) -> tuple[list[StoredBlock], list[StoredBlock]]:
-    """Return the blocks of the sink and the window, and those of the middle."""
-    first = blocks[-1].start + blocks[-1].size - terms.window_tokens if blocks else 0
-    ends, middle = list[StoredBlock](), list[StoredBlock]()
-    for block in blocks:
-        is_middle = terms.sink_tokens <= block.start <= first - block.size
-        (middle if is_middle and terms.window_tokens else ends).append(block)
-    return ends, middle
 
 
 class Ledger:

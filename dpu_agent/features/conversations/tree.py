@@ -77,9 +77,11 @@ class Tree:
             *values,
         )
 
-    def path(self, tip: int) -> list[StoredBlock]:
-        """Return a version's blocks in order."""
-        return list(map(StoredBlock._make, reversed(self._upwards(_COLUMNS, tip))))
+    def path(self, tip: int, after: int = -1) -> list[StoredBlock]:
+        """Return a version's blocks in order, as far as they end ``after`` a position."""
+        rows = self._upwards(_COLUMNS, tip, "up.start + up.size > ?", after)
+        blocks = map(StoredBlock._make, reversed(rows))
+        return [block for block in blocks if block.start + block.size > after]
 
     def listed(self, tip: int, after: int) -> list[ListedBlock]:
         """Return the blocks that end ``after`` a position, as plain tuples for a host."""
