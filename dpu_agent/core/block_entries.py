@@ -85,6 +85,8 @@ class TierReader:
         if tiers.lower is not None and (below := tiers.lower.memory) is not None:
             self._memories.append((below.store, SlotBytes(below.store, below.arena)))
         self.unreadable: set[bytes] = set()
+        self.unlisted = 0
+        """The blocks that the last listing has left out, because the files have lost their keys."""
 
     def entries(self) -> Entries:
         """Return one entry for each block. Memory is listed first, because blocks move down."""
@@ -96,7 +98,9 @@ class TierReader:
         """Return the entries of the files by segments. A key that has moved may come twice."""
         if self._files is None:
             return np.zeros(0, ENTRY)
-        rows = self._files.log.live_entries()
+        unlisted: list[int] = []
+        rows = self._files.log.live_entries(unlisted.append)
+        self.unlisted = sum(unlisted)
         entries = np.zeros(len(rows), ENTRY)
         for name in ("key", "tenant", "flags"):
             entries[name] = rows[name]

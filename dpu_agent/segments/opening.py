@@ -247,6 +247,11 @@ def _add_to_table(log: LogState, found: _FoundFile, resolver: Resolver) -> None:
         revision = 0 if superblock is None else superblock.revision
         log.table.free[found.directory].append(FreeSegment(found.number, revision, found.file))
         return
+    if twin := log.table.in_use.get(superblock.incarnation):
+        name = log.directories[twin.directory].volume.name
+        raise StorageFormatError(
+            f"{where} is a copy of segment {twin.number} in {name}; remove one"
+        )
     end = contents.end if contents else superblock.end
     segment = Segment(
         found.directory,

@@ -18,7 +18,7 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import StripedFile, repaired
-from dpu_agent.segments.summaries import make_whole, mend_summary
+from dpu_agent.segments.summaries import mend_summary, whole_rows_of
 
 TellDamaged = Callable[[list[bytes]], None]
 """Is told the keys of live records that parity cannot repair, and may append them anew."""
@@ -95,7 +95,7 @@ def _scrub_segment(
         # Memory or the summary still has the entries of a damaged header.
         _renew(log, segment, _outside_of(log, segment, contents), count, tell)
     has_bad_summary = not mend_summary(log.config, segment)
-    count("damaged_pages", has_bad_summary)
+    count("repaired_pages", has_bad_summary)  # nothing is lost, and compaction replaces it
     if contents.damaged or has_bad_summary:
         with log.lock:
             log.table.condemned[segment.incarnation] = segment  # compaction moves the rest
@@ -103,9 +103,8 @@ def _scrub_segment(
 
 def _outside_of(log: LogState, segment: Segment, contents: Contents) -> list[int]:
     """Return the ordinals of the scanned part that belong to no valid batch."""
-    make_whole(log, segment)
-    with log.lock:
-        is_outside = segment.entries.rows["page"] < contents.end // PAGE_BYTES
+    with whole_rows_of(log, segment) as rows:
+        is_outside = rows["page"] < contents.end // PAGE_BYTES
     for batch in contents.batches:
         is_outside[batch.first_ordinal : batch.first_ordinal + len(batch.entries)] = False
     ordinals: list[int] = np.flatnonzero(is_outside).tolist()
@@ -120,12 +119,11 @@ def _renew(
     tell: TellDamaged,
 ) -> None:
     """Have the live ones of these records appended anew, and count those that stay damaged."""
-    if damaged:
-        make_whole(log, segment)
-    with log.lock:
+    if not damaged:
+        return
+    with whole_rows_of(log, segment) as rows:
         places = {each: location_of(segment.incarnation, each) for each in damaged}
         live = [each for each in damaged if log.table.life(places[each]) is Life.LIVE]
-        rows = segment.entries.rows
         keys = [rows["key"][each].tobytes() for each in live if rows["kind"][each]]
         log.counters.checksum_failures += len(live)
     if live:

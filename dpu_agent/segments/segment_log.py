@@ -32,7 +32,7 @@ from dpu_agent.segments.scrubbing import TellDamaged, scrub
 from dpu_agent.segments.segment_table import Segment, SegmentTable
 from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
 from dpu_agent.segments.striped_volume import StripedVolume
-from dpu_agent.segments.summaries import LiveRecords, live_records
+from dpu_agent.segments.summaries import LiveRecords, TellUnlisted, live_records
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError
@@ -95,18 +95,24 @@ class SegmentLog:
             undo.pop_all()
         return log
 
-    def listed(self, on_loss: Callable[[], None] | None = None) -> Iterator[LiveRecords]:
+    def listed(self, tell: TellUnlisted = lambda _: None) -> Iterator[LiveRecords]:
         """Yield the live records by segments, beside other work; see ``live_records``."""
-        return live_records(self._log, on_loss or self._reader.on_loss)
+
+        def on_loss(records: int) -> None:
+            self._reader.on_loss()
+            tell(records)
+
+        return live_records(self._log, on_loss)
 
     def records(self) -> Iterator[Kept]:
         """Return all live records, including the recovered ones."""
         kept = (each for part in self.listed() for each in _kept_in(part))
         return iter({each.key: each for each in kept}.values())
 
-    def live_entries(self) -> Any:
+    def live_entries(self, tell: TellUnlisted = lambda _: None) -> Any:
         """Return the entries of ``listed`` as one array of ``HELD_ENTRY``."""
-        return np.concatenate([np.zeros(0, HELD_ENTRY), *(each.entries for each in self.listed())])
+        parts = [each.entries for each in self.listed(tell)]
+        return np.concatenate([np.zeros(0, HELD_ENTRY), *parts])
 
     def fetch(self, records: Sequence[Record]) -> Sequence[ItemStatus]:
         """Read records by key, and wait. One with another checksum or length is NOT_FOUND."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,6 +35,8 @@ from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import StripedFile, repaired
 
+TellUnlisted = Callable[[int], None]
+"""Is told a number of live records that a listing leaves out, because their keys are lost."""
 _MOST_RESERVED_PART = 32
 _log = logging.getLogger(__name__)
 
@@ -114,24 +117,36 @@ def make_whole(log: LogState, segment: Segment) -> None:
             segment.entries.restore(stored)
 
 
-def live_records(log: LogState, on_loss: Callable[[], None]) -> Iterator[LiveRecords]:
+@contextmanager
+def whole_rows_of(log: LogState, segment: Segment) -> Iterator[Any]:
+    """Hold the lock while a segment's entries are whole, even if it is being sealed."""
+    while True:
+        make_whole(log, segment)
+        with log.lock:
+            if segment.entries.is_whole:
+                yield segment.entries.rows
+                return
+
+
+def live_records(log: LogState, on_loss: TellUnlisted) -> Iterator[LiveRecords]:
     """Yield the records segment by segment, with the flags and stamps of their marks.
 
     A record that lives throughout is never missed, but a move or a new write may list its key
-    again. ``on_loss()`` follows records that are left out, since no entry of theirs is readable.
+    again.
     """
     raise_stamps = _stamps_of_marks(log)
     for segment, rows in _whole_rows(log, on_loss):
         is_live = rows["life"] == Life.LIVE.value
         ordinals = (is_live & (rows["kind"] == EntryKind.BLOCK.value)).nonzero()[0]
-        if len(ordinals) < np.count_nonzero(is_live):
-            _note_loss(log, segment, "its summary and some batch headers are damaged", on_loss)
+        if unlisted := int(np.count_nonzero(is_live)) - len(ordinals):
+            on_loss(unlisted)
+            _note_loss(log, segment, "its summary and some batch headers are damaged")
         entries = rows if len(ordinals) == len(rows) else rows.take(ordinals)
         raise_stamps(entries)
         yield LiveRecords(location_of(segment.incarnation, 0) + ordinals, entries)
 
 
-def _whole_rows(log: LogState, on_loss: Callable[[], None]) -> Iterator[tuple[Segment, Any]]:
+def _whole_rows(log: LogState, on_loss: TellUnlisted) -> Iterator[tuple[Segment, Any]]:
     """A settled segment gains no record. The few others come last, all at one moment."""
     visited: set[int] = set()
     while True:
@@ -145,7 +160,8 @@ def _whole_rows(log: LogState, on_loss: Callable[[], None]) -> Iterator[tuple[Se
             try:
                 yield segment, _copy_of_rows(log, segment)
             except OSError as error:
-                _note_loss(log, segment, error.strerror, on_loss)
+                on_loss(segment.records)
+                _note_loss(log, segment, error.strerror)
     yield from last
 
 
@@ -166,11 +182,10 @@ def _copy_of_rows(log: LogState, segment: Segment) -> Any:
         return entries.rows.copy() if entries.is_whole else entries.joined_with(stored)
 
 
-def _note_loss(log: LogState, segment: Segment, cause: object, tell: Callable[[], None]) -> None:
+def _note_loss(log: LogState, segment: Segment, cause: object) -> None:
     if (loss := (segment.incarnation, 0)) not in log.losses:
         name = log.directories[segment.directory].volume.name
         _log.error("%s: segment %d cannot be listed (%s)", name, segment.number, cause)
-    tell()
     with log.lock:
         log.losses.add(loss)
 

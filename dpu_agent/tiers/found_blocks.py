@@ -116,7 +116,7 @@ class FoundBlocks:
 def found_in(log: SegmentLog) -> FoundBlocks:
     """List a log that has just been opened, or raise ``StorageError``."""
 
-    def refuse() -> None:
+    def refuse(_records: int) -> None:
         # No DELETE would reach a record that the tier does not know.
         raise StorageError("a segment that was just read cannot be read again; check the devices")
 

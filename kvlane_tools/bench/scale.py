@@ -5,6 +5,7 @@ A start is measured beyond that of an agent with the same settings and no block.
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +20,7 @@ import host_driver
 from dpu_agent.segments.config import fitting_segment_bytes
 from host_driver.emulated import LaunchedAgent
 from kvlane.errors import KvlaneError
+from kvlane.limits import KEY_BYTES
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.bench.sparse_log import SparseLog, keys_of
@@ -87,7 +89,7 @@ def _start_cost(folder: Path, capacity_bytes: int, segments: int, *, kills: bool
             for number in {0, segments - 1} if segments else ():
                 found = dpu.retrieve(keys_of(number, 1), [bytearray(_BLOCK_BYTES)])
                 _require(bool(found.ok.all()), "a block of the files cannot be read")
-            key = np.random.default_rng().bytes(32)
+            key = os.urandom(KEY_BYTES)
             stored = dpu.store([key], [bytes(_BLOCK_BYTES)], persistent=True)
             _require(bool(stored.ok.all()), "a block cannot be stored")
         if kills:

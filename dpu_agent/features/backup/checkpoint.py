@@ -86,7 +86,7 @@ def create(
             "bytes": int(entries["stored_length"].sum(dtype=np.uint64)),
             "conversations": len(contents.conversations),
             "sent_bytes": sum(packer.sent),
-            "unreadable_blocks": len(reader.unreadable),
+            "unreadable_blocks": len(reader.unreadable) + reader.unlisted,
         }
         summary = BackupSummary(host=parts.environment.host_name()[:_HOST_CHARS], **figures)
         summary.log_id = origin.log_id
@@ -99,10 +99,10 @@ def create(
     if faults := [*(f"the tables {e} are missing" for e in unsent), *parts.offload.tables.faults()]:
         outcome.is_flawed = True
         outcome.notes.append(f"Blocks may be unreadable: {faults[0]}; see `kvlane status`.")
-    if reader.unreadable:
+    if unreadable := summary.unreadable_blocks:
         outcome.is_flawed = True
         outcome.notes.append(
-            f"{len(reader.unreadable)} blocks are unreadable and left out; check the agent's disks."
+            f"{unreadable} blocks are unreadable and left out; check the agent's disks."
         )
     if new_keys := len(_key_ids(contents) - former_key_ids):
         outcome.notes.append(

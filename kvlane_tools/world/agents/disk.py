@@ -133,7 +133,7 @@ class SimulatedLog:
         """Return the live records."""
         return [self._disk.blocks[key].facts for key in self._live.values()]
 
-    def live_entries(self) -> Any:
+    def live_entries(self, _tell: object = None) -> Any:
         """Return the same as an array of ``HELD_ENTRY``."""
         rows = np.zeros(len(self._live), HELD_ENTRY)
         described = rows[["key", "sequence", *DESCRIBING]]

@@ -2,12 +2,14 @@
 
 import os
 import shutil
+import threading
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
-from dpu_agent.segments import layout, opening
+from dpu_agent.segments import appender, layout, opening
 from dpu_agent.segments.direct_file import DescriptorFile
 from dpu_agent.segments.layout import FIRST_BATCH, NO_SUMMARY, EntryFlags
 from dpu_agent.segments.segment_log import SegmentLog
@@ -106,17 +108,46 @@ def test_damaged_summaries_lose_nothing_and_the_start_writes_them_again(tmp_path
     assert Counter(scans) == {"SEALED": len(damaged), "OPEN": 2}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_log_without_summaries_opens_whole_after_a_kill_at_any_write_of_its_migration(
+    tmp_path, monkeypatch, parity
+):
+    write, lock, kills = DescriptorFile.write, threading.Lock(), []
+
+    def after_a_copy(*arguments):
+        with lock:
+            kills.append(shutil.copytree(tmp_path / "old", tmp_path / f"kill-{len(kills)}"))
+            write(*arguments)
+
+    (tmp_path / "old").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(appender, "can_have_summary", lambda *_: False)
+        config = written(tmp_path / "old", parity)
+        patch.setattr(DescriptorFile, "write", after_a_copy)
+        SegmentLog.open(config).close()
+    count = len(summarized(tmp_path / "old"))
+    assert len(kills) > 2 * count
+    for root in kills:
+        directories = tuple(root / each.name for each in config.directories)
+        with closing(SegmentLog.open(replace(config, directories=directories))) as log:
+            require_whole(log)
+            assert log.losses == 0
+        assert len(summarized(root)) == count
+
+
 @pytest.mark.parametrize("part", ["summary", "header"])
 def test_listing_scrubbing_and_compaction_need_only_summary_or_headers(tmp_path, part):
     with closing(SegmentLog.open(config := written(tmp_path))) as log:
         for path, made in (damaged := summarized(tmp_path)).items():
             flip(path, made.end + 40 if part == "summary" else FIRST_BATCH + 130)
         require_whole(log)
-        assert log.scrub(lambda *_: None)["damaged_pages"] >= len(damaged)
+        counter = "repaired_pages" if part == "summary" else "damaged_pages"
+        assert log.scrub(lambda *_: None)[counter] >= len(damaged)
         for _ in range(8):
             log.compact_once(1 << 30)
             log.moved()
-        assert log.scrub(lambda *_: None)["damaged_pages"] == 0
+        assert log.scrub(lambda *_: None)[counter] == 0
         assert log.losses == 0
     with closing(SegmentLog.open(config)) as log:
         require_whole(log)
@@ -131,6 +162,8 @@ def test_a_record_without_summary_and_header_is_a_loss_but_is_still_served(tmp_p
         flip(path, FIRST_BATCH + 130)
         assert contents(log, BLOCK_BYTES).keys() == WANTED.keys() - {0}
         assert (told, log.losses) == ([True], 1)
+        log.live_entries((unlisted := []).append)
+        assert unlisted == [1]
         compact_all(log)
         assert fetch(log, first.location, BLOCK_BYTES)[0].name == "OK"
         delete(log, [first.location])
@@ -158,6 +191,13 @@ def test_a_summary_brings_back_no_record_whose_write_has_failed(tmp_path):
         assert append(log, [memory.record(2, 1, 100)]).statuses[0].name == "NO_SPACE"
     with closing(SegmentLog.open(config)) as log:
         assert contents(log, BLOCK_BYTES) == {1: 1}
+
+
+def test_a_copy_of_a_segment_is_refused_by_name(tmp_path):
+    config = written(tmp_path)
+    shutil.copy(next(iter(summarized(tmp_path))), tmp_path / "0/segment-000099")
+    with pytest.raises(StorageError, match="segment 99 is a copy of segment"):
+        SegmentLog.open(config)
 
 
 def test_a_rebuild_fills_the_summaries_too(tmp_path, scans):
