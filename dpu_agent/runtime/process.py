@@ -192,7 +192,11 @@ def _require_free(listen: str) -> None:
     host, port = parse_endpoint(listen)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        socket.create_server((host, port), family=family).close()
+        with socket.socket(family) as probe:  # if it listened, a client could take it for the agent
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind((host, port))
     except OSError as error:
         raise ConfigError(
             f"cannot listen at {listen} ({error.strerror or error}); stop what is listening "
