@@ -55,10 +55,10 @@ test-slow: setup ## Run the cases with the marker slow; ARGS=...
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)
 
-test-nojit-quick: setup ## Run CI's subset of test-nojit
+test-nojit-quick: setup ## Run a five-minute subset of test-nojit
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -q $(INTERPRETED_QUICK)
 
-test-long: test-nojit interop engines ## Run test-nojit, interop, engines and the cases with the marker long (root)
+test-long: warm-check test-nojit interop engines ## Run warm-check, test-nojit, interop, engines and the cases with the marker long (root)
 	$(BIN)/pytest -n auto --dist=worksteal -m long
 
 warm-check: setup ## Check that a warmed agent and the wheel compile nothing

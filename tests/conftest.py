@@ -12,6 +12,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests.support import compiled_ahead
 from tests.support.ports import held_address
+from tests.support.sampled_cases import mark_long_cases
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.
 _EXAMPLES = 15 if os.environ.get("NUMBA_DISABLE_JIT") == "1" else 60
@@ -55,6 +56,12 @@ def address() -> Iterator[str]:
     """A TCP address that is held for this test's servers."""
     with held_address() as held:
         yield held
+
+
+@pytest.hookimpl(tryfirst=True)  # before ``-m`` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Leave the cases outside of a test's sample to ``make test-long``."""
+    mark_long_cases(items)
 
 
 def pytest_configure(config: pytest.Config) -> None:

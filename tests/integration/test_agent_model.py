@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.agent_model import UPHEAVALS, Story
 from tests.support.chat_model import CHAT_CALLS
-from tests.support.long_cases import long_cases
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("half", [0, *long_cases(1)])
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("half", [0, 1])
 def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     tmp_path: Path, half: int
 ) -> None:

@@ -125,6 +125,7 @@ def test_an_agent_that_is_too_small_is_refused_with_nothing_changed(copy):
         assert stats(agent).store.blocks == figure(agent, "kept") == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(1, 0), (3, 1)])
 def test_the_backup_of_files_that_a_burst_has_overfilled_fits_the_same_settings(

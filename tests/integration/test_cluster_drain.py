@@ -28,6 +28,7 @@ from tests.support.waiting import wait_until
 PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["none", "giver restarted", "heir has copies", "heir has hbm"])
 def test_persistent_blocks_survive_a_crash_of_their_heir(tmp_path: Path, history: str) -> None:

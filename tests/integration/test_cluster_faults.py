@@ -38,7 +38,7 @@ BOUNDED = shared(call_timeout_ms=3000), "--set=cluster.network=wan"
 """A call gives a frozen member up long before the gossip declares it dead."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
     keys = keys_of(1, 4)
     with cluster_of(2, *BOUNDED) as cluster, host_of(cluster.agents[0]) as dpu:

@@ -22,7 +22,6 @@ from tests.support.chats import (
     stats,
     tokens_of,
 )
-from tests.support.long_cases import long_cases
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
@@ -39,8 +38,8 @@ def tiers_of(agent, name):
     return command(agent, "show", name, "--json")[0]["blocks_by_tier"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("tiers", ["all", *long_cases("memory", "reuse", "hbm", "files")])
+@pytest.mark.long
+@pytest.mark.parametrize("tiers", ["all", "memory", "reuse", "hbm", "files"])
 def test_a_held_conversation_loses_no_block_under_a_flood(tmp_path, tiers):
     options = {
         "reuse": ["--policy=reuse"],
@@ -88,6 +87,7 @@ def test_a_hold_beyond_a_limit_is_refused_with_both_figures():
         assert figure(agent, "refused_holds_total") == 6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("pipeline", ["", f"zstd,{AES},crc32c"])
 def test_versions_forks_and_holds_survive_a_kill(tmp_path, pipeline):

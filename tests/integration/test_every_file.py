@@ -11,7 +11,6 @@ from kvlane.errors import KvlaneError
 from kvlane.settings.key_file import add_key
 from tests.support.backups import delete, disks, found, run, running, store, target_in
 from tests.support.chats import heard, host, say, stats
-from tests.support.long_cases import long_cases
 from tests.support.pipelines import KeyPlace
 from tests.support.waiting import wait_until
 
@@ -129,7 +128,8 @@ def fault_after(machine, path, *, is_protected):
     return ""
 
 
-@pytest.mark.parametrize("harm", ["flipped", "emptied", "removed", *long_cases("zeroed")])
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("harm", HARMS)
 def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
     machine, parity = machine
     paths, faults = machine.files(), {}

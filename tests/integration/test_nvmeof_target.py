@@ -205,6 +205,7 @@ def test_a_namespace_has_its_tenants_quota_pipeline_and_metrics(tmp_path):
         assert '"team/kv"' in text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("option", [PERSISTENT, "--set=hbm.capacity_bytes=1MiB"])
 def test_an_old_value_never_returns_from_the_files(tmp_path, option):

@@ -78,6 +78,7 @@ class Reader:
             log += line
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "start", "end"),

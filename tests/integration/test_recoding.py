@@ -41,6 +41,7 @@ def figure(agent, name="recoded_blocks"):
     return stats(agent).device_counters.get(f"offload_{name}", 0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_hbm", [False, True])
 @pytest.mark.parametrize("has_files", [False, True])

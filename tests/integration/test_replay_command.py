@@ -35,6 +35,7 @@ def replay(*arguments: str) -> CompletedProcess[str]:
     return run_python([*command, *arguments], cwd=ROOT)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("faults", ["", FAULTS])
 def test_hits_are_those_of_an_unbounded_cache(faults: str) -> None:

@@ -33,6 +33,7 @@ async def _use(dpu: Dpu, task: int) -> None:
         assert not (await dpu.delete(keys)).any()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("link", ["pcie", "udp"])
 async def test_nobody_is_left_asleep(link: str) -> None:

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_all_claims_hold(seed):
     verdict = run_seed(seed)
@@ -31,6 +32,7 @@ def test_all_claims_hold(seed):
     assert verdict.calls > 50
 
 
+@pytest.mark.long
 def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "12345")
     command = sys.executable, "-m", "kvlane_tools.world", "agents", "--seed", "1", "--seeds", "1"
@@ -124,6 +126,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("fault", PLANTED)
 def test_a_planted_fault_is_found_within_200_seeds(fault, monkeypatch):
     complaint, likely_seed, parts = PLANTED[fault]

@@ -57,6 +57,7 @@ def test_more_hits_than_the_best_known_on_conversations(
     assert prefix_hits == hits
 
 
+@pytest.mark.sampled(10)
 @compiled_only
 @pytest.mark.parametrize("capacity", [300, 1_000, 3_000, 10_000])
 @pytest.mark.parametrize("kind", sorted(KINDS))

@@ -60,6 +60,7 @@ def test_parity_is_raid_6_and_any_columns_can_be_lost(data, parity):
         assert (left == columns).all()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill", "power"])
 def test_any_two_directories_may_be_lost(tmp_path, end):
@@ -96,7 +97,7 @@ def test_opening_mends_a_torn_tail_so_that_it_survives_later_losses(tmp_path, co
     assert found_without(folder, lost, tmp_path / "copy") == {1: 1, 2: 1}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_scrub_repairs_1000_faults_and_no_read_is_wrong_meanwhile(tmp_path):
     rng, config, memory = Random(1), striped(tmp_path, segments=64), Memory(BLOCK_BYTES)
     with closing(SegmentLog.open(config)) as log:

@@ -79,6 +79,7 @@ def test_the_first_start_compiles_and_a_wheel_ships_the_result(site: Path) -> No
     assert f"the wheel's kernels are for numba 0.1, not {origin()['numba']}" in line
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["No space left on device", "Not a directory"])
 def test_a_folder_that_refuses_costs_only_the_cache(cause: str, site: Path) -> None:

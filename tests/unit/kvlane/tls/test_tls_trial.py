@@ -111,6 +111,7 @@ USABLE: dict[str, Kind] = {
 both_ends = pytest.mark.parametrize("of_agent", [True, False], ids=["agent", "host"])
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.slow
 @both_ends
 @pytest.mark.parametrize("kind", UNUSABLE)
