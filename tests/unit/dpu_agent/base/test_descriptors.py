@@ -23,8 +23,11 @@ def limits() -> Iterator[tuple[int, int]]:
 
 def leave(count: int, hard: int) -> None:
     """Have so many descriptors left."""
-    used = len(os.listdir("/proc/self/fd")) - 1
-    resource.setrlimit(resource.RLIMIT_NOFILE, (used + count, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 1 << 16), hard))
+    free = [os.open(os.devnull, os.O_RDONLY) for _ in range(count + 1)]
+    for each in free:
+        os.close(each)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (free[-1], hard))
     assert descriptors.left() == count
 
 

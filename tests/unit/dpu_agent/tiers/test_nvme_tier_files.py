@@ -155,7 +155,16 @@ def test_room_is_short_before_the_log_is_full_and_not_when_it_was_made(tmp_path:
 
 @pytest.mark.parametrize(
     ("capacity_mib", "block_kib", "segment_mib"),
-    [(256, 64, 4), (256, 1024, 16), (64, 1024, 8), (16 << 10, 1024, 256), (1 << 20, 32 << 10, 512)],
+    [
+        (256, 64, 4),
+        (256, 1024, 16),
+        (64, 1024, 8),
+        (16 << 10, 1024, 256),
+        (1 << 18, 32 << 10, 512),
+        (2_000_000, 1024, 1000),
+        (32_000_000, 1024, 8192),
+        (160_000_000, 1024, 10_000),
+    ],
 )
 def test_the_segment_size_follows_capacity_and_blocks(
     tmp_path, capacity_mib, block_kib, segment_mib

@@ -39,7 +39,7 @@ def test_deconstruct() -> None:
 @given(st.data())
 def test_what_is_emitted_parses_to_the_same(data: st.DataObject) -> None:
     fields = {
-        name: data.draw(st.integers(0, (1 << place.width) - 1), name)
+        name: data.draw(st.integers(0, (1 << place.width) - 1), label=name)
         for name, place in PLACES.items()
     }
     value = MadHeader(**fields)
