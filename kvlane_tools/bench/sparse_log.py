@@ -17,7 +17,8 @@ from dpu_agent.segments.volume import DirectoryVolume, Manifest
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 
-_SPARE_FILES = 4
+_SPARE_FILES, _SPARE_PART = 4, 100
+"""The free files exceed the log's reserve, so that appends need no room on the disk."""
 
 
 def keys_of(segment: int, count: int) -> KeyArray:
@@ -43,7 +44,7 @@ class SparseLog:
         folder.mkdir()
         with closing(DirectoryVolume(folder, "off")) as volume:
             volume.write_manifest(Manifest(self._log_id.hex(), 1))
-        for number in range(segments + _SPARE_FILES):
+        for number in range(segments + _SPARE_FILES + segments // _SPARE_PART):
             with (folder / f"segment-{number:06d}").open("wb", buffering=0) as file:
                 file.truncate(self.segment_bytes)
                 for offset, content in self._pieces(number).items() if number < segments else ():
