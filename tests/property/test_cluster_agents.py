@@ -15,6 +15,7 @@ from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.replicas import MemberReplicas
 from dpu_agent.features.cluster.values import ClusterValues
+from dpu_agent.features.conversations import parcels
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
 from kvlane.jit import JIT_ENABLED
@@ -41,6 +42,7 @@ def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
 
 
 delete_older, statuses = LocalBlocks.delete_older, Intake._statuses
+settle = parcels.settle
 begin_store, missed = ClusterValues.begin_store, DeletionJournal.missed
 
 
@@ -62,6 +64,10 @@ async def store_only_while_all_answer(self, *arguments, **keywords):
     return await begin_store(self, *arguments, **keywords)
 
 
+def remove_the_losing_side(ledger, *sides):
+    return settle(ledger, *sides[:-1], stays_as_copy=False)
+
+
 def learn_only_after_an_absence(self, answer):
     return [each for each in missed(self, answer) if self._names.intersection(each.away)]
 
@@ -71,7 +77,7 @@ class Planted(NamedTuple):
 
     complaint: str
     likely_seed: int
-    parts: dict[tuple[type, str], object]
+    parts: dict[tuple[object, str], object]
 
 
 PLANTED = {
@@ -117,6 +123,9 @@ PLANTED = {
         "a confirmed deletion is undone",
         11,
         {(DeletionJournal, "missed"): learn_only_after_an_absence},
+    ),
+    "a side that loses takes a copy away": Planted(
+        "a commit has too few copies", 11, {(parcels, "settle"): remove_the_losing_side}
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",

@@ -447,14 +447,18 @@ class ConversationCopies:
         is_head = [has_seen(each, head) for each in (ours, theirs)]
         has_own_commits = not parcels.continues(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
-        # The winner's member may have lost held blocks, and removes the copy once it has them.
+        # The winner may lack copies or held blocks, and its member removes ours once it has them.
         stays = self.are_wanted and self._keeper.blocks.has_files and not theirs.copy_of
-        stays &= bool(ours.facts.leases and theirs.facts.leases) and not has_ended(theirs, ours)
-        sides = ours, theirs, is_head, is_first, stays
+        stays &= not has_ended(theirs, ours)
+        sides, (fork, _) = (ours, theirs, is_head, is_first, stays), parcels.fork_of(ours)
         wins = await self._keeper.run(parcels.settle, self._ledger, *sides)
-        if has_own_commits and not wins:  # it is a fork now, which gets copies under its new name
+        if has_own_commits and not wins:
             members = others(self._edge)
-            await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
+            # The former copies are all that the fork has, until it gets some under its new name.
+            async with self._keeper.members.turn(fork):
+                has_copies = not self.are_wanted or await self.spread(fork)
+            if has_copies:
+                await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
             self.uncompared.update(member.address for member in members)
         self._node.repairs.ask(self._edge.now_ns())
         return wins

@@ -168,7 +168,7 @@ def settle(
     """Return whether our copy wins. If not, remove it, or rename it if it has commits of its own.
 
     ``is_head`` says which of the two etcd names, and ``is_first`` breaks a tie. With
-    ``stays_as_copy``, a side without commits of its own becomes a copy, so its blocks stay held.
+    ``stays_as_copy``, a side without commits of its own becomes a copy.
     """
 
     def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:
@@ -200,11 +200,15 @@ def _fork_diverged_copy(ledger: Ledger, record: ConversationRecord) -> None:
         _rename_as_fork(ledger, copy)
 
 
-def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
-    facts = record.facts
+def fork_of(record: ConversationRecord) -> tuple[bytes, str]:
+    """Return the id and the name that a side gets if it loses."""
     mark = f"~fork-{stamp_of(record).hex()}"
-    name = facts.name[: MAX_CONVERSATION_NAME_CHARS - len(mark)] + mark
-    fork = conversation_id(facts.namespace, record.scope, name)
+    name = record.facts.name[: MAX_CONVERSATION_NAME_CHARS - len(mark)] + mark
+    return conversation_id(record.facts.namespace, record.scope, name), name
+
+
+def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
+    facts, (fork, name) = record.facts, fork_of(record)
     if ledger.catalogue.load(fork) is not None:  # it was made from the same version
         ledger.remove([record])
         return

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -77,6 +77,8 @@ class Site:
     etcd: SimulatedEtcd = field(default_factory=SimulatedEtcd)
     loops: dict[str, ConnectedLoop] = field(default_factory=dict)
     paths: dict[int, SimulatedPath] = field(default_factory=dict)
+    on_removed: Callable[[str, Collection[int]], None] = lambda _host, _commits: None
+    """Is told of the commits that a machine has just removed from its disk."""
 
 
 class _Parts(BackupParts):
@@ -196,6 +198,7 @@ class SimulatedAgent:
         offload = Offload(config.offload, config.nvme.directories)
         self.keeper = Keeper(config, blocks, environment)
         self._undo.callback(self.keeper.close)
+        self._watch_commits(self.keeper.ledger.catalogue)
         if offload.key_directory is not None:
             self._core.purge = FramePurge(offload.key_directory, tiers.ports[0], tiers.lower).purge
             self.keeper.ledger.destroyed_ids = offload.key_directory.destroyed_ids
@@ -215,6 +218,24 @@ class SimulatedAgent:
             features=[],
             keeper=self.keeper,
         )
+
+    def _watch_commits(self, catalogue: Any) -> None:
+        """Keep ``Disk.commits`` current, and report those that a transaction removes."""
+        transaction = catalogue.transaction
+
+        @contextmanager
+        def watched(*, durable: bool = True) -> Iterator[None]:
+            with transaction(durable=durable):
+                yield
+            versions = (each for record in catalogue.records("1") for each in record.facts.versions)
+            former, self._disk.commits = (
+                self._disk.commits,
+                frozenset(e.commit_id for e in versions),
+            )
+            if removed := former - self._disk.commits:
+                self._site.on_removed(self.loop.host, removed)
+
+        catalogue.transaction = watched
 
     def _open_tiers(self, sources: Sources) -> OpenedTiers:
         shape = StoreShape.of_tier(_MEMORY_BYTES, BLOCK_BYTES, BLOCK_BYTES)

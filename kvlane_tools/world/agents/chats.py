@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
+from dpu_agent.config import ConversationsConfig
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import KvlaneError, StaleVersionError, TransferError
@@ -18,6 +19,7 @@ from kvlane_tools.world.agents.hosts import Hosts
 
 PROMPT = 0
 """The token with which every conversation begins."""
+_KEPT_VERSIONS = ConversationsConfig().versions
 _ROW_BYTES, _TRIES, _DAY_MS = 32, 3, 86_400_000
 
 
@@ -61,6 +63,18 @@ class Chats:
         """Those that may have had a fork at a drop. It has its own name, and so stays."""
         self.void: set[Chat] = set()
         """Those of which nothing is promised, because they expire or their keys are destroyed."""
+
+    def check_removal(self, host: str, commits: Collection[int]) -> None:
+        """Complain if a removal leaves a commit so few disks that a loss right now could end it."""
+        cluster, hosts = self._cluster, self._hosts
+        disks = [*(each.disk for each in cluster.machines), *cluster.former_disks]
+        for chat, history in self.histories.items():
+            if chat in self.void or len(history.turns) > _KEPT_VERSIONS:
+                continue
+            for token in sorted(set(history.owed(hosts.now)).intersection(commits)):
+                if (count := sum(token in disk.commits for disk in disks)) < hosts.copies:
+                    detail = f"{host} removes {token} of {chat.name}, which {count} disks have"
+                    hosts.complain("a commit has too few copies", detail)
 
     async def read(
         self, agent: SimulatedAgent, chat: Chat

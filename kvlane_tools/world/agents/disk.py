@@ -65,10 +65,13 @@ class Disk:
     log_id: bytes
     blocks: dict[bytes, SavedBlock] = field(default_factory=dict)
     is_full: bool = False
+    commits: frozenset[int] = frozenset()
+    """The ids of the commits that the catalogue's versions have."""
 
     def copied_to(self, folder: Path) -> Disk:
         """Return a snapshot."""
-        return Disk(shutil.copytree(self.folder, folder), self.log_id, dict(self.blocks))
+        copied = shutil.copytree(self.folder, folder)
+        return Disk(copied, self.log_id, dict(self.blocks), commits=self.commits)
 
 
 class SimulatedLog:

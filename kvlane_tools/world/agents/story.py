@@ -130,6 +130,7 @@ class _Story:
         self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
         self._chats = Chats(hosts, cluster)
+        cluster.site.on_removed = self._chats.check_removal
         self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
         self._faults.on_return = self._read_soon
         self._readers: list[asyncio.Task[None]] = []
