@@ -154,13 +154,21 @@ class ConversationsConfig:
         maximum=(1 << 32) - 1,
     )
     catalogue_bytes: int = setting(
-        256 << 20,
+        0,
         "Room for the names, tokens and lists of blocks: in a file with nvme.directories, else in "
-        "memory. Near it, unheld conversations expire early.",
+        "memory. Near it, unheld conversations expire early. 0 is a 4096th of the nvme tier, and "
+        "at least 256 MiB.",
         unit=BYTES,
-        rule="A block takes about 130 bytes, and 4 for each token.",
-        minimum=1 << 20,
+        rule="Set at least 1 MiB. A block takes about 130 bytes, and 4 for each token.",
+        minimum=0,
     )
+
+    def validate(self) -> None:
+        """Raise ``ConfigError`` for a catalogue that is too small."""
+        if 0 < self.catalogue_bytes < 1 << 20:
+            raise ConfigError(
+                f"catalogue_bytes ({self.catalogue_bytes}) must be 0, or at least 1MiB"
+            )
 
 
 def _check_target(url: str) -> None:

@@ -70,6 +70,8 @@ MAX_ENGINE_HOLD_S = 86_400
 MAX_WAITING_COMMITS = 1024
 """The ended requests of one engine that may wait to become versions."""
 CONVERSATIONS_PER_PAGE = 256
+CATALOGUE_PART, LEAST_DEFAULT_CATALOGUE_BYTES = 4096, 256 << 20
+"""The catalogue's default limit: this part of the nvme tier, and at least so many bytes."""
 
 MAX_STRIPED_DIRECTORIES = 16
 PACK_BYTES = 16 << 20

@@ -278,6 +278,10 @@ class Catalogue:
         """The size of the database."""
         return self._on_sound_copy(lambda: self._db.nbytes)
 
+    def counts(self) -> dict[str, int]:
+        """Return the numbers of conversations and of nodes. No transaction may be open."""
+        return self._on_sound_copy(lambda: self._db.counts())
+
     def require_room(self) -> None:
         """Raise ``OSError`` if new rows could take the room on the disk that a drop needs."""
         self._on_sound_copy(lambda: self._db.require_room())

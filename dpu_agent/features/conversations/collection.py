@@ -66,7 +66,7 @@ class Collection:
     def step(self, busy: Container[bytes], now_ms: int) -> Collected:
         """Do the next piece of work. The ``busy`` conversations are in the middle of a call."""
         ledger = self._ledger
-        is_crowded = ledger.catalogue.nbytes > _CROWDED * ledger.config.catalogue_bytes
+        is_crowded = ledger.catalogue.nbytes > _CROWDED * ledger.most_bytes
         if (garbage := self.take_garbage()).has_more:
             return garbage._replace(is_urgent=is_crowded)
         due, counter = [each for each in self._due(now_ms) if each.facts.id not in busy], "expired"

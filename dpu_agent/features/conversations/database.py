@@ -48,11 +48,20 @@ CREATE TABLE IF NOT EXISTS serial (number INT);
 INSERT INTO serial SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM serial);
 """
 """Each transaction counts it up. Earlier releases made the table only with parity."""
+_COUNTED = {
+    "kept": ("conversations", f"{{0}}.used_ms < {NEVER_MS}"),
+    "held": ("conversations", f"{{0}}.is_held = 1 AND {{0}}.used_ms < {NEVER_MS}"),
+    "copies": ("conversations", f"{{0}}.used_ms = {NEVER_MS}"),
+    "forked": ("conversations", "{0}.is_rival"),
+    "listed_blocks": ("nodes", "1"),
+}
+"""The table and the condition of each count. No UPDATE changes a row's conditions."""
 _SETTINGS = """
 PRAGMA locking_mode = EXCLUSIVE; -- so it maps no file, which a full disk would answer with SIGBUS
 PRAGMA journal_mode = WAL;
 PRAGMA secure_delete = ON;
 PRAGMA temp_store = MEMORY;
+PRAGMA recursive_triggers = ON; -- so a REPLACE counts the row that it deletes
 """
 _FLAGS = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
 _HEADER_BYTES = 72
@@ -61,6 +70,27 @@ _LOG_BYTES = 3 * _CHECKPOINT_BYTES
 """The room of the write-ahead log: what waits for a checkpoint, and one step of a drop."""
 _SPARE_BYTES = 256 << 10
 """The room for the pages that a drop or a release may add to an index."""
+
+
+def _counting() -> str:
+    """Return the statements for a table of counts in memory, which rollbacks undo too."""
+    columns = (
+        f"(SELECT count(*) FROM {table} WHERE {condition.format(table)}) AS {name}"
+        for name, (table, condition) in _COUNTED.items()
+    )
+    statements = [f"CREATE TEMP TABLE counts AS SELECT {', '.join(columns)};"]
+    events = ("INSERT", "NEW", "+"), ("DELETE", "OLD", "-")
+    for table, (event, row, sign) in product(("conversations", "nodes"), events):
+        changes = (
+            f"{name} = {name} {sign} ({condition.format(row)})"
+            for name, (counted, condition) in _COUNTED.items()
+            if counted == table
+        )
+        statements.append(
+            f"CREATE TEMP TRIGGER count_{event}_{table} AFTER {event} ON main.{table} "
+            f"BEGIN UPDATE counts SET {', '.join(changes)}; END;"
+        )
+    return "\n".join(statements)
 
 
 def unusable(path: Path | None, cause: str) -> StorageFormatError:
@@ -114,7 +144,7 @@ class Database:
         """Open a file, or create an empty database in memory."""
         self.path = path
         self.lacks_checksums = path is not None and not has_checksums(path)
-        self._has_serial = False
+        self._has_serial = self._is_counting = False
         self._log_bytes = self._reserved_bytes = 0
         self._descriptor = -1
         """Closing a descriptor would end SQLite's lock, so this one stays open."""
@@ -166,6 +196,14 @@ class Database:
     def nbytes(self) -> int:
         """The size of the database."""
         return int(self.run("PRAGMA page_count")[0][0]) * PAGE_BYTES
+
+    def counts(self) -> dict[str, int]:
+        """Return the counts of rows. Only the first call reads the rows; triggers do the rest."""
+        if not self._is_counting:
+            with self._db:
+                self.run(_counting())
+            self._is_counting = True
+        return dict(zip(_COUNTED, self.run("SELECT * FROM temp.counts")[0], strict=True))
 
     def has_unlisted_pages(self) -> bool:
         """Return whether the list of checksums has lost entries."""

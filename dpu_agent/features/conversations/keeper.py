@@ -18,7 +18,6 @@ from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.caller import SessionCaller
-from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
@@ -56,13 +55,6 @@ _REST_FACTOR = 9
 """After a step, collection rests so many times as long."""
 _USE_GRAIN_MS = 100
 """A use that follows another within this time is not written down."""
-_COUNTED = {
-    "kept": f"conversations WHERE {OWN}",
-    "held": f"conversations WHERE is_held = 1 AND {OWN}",
-    "copies": f"conversations WHERE {COPIES}",
-    "forked": "conversations WHERE is_rival",
-    "listed_blocks": "nodes",
-}
 
 
 def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
@@ -82,6 +74,7 @@ class Keeper:
         drafts = Drafts(holds, files.cold_keys if files else Counter())
         catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
+        self.ledger.tier_bytes = files.capacity_bytes if files else 0
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
@@ -462,6 +455,5 @@ class Keeper:
         gauges = {"drafts": len(ledger.drafts), "held_bytes": ledger.holds.by_tenant().total()}
         with suppress(StorageError), ledger.catalogue.explained():  # a condition tells of it
             gauges["catalogue_bytes"] = ledger.catalogue.nbytes
-            for name, rows in _COUNTED.items():
-                gauges[name] = ledger.catalogue.number(f"SELECT count(*) FROM {rows}")
+            gauges |= ledger.catalogue.counts()
         return COUNTERS.zeros() | dict(ledger.counts) | gauges

@@ -27,7 +27,12 @@ from kvlane.control.v1.conversations_pb2 import (
     WriteConversationRequest,
 )
 from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersionError, StorageError
-from kvlane.limits import MAX_CONVERSATION_BLOCKS, MAX_LEASES
+from kvlane.limits import (
+    CATALOGUE_PART,
+    LEAST_DEFAULT_CATALOGUE_BYTES,
+    MAX_CONVERSATION_BLOCKS,
+    MAX_LEASES,
+)
 
 _KEPT_REPEATS = 8
 LISTED_RIVALS = 3
@@ -91,6 +96,8 @@ class Ledger:
         """Put the catalogue's holds in force."""
         self.catalogue, self.holds, self.drafts, self.config = catalogue, holds, drafts, config
         self.tree = Tree(catalogue)
+        self.tier_bytes = 0
+        """The capacity of the nvme tier."""
         self.destroyed_ids: Callable[[], frozenset[bytes]] = frozenset
         """Gives the ids of the destroyed data keys."""
         self.order: Order | None = None
@@ -161,12 +168,18 @@ class Ledger:
         facts.expires_ms = expires_ms % NEVER_MS
         return facts
 
+    @property
+    def most_bytes(self) -> int:
+        """The limit of the catalogue."""
+        usual_bytes = max(self.tier_bytes // CATALOGUE_PART, LEAST_DEFAULT_CATALOGUE_BYTES)
+        return self.config.catalogue_bytes or usual_bytes
+
     def require_room(self) -> None:
         """Raise ``CapacityError`` if the catalogue is full."""
-        if (nbytes := self.catalogue.nbytes) > self.config.catalogue_bytes:
+        if (nbytes := self.catalogue.nbytes) > self.most_bytes:
             raise CapacityError(
-                f"the catalogue has {nbytes} bytes, and conversations.catalogue_bytes is "
-                f"{self.config.catalogue_bytes}; raise that, or drop held conversations"
+                f"the catalogue has {nbytes} bytes, and its limit is {self.most_bytes}; raise "
+                f"conversations.catalogue_bytes, or drop held conversations"
             )
         self.catalogue.require_room()
 

@@ -16,6 +16,7 @@ from dpu_agent.features.conversations.catalogue import CONSENT_FILE, require_sou
 from dpu_agent.features.conversations.checked_pages import PAGE_BYTES
 from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has_checksums
 from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError
 from tests.support.catalogues import WAL, commit, opened
 
@@ -73,7 +74,7 @@ def test_without_parity_damage_fails_the_start_or_the_read_and_a_scrub_finds_it(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("finder", ["read", "write", "scrub", "snapshot"])
+@pytest.mark.parametrize("finder", ["read", "write", "scrub", "count"])
 def test_a_sound_mirror_wins_whichever_page_is_damaged(tmp_path, finder):
     filled(tmp_path / "sound", 1)
     right = filled(tmp_path / "right", 1, 11)
@@ -83,8 +84,8 @@ def test_a_sound_mirror_wins_whichever_page_is_damaged(tmp_path, finder):
                 catalogue.scrub()
             elif finder == "read":
                 answers(catalogue)
-            elif finder == "snapshot":
-                assert len(catalogue.snapshot().run(QUERIES[1])) == 10
+            elif finder == "count":
+                assert catalogue.counts()["listed_blocks"] == 10
             commit(catalogue, 10)
             assert (answers(catalogue), catalogue.causes(), catalogue.losses) == (right, {}, 0)
             catalogue.scrub()
@@ -92,6 +93,25 @@ def test_a_sound_mirror_wins_whichever_page_is_damaged(tmp_path, finder):
             (mirror := Database(path)).check()
             assert [mirror.run(each) for each in QUERIES] == right
             mirror.close()
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_the_counts_follow_commits_replacements_and_rollbacks(tmp_path, parity):
+    with opened(tmp_path, parity) as catalogue:
+        for number in (0, 1, 2):
+            commit(catalogue, number)
+            record = ConversationRecord(facts={"id": b"x", "leases": {"a": 1} if number else {}})
+            with catalogue.transaction():
+                catalogue.save(record, 0, 0)
+            with suppress(InterruptedError), catalogue.transaction():
+                catalogue.run("DELETE FROM nodes")
+                raise InterruptedError
+            rows = [
+                catalogue.number(f"SELECT count(*) FROM {e}") for e in ("conversations", "nodes")
+            ]
+            counts = catalogue.counts()
+            assert [counts["kept"] + counts["copies"], counts["listed_blocks"]] == rows
+            assert counts["held"] == bool(number)
 
 
 @pytest.mark.parametrize("parity", [0, 1])
