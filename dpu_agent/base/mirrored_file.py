@@ -164,6 +164,13 @@ class MirroredFile(Mirrors, Generic[T]):
             self._text = json.dumps(document | {"sha256": _checksum_of(document)}) + "\n"
             return sum(map(self._write_mirror, self.paths)) > 0
 
+    def remove(self) -> None:
+        """Remove all mirrors."""
+        with self._lock:
+            self._text = None
+            for path in self.paths:
+                self._write_mirror(path)
+
     def _checked(self, path: Path) -> dict[str, Any]:
         document: dict[str, Any] = json.loads(_head_of(path))
         checksum, version = document.pop("sha256", None), document["format"]

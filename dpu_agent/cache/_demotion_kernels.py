@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._index_kernels import KeyWords
+from dpu_agent.cache._index_kernels import KeyWords, find_all
 from dpu_agent.cache._room_kernels import (
     StoreArrays,
     drop_pin,
@@ -20,7 +20,14 @@ from dpu_agent.cache._room_kernels import (
     tell_move,
     withdraw,
 )
-from dpu_agent.cache._slot_kernels import SlotState, add_pin, pins_of, state_of
+from dpu_agent.cache._slot_kernels import (
+    SlotState,
+    add_pin,
+    is_spared,
+    mark_spared,
+    pins_of,
+    state_of,
+)
 from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
 from kvlane.jit import kernel
@@ -115,21 +122,49 @@ def unpin_held(
     """Unpin blocks; with ``evict``, evict the ones without other pins. Return the evictions."""
     enter(arrays.gate)
     evicted = 0
-    table, book = arrays.table, arrays.ledger[0]
     for i in range(len(slots)):
-        slot = slots[i]
-        if np.int64(table[slot]["generation"]) != generations[i] or pins_of(table, slot) == 0:
-            continue
-        drop_pin(arrays, slot)
-        state = state_of(table, slot)
-        if state == _PUBLISHED and evict and pins_of(table, slot) == 0:
-            withdraw(arrays, slot, 1)
-            book["demoted"] += 1
-            evicted += 1
-        elif state == _PUBLISHED:
-            tell_move(arrays, slot, STAYING)
+        evicted += _unpin(arrays, slots[i], generations[i], evict)
     leave(arrays.gate)
     return evicted
+
+
+@kernel
+def _unpin(arrays: StoreArrays, slot: int, generation: int, evict: bool) -> int:
+    table = arrays.table
+    if np.int64(table[slot]["generation"]) != generation or pins_of(table, slot) == 0:
+        return 0
+    drop_pin(arrays, slot)
+    state = state_of(table, slot)
+    if state == _PUBLISHED and evict and pins_of(table, slot) == 0:
+        withdraw(arrays, slot, 1)
+        arrays.ledger[0]["demoted"] += 1
+        return 1
+    if state == _PUBLISHED:
+        tell_move(arrays, slot, STAYING)
+    return 0
+
+
+@kernel
+def spare_blocks(arrays: StoreArrays, keys: KeyWords) -> None:
+    """Mark blocks that are about to become persistent, also those that are being written."""
+    enter(arrays.gate)
+    for slot in find_all(arrays.by_key, keys):
+        if slot >= 0:
+            mark_spared(arrays.table, slot)
+    leave(arrays.gate)
+
+
+@kernel
+def evict_unspared(arrays: StoreArrays, slots: SlotArray) -> NDArray[np.bool_]:
+    """Evict pinned victims without a mark or another pin, and return which. Others stay pinned."""
+    enter(arrays.gate)
+    has_gone = np.zeros(len(slots), np.bool_)
+    for i in range(len(slots)):
+        if not is_spared(arrays.table, slots[i]) and pins_of(arrays.table, slots[i]) == 1:
+            _unpin(arrays, slots[i], np.int64(arrays.table[slots[i]]["generation"]), True)
+            has_gone[i] = True
+    leave(arrays.gate)
+    return has_gone
 
 
 @kernel

@@ -1,7 +1,7 @@
 """Finds the keys that were added to or removed from a group of stores since the last scan.
 
-A scan compares each slot's generation with a snapshot, without a lock. It then rereads the changed
-slots under the store's lock, a few at a time. The data path never calls this module.
+A scan rereads the changed slots under the store's lock, a few at a time. The data path never calls
+this module.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._demotion_kernels import Victims, describe
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
@@ -88,6 +89,25 @@ def _read(arrays: StoreArrays, slots: NDArray[np.int64]) -> _Found:
 
 
 @kernel
+def read_published(
+    arrays: StoreArrays, slots: NDArray[np.int64]
+) -> tuple[Victims, NDArray[np.int64]]:
+    """Describe the blocks in some slots without a pin, and return their sources too."""
+    filled, sources = np.empty(len(slots), np.int64), np.zeros(len(slots), np.int64)
+    count = 0
+    enter(arrays.gate)
+    for slot in slots:
+        if state_of(arrays.table, slot) == _PUBLISHED:
+            filled[count] = slot
+            if len(arrays.sources) > 0:
+                sources[count] = np.int64(arrays.sources[slot])
+            count += 1
+    blocks = describe(arrays, filled[:count])
+    leave(arrays.gate)
+    return blocks, sources[:count]
+
+
+@kernel
 def _touch(presence: Presence, row: int) -> None:
     record, heads = presence.rows[row], presence.heads[0]
     if record["is_touched"] == 0:
@@ -112,26 +132,12 @@ def _row_for(presence: Presence, found: _Found, i: int) -> int:
 
 
 @kernel
-def look(arrays: StoreArrays, seen: SlotSnapshot, presence: Presence, first: int) -> int:
-    """Record changed slots, starting at ``first``. Return the slot at which to continue, or the
-    capacity when done. ``presence`` must have ``SLOTS_AT_ONCE`` free rows."""
-    changed = np.empty(SLOTS_AT_ONCE, np.int64)
-    count, slot = 0, first
-    if first == 0:
-        enter(arrays.gate)  # a change that the caller has counted may still be under way
-        leave(arrays.gate)
-    fresh = arrays.ledger[0]["fresh"]
-    while slot < fresh and count < SLOTS_AT_ONCE:
-        if _block_in(arrays.table, slot) != np.int64(seen.generations[slot]):
-            changed[count] = slot
-            count += 1
-        slot += 1
-    if slot >= fresh:
-        slot = len(arrays.table)
-    if count == 0:
-        return slot
-    found = _read(arrays, changed[:count])
-    for i in range(count):
+def look(
+    arrays: StoreArrays, seen: SlotSnapshot, presence: Presence, changed: NDArray[np.int64]
+) -> None:
+    """Record what some slots have now. ``presence`` must have a free row for each."""
+    found = _read(arrays, changed)
+    for i in range(len(changed)):
         at = changed[i]
         if np.int64(seen.generations[at]) != 0:
             row = int(seen.rows[at])
@@ -143,7 +149,6 @@ def look(arrays: StoreArrays, seen: SlotSnapshot, presence: Presence, first: int
             presence.rows[row]["holders"] += 1
             _touch(presence, row)
             seen.rows[at] = row
-    return slot
 
 
 @kernel

@@ -150,6 +150,7 @@ def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
     ask_policy(arrays, arrays.policy.removed, slot, evicted)
     tally(book, arrays.by_key.keys, slot, -room_in(arrays, slot))
     remove(arrays.by_key, slot)
+    slot_table.note_change(arrays.ledger, slot)
     book["blocks"] -= 1
     book["bytes"] -= np.int64(arrays.table[slot]["length"])
     if slot_table.pins_of(arrays.table, slot) > 0:

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.native.rawmem import array_accessor, record_accessor
 
 
 class SlotState(IntEnum):
@@ -50,19 +50,23 @@ SLOT = np.dtype(
     }
 )
 """``next_free`` overlays ``checksum``, which a FREE slot does not need. In ``hold``, bits 0 and 1
-are the state, bit 2 marks a prefetched block that is still unread, and the rest counts pins."""
+are the state, bit 2 marks a prefetched block that is still unread, bit 3 one that no write budget
+may skip, and the rest counts pins."""
 
 _STATE_MASK = 0b011
 _GUESSED = 0b100
-_PIN_SHIFT = 3
+_SPARED = 0b1000
+_PIN_SHIFT = 4
 ONE_PIN = 1 << _PIN_SHIFT
 _slot_at = record_accessor(SLOT)
+_ring_at = array_accessor(np.dtype(np.int32))
 
 LEDGER = record_type(
     i8="free_head fresh free free_bytes kept_bytes asked_bytes waiting capacity_bytes unit_bytes "
     "least_bytes crowded moved_bytes blocks bytes pinned writing hits misses stored "
     "already_stored displaced demoted deleted aborted refused policy_faults next_evicted "
-    "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies tally_count",
+    "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies tally_count "
+    "changed changed_slots",
     align=True,
 )
 """The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
@@ -70,7 +74,9 @@ LEDGER = record_type(
 which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
 block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
 ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
-``tallies`` is the address of the rows of ``_tally_kernels``."""
+``tallies`` is the address of the rows of ``_tally_kernels``. ``changed`` counts the blocks that
+were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones."""
+RING_SLOTS = 1 << 16
 
 SlotTable = NDArray[np.void]
 """Shape (capacity,), dtype SLOT."""
@@ -98,6 +104,12 @@ def is_guessed(table: SlotTable) -> NDArray[np.bool_]:
     """Return, for every slot, whether its block was prefetched and is still unread."""
     guessed: NDArray[np.bool_] = (table["hold"] & np.uint32(_GUESSED)) != 0
     return guessed
+
+
+def are_spared(table: SlotTable) -> NDArray[np.bool_]:
+    """Return, for every slot, whether its block is about to become persistent."""
+    spared: NDArray[np.bool_] = (table["hold"] & np.uint32(_SPARED)) != 0
+    return spared
 
 
 def new_slot_table(capacity: int) -> SlotTable:
@@ -162,6 +174,7 @@ def give_free(table: SlotTable, ledger: Ledger, slot: int) -> None:
     book = ledger[0]
     set_state(table, slot, _FREE)
     row = table[slot]
+    row["hold"] = np.int64(row["hold"]) & ~_SPARED
     row["next_free"] = book["free_head"]
     book["free_head"] = slot
     book["free"] += 1
@@ -172,6 +185,25 @@ def bump_generation(table: SlotTable, slot: int) -> None:
     """The next generation; 0 is skipped, so that it always means "never"."""
     generation = np.int64(table[slot]["generation"])
     table[slot]["generation"] = 1 if generation == _MAX_GENERATION else generation + 1
+
+
+@kernel
+def mark_spared(table: SlotTable, slot: int) -> None:
+    row = table[slot]
+    row["hold"] = np.int64(row["hold"]) | _SPARED
+
+
+@kernel
+def is_spared(table: SlotTable, slot: int) -> bool:
+    return bool(np.int64(table[slot]["hold"]) & _SPARED != 0)
+
+
+@kernel
+def note_change(ledger: Ledger, slot: int) -> None:
+    """Put a slot that has gained or lost its block into the ring."""
+    book = ledger[0]
+    _ring_at(book["changed_slots"], RING_SLOTS)[book["changed"] % RING_SLOTS] = slot
+    book["changed"] += 1
 
 
 @kernel

@@ -318,6 +318,7 @@ def publish(
         record["checksum"] = checksums[i]
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
         ask_policy(arrays, policy.inserted, slots[i], identity, now)
+        slot_table.note_change(arrays.ledger, slots[i])
         book["bytes"] += np.int64(record["length"])
     book["blocks"] += len(slots)
     book["stored"] += len(slots)

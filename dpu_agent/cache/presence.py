@@ -1,4 +1,4 @@
-"""Tracks the keys of several stores by scanning their slots, so the data path records nothing."""
+"""Tracks the keys of several stores by the slots that have changed."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ import numpy as np
 
 from dpu_agent.cache import _presence_kernels as kernels
 from dpu_agent.cache._presence_kernels import SLOTS_AT_ONCE, Changes, Presence, SlotSnapshot
+from dpu_agent.cache._slot_kernels import SlotState, states
+from dpu_agent.cache.cursor import ChangedSlots
 from dpu_agent.cache.index import new_index
+from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 
-_CHANGE_COUNTERS = ("stored", "displaced", "demoted", "deleted")
+_COMPARED_AT_ONCE = 1 << 16
 
 
 class PresentBlocks:
@@ -21,7 +24,9 @@ class PresentBlocks:
     def __init__(self, stores: Sequence[BlockStore], seed: int) -> None:
         """``seed`` keys the index's hash, as in ``BlockStore``."""
         self._stores = stores
-        self._counters = [-1] * len(stores)
+        self._changed = [ChangedSlots(store) for store in stores]
+        self._needs_all = True
+        """Whether the next scan compares all slots, as the first does and one after a failure."""
         self._seen = [
             SlotSnapshot(
                 np.zeros(store.capacity_blocks, np.uint32), np.zeros(store.capacity_blocks, "i4")
@@ -35,22 +40,23 @@ class PresentBlocks:
     @property
     def has_changed(self) -> bool:
         """Whether a scan may find a change. This reads only a few counters."""
-        return self._counters != [_changes_of(store) for store in self._stores]
+        return self._needs_all or any(each.has_any for each in self._changed)
 
     def changes(self) -> Iterator[Changes]:
         """Scan the stores, and yield the stored and removed keys in one or more parts. A block that
         was stored and removed between two scans is not reported."""
-        for number, (store, seen) in enumerate(zip(self._stores, self._seen, strict=True)):
-            counter = _changes_of(store)
-            if counter == self._counters[number]:
+        needs_all, self._needs_all = self._needs_all, True
+        for store, seen, changed in zip(self._stores, self._seen, self._changed, strict=True):
+            if not (needs_all or changed.has_any):
                 continue
-            # Save the counter first, so that a change during this scan causes another scan.
-            self._counters[number] = counter
-            slot = 0
-            while slot < store.capacity_blocks:
-                slot = kernels.look(store.arrays, seen, self._presence, slot)
-                if self._presence.heads[0]["free_rows"] < SLOTS_AT_ONCE:
-                    yield kernels.settle(self._presence)
+            slots = changed.take()
+            for some in _differing(store, seen) if needs_all or slots is None else [slots]:
+                for first in range(0, len(some), SLOTS_AT_ONCE):
+                    few = some[first : first + SLOTS_AT_ONCE]
+                    kernels.look(store.arrays, seen, self._presence, few)
+                    if self._presence.heads[0]["free_rows"] < SLOTS_AT_ONCE:
+                        yield kernels.settle(self._presence)
+        self._needs_all = False
         if self._presence.heads[0]["touched_rows"]:
             yield kernels.settle(self._presence)
 
@@ -67,10 +73,12 @@ class PresentBlocks:
         return len(self._presence.rows) - int(self._presence.heads[0]["free_rows"])
 
 
-def _changes_of(store: BlockStore) -> int:
-    """Return a count that grows with each change of the store. Takes no lock."""
-    book = store.arrays.ledger[0]
-    return sum(int(book[name]) for name in _CHANGE_COUNTERS)
+def _differing(store: BlockStore, seen: SlotSnapshot) -> Iterator[SlotArray]:
+    """Compare all slots with a snapshot, without the lock."""
+    for first in range(0, len(table := store.used_table), _COMPARED_AT_ONCE):
+        rows = table[first : first + _COMPARED_AT_ONCE].copy()
+        generations = rows["generation"] * (states(rows) == SlotState.PUBLISHED)
+        yield first + np.flatnonzero(generations != seen.generations[first:][: len(rows)])
 
 
 def _new_presence(rows: int, seed: int) -> Presence:

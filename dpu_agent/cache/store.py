@@ -20,7 +20,7 @@ from dpu_agent.cache import _shared_store_kernels as kernels
 from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache._guess_kernels import publish_guess
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache._slot_kernels import END_OF_LIST, new_ledger, new_slot_table
+from dpu_agent.cache._slot_kernels import END_OF_LIST, RING_SLOTS, new_ledger, new_slot_table
 from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, slot_offsets
 from dpu_agent.cache._tally_kernels import begin_tallies
@@ -122,6 +122,8 @@ class BlockStore:
             sources=np.empty(0, np.uint16),
             extents=extents.address if extents else 0,
         )
+        self.changed_slots = np.zeros(RING_SLOTS, np.int32)
+        self.arrays.ledger["changed_slots"] = self.changed_slots.ctypes.data
         self.stamps = SlotStamps(self.arrays.table)
 
     @classmethod

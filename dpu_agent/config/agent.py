@@ -271,9 +271,9 @@ class EventsConfig:
     )
     interval_ms: int = setting(
         100,
-        "Pause between two scans for changed slots.",
+        "Pause between two looks at the changed blocks.",
         unit="milliseconds",
-        rule="A scan takes 2 ms for a million slots; the agent pauses at least 20 times as long.",
+        rule="A look takes 3 us for each change; the agent pauses at least 20 times as long.",
         minimum=1,
         maximum=60_000,
     )

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import hold
-from dpu_agent.cache._slot_kernels import SlotState, states
+from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.cache.index import key_words
-from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.slots import SlotBytes
+from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.encoded_block import plain_facts
 from dpu_agent.tiers.lower_tier import Mask, present
 from kvlane.capsule import KeyArray
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import BACKUP_PART_BLOCKS, KEY_BYTES
 from kvlane.native.rawmem import crc32
 
 Bytes = NDArray[np.uint8]
@@ -33,25 +35,27 @@ ENTRY = np.dtype(
         ("stored_checksum", "<u4"),
         ("tenant", "<u8"),
         ("flags", "<u4"),
-        ("pack", "<u4"),
+        ("pack", "V32"),  # its SHA-256
+        ("pack_bytes", "<u4"),
         ("offset", "<u4"),
         ("digest", "V16"),  # zeros until a backup has read the block
         ("stamp", "<i8"),  # 0 until a backup has listed the block, and outside of a cluster
     ]
 )
-"""One block. Backups store these rows, so a change needs a new version of the manifest."""
+"""One block, with its place in a backup."""
 Entries = Any
 """An array of ``ENTRY``."""
 IN_MEMORY = 1 << 63
 """Marks a write that only this run knows."""
 _TIER_SHIFT, _SLOT_SHIFT = 62, 32
-_KEY = np.dtype({"names": ["first"], "formats": ["S32"], "itemsize": ENTRY.itemsize})
 _PINNED_AT_ONCE = 16
+_HELD_BACK_PIECES = 16
+"""So much of memory follows the open segments in a walk, as it is newer."""
 
 
 def keys_in(entries: Entries) -> Any:
     """Return the keys as strings that numpy can sort and search."""
-    return entries.view(_KEY)["first"]
+    return entries["key"].view(f"S{KEY_BYTES}")
 
 
 def key_array(entries: Entries) -> KeyArray:
@@ -75,55 +79,87 @@ def are_right(entries: Entries, pack: Bytes) -> Mask:
     return np.array(found, np.bool_)
 
 
+def plain_entries(piece: Piece) -> Entries:
+    """Return entries that describe blocks as memory has them, without a write or a tenant."""
+    entries = np.zeros(len(piece.slots), ENTRY)
+    entries["key"] = piece.keys.view(ENTRY["key"]).ravel()
+    entries["length"] = entries["stored_length"] = piece.lengths
+    entries["checksum"] = entries["stored_checksum"] = piece.checksums
+    return entries
+
+
+def _in_files(parts: Iterator[LiveRecords]) -> Iterator[Entries]:
+    for _, records in parts:
+        for first in range(0, len(records), BACKUP_PART_BLOCKS):
+            rows = records[first : first + BACKUP_PART_BLOCKS]
+            entries = np.zeros(len(rows), ENTRY)
+            for name in ("key", "tenant", "flags"):
+                entries[name] = rows[name]
+            entries["write"] = rows["sequence"]
+            entries["length"], entries["checksum"] = plain_facts(rows)
+            entries["stored_length"], entries["stored_checksum"] = rows["length"], rows["checksum"]
+            yield entries
+
+
+def _once_each(found: list[Entries]) -> Entries:
+    """Join entries. Of those with one key, the last from the files stays, or else the last."""
+    entries = np.concatenate([np.zeros(0, ENTRY), *found])
+    best_first = np.lexsort((-np.arange(len(entries)), entries["write"] >= IN_MEMORY))
+    firsts = np.unique(keys_in(entries)[best_first], return_index=True)[1]
+    return entries[np.sort(best_first[firsts])]
+
+
 class TierReader:
     """Lists and reads the blocks of all tiers, without counting a use or moving any."""
 
     def __init__(self, tiers: OpenedTiers, sources: Sources) -> None:
         self._files, self._sources = tiers.files, sources
         top = tiers.ports[0]
+        self._stores = top.stores
         self._memories = [(top.store, SlotBytes(top.store, top.pool.arena))]
         if tiers.lower is not None and (below := tiers.lower.memory) is not None:
             self._memories.append((below.store, SlotBytes(below.store, below.arena)))
         self.unreadable: set[bytes] = set()
         self.unlisted = 0
-        """The blocks that the last listing has left out, because the files have lost their keys."""
+        """The blocks that the last walk has left out, because the files have lost their keys."""
 
-    def entries(self) -> Entries:
-        """Return one entry for each block. Memory is listed first, because blocks move down."""
-        found = [self._in_memory(tier, store) for tier, (store, _) in enumerate(self._memories)]
-        both = np.concatenate([self.in_files(), *found])
-        return both[np.sort(np.unique(keys_in(both), return_index=True)[1])]
+    def walk(self) -> Iterator[Entries]:
+        """Yield the blocks with their writes, about the oldest first, in parts for a manifest.
 
-    def in_files(self) -> Entries:
-        """Return the entries of the files by segments. A key that has moved may come twice."""
-        if self._files is None:
-            return np.zeros(0, ENTRY)
-        unlisted: list[int] = []
-        rows = self._files.log.live_entries(unlisted.append)
-        self.unlisted = sum(unlisted)
-        entries = np.zeros(len(rows), ENTRY)
-        for name in ("key", "tenant", "flags"):
-            entries[name] = rows[name]
-        entries["write"] = rows["sequence"]
-        entries["length"], entries["checksum"] = plain_facts(rows)
-        entries["stored_length"], entries["stored_checksum"] = rows["length"], rows["checksum"]
-        return entries
+        A block that lives throughout is never missed. One that moves may come in two parts.
+        """
+        self.unlisted = 0
+        found, count = list[Entries](), 0
+        for entries in self._listed():
+            if count + len(entries) > BACKUP_PART_BLOCKS:
+                yield _once_each(found)
+                found, count = [], 0
+            found.append(entries)
+            count += len(entries)
+        yield _once_each(found)
 
-    def _in_memory(self, tier: int, store: BlockStore) -> Entries:
-        with store.quiet():
-            slots = np.flatnonzero(states(store.used_table) == SlotState.PUBLISHED)
-            rows, keys = store.arrays.table[slots], store.arrays.by_key.keys[slots]
-            owners, places = np.unique(store.owners(slots), return_inverse=True)
-        entries = np.zeros(len(slots), ENTRY)
-        entries["key"] = keys.view(ENTRY["key"]).ravel()
-        entries["write"] = slots.astype(np.uint64) << _SLOT_SHIFT | rows["generation"]
-        entries["write"] |= np.uint64(IN_MEMORY | tier << _TIER_SHIFT)
-        entries["tenant"] = np.array([*map(self._sources.id_of, owners.tolist())], np.uint64)[
-            places
-        ]
-        for name in ("length", "checksum"):
-            entries[name] = entries[f"stored_{name}"] = rows[name]
-        return entries
+    def _listed(self) -> Iterator[Entries]:
+        """Blocks move from memory into open segments, so those are read last."""
+        cursor = self._files and self._files.log.cursor(self._note_unlisted)
+        yield from _in_files(cursor.settled()) if cursor else ()
+        newest: deque[Entries] = deque()
+        for entries in self._in_memory():
+            newest.append(entries)
+            if len(newest) > _HELD_BACK_PIECES:
+                yield newest.popleft()
+        yield from _in_files(cursor.rest()) if cursor else ()
+        yield from newest
+
+    def _note_unlisted(self, blocks: int) -> None:
+        self.unlisted += blocks
+
+    def _in_memory(self) -> Iterator[Entries]:
+        for piece in pieces(self._stores, once=not self.unlisted, tiers=len(self._memories)):
+            entries = plain_entries(piece)
+            entries["write"] = piece.slots << _SLOT_SHIFT | piece.generations
+            entries["write"] |= np.uint64(IN_MEMORY | piece.tier << _TIER_SHIFT)
+            entries["tenant"] = self._sources.ids_of(piece.owners)
+            yield entries
 
     def fill(self, entries: Entries, pack: Bytes) -> Mask:
         """Copy blocks from memory, or else from the files. One that has gone is left out."""

@@ -10,8 +10,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
+from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.stamps import Stamps
@@ -24,7 +25,6 @@ from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
 from dpu_agent.tiers.eviction import reserve_blocks, rooms_in
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, key_rows, reserve_for
-from dpu_agent.tiers.lower_tiers import published_keys
 from dpu_agent.tiers.versioned_access import VersionedAccess
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.stamps import ABSENT
@@ -121,6 +121,10 @@ class LocalBlocks(VersionedAccess):
         by_tier = [peek(store.arrays, words)[:, 1] for store in self.stores]
         lengths: NDArray[np.int64] = np.max(by_tier, axis=0, initial=0)
         return lengths
+
+    def is_persistent(self, keys: KeyArray) -> Mask:
+        """True for each block that was stored as persistent. Any thread may call."""
+        return self.files.is_persistent(keys) if self.files else np.zeros(len(keys), np.bool_)
 
     def may_be_persistent(self, keys: KeyArray) -> Mask:
         """True for each block that was stored as persistent, or stems from files of version 1."""
@@ -228,8 +232,7 @@ class LocalBlocks(VersionedAccess):
     async def delete_all(self) -> int:
         """Delete and count all blocks, or raise ``StorageError``."""
         count = 0
-        for store in self.stores:
-            keys = published_keys(store)
+        for keys in (piece.keys for piece in pieces(self.stores, once=False)):
             for first in range(0, len(keys), MAX_KEYS_PER_CAPSULE):
                 statuses = await self.delete(keys[first : first + MAX_KEYS_PER_CAPSULE])
                 if (statuses == KeyStatus.ABORTED).any():

@@ -56,7 +56,11 @@ class Replicas:
 
     values: SharedValues | None = None
 
-    def restored_stamps(self, keys: KeyArray, stamps: Stamps) -> Stamps:
+    def latest_stamp(self) -> int:
+        """Return a stamp that no known deletion exceeds. Any thread may call."""
+        return 0
+
+    def restored_stamps(self, keys: KeyArray, stamps: Stamps, began: int) -> Stamps:
         """Return the stamps with which a restore brings blocks back. Any thread may call."""
         return stamps
 

@@ -111,6 +111,13 @@ class EntryList:
         else:
             self._rows["life"][np.isin(self._ordinals, ordinals)] = _DEAD
 
+    def copy(self) -> EntryList:
+        """Return the present ``rows`` as a list that can be read without the log's lock."""
+        copied = EntryList()
+        copied._rows = _bytes_of(self.rows).copy().view(self._rows.dtype).ravel()
+        copied._count, copied._ordinals = self._count, self._ordinals
+        return copied
+
     # Appending
 
     def add(self, entries: Any, offsets: Any, life: Life) -> int:
@@ -132,7 +139,7 @@ class EntryList:
             self._rows = more
         self._count = max(self._count, ordinal)
 
-    # What must be written elsewhere before the segment is freed
+    # Shadows and marks, which compaction writes elsewhere before it frees the segment
 
     @property
     def shadows(self) -> NDArray[np.int64]:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import numpy as np
 
 from dpu_agent.segments import layout
+from dpu_agent.segments.cursor import SegmentCursor
 from dpu_agent.segments.direct_file import SegmentFile
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, Superblock, padded
@@ -46,12 +48,26 @@ def mend_batch(file: SegmentFile, batch: layout.Batch) -> list[int]:
     return list(damaged)
 
 
-def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
+@dataclass
+class ScrubProgress:
+    """The work of a scrub, with which a later one goes on."""
+
+    after: int = 0
+    """The incarnation of the last segment that is done."""
+    counts: Counter[str] = field(default_factory=Counter)
+    on_segment: Callable[[], None] = lambda: None
+
+
+def scrub(
+    log: LogState, advance: Advance, tell: TellDamaged, progress: ScrubProgress
+) -> Counter[str]:
     """Check the synced part of each segment, and count bytes and lasting damage. This blocks."""
-    counts = Counter(checked_bytes=0, damaged_blocks=0, damaged_pages=0)
-    counts.update(repaired_pages=0, renewed_blocks=0)
+    counts = progress.counts
+    counts.update(damaged_blocks=0, damaged_pages=0, repaired_pages=0, renewed_blocks=0)
+    counts["checked_bytes"] = 0
+    ends = {each: each.commit.synced_through for each in SegmentCursor(log).unvisited()}
+    ends = {each: end for each, end in ends.items() if each.incarnation > progress.after}
     with log.lock:
-        ends = {each: each.commit.synced_through for each in log.table.in_use.values()}
         condemned = set(log.table.condemned.values())
     total = sum(end - FIRST_BATCH for end in ends.values())
     emptied = []
@@ -75,10 +91,12 @@ def scrub(log: LogState, advance: Advance, tell: TellDamaged) -> Counter[str]:
         finally:
             with log.lock:
                 segment.holders -= 1
+        progress.after = segment.incarnation
+        progress.on_segment()
     if log.witness is not None:
         for incarnation in emptied:
             log.witness.note_emptied(incarnation)
-    return counts
+    return counts.copy()
 
 
 def _scrub_segment(

@@ -19,6 +19,7 @@ from dpu_agent.segments.appender import BATCH_BYTES, Appender
 from dpu_agent.segments.batching import Pending
 from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.cursor import LiveRecords, SegmentCursor, TellUnlisted, with_stamps
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
 from dpu_agent.segments.key_index import SECRET_BYTES
@@ -28,11 +29,10 @@ from dpu_agent.segments.reading import Reader
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
 from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.revival import revive
-from dpu_agent.segments.scrubbing import TellDamaged, scrub
+from dpu_agent.segments.scrubbing import ScrubProgress, TellDamaged, scrub
 from dpu_agent.segments.segment_table import Segment, SegmentTable
 from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
 from dpu_agent.segments.striped_volume import StripedVolume
-from dpu_agent.segments.summaries import LiveRecords, TellUnlisted, live_records
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError
@@ -95,14 +95,18 @@ class SegmentLog:
             undo.pop_all()
         return log
 
-    def listed(self, tell: TellUnlisted = lambda _: None) -> Iterator[LiveRecords]:
-        """Yield the live records by segments, beside other work; see ``live_records``."""
+    def cursor(self, tell: TellUnlisted = lambda _: None) -> SegmentCursor:
+        """Return a cursor over the live records."""
 
         def on_loss(records: int) -> None:
             self._reader.on_loss()
             tell(records)
 
-        return live_records(self._log, on_loss)
+        return SegmentCursor(self._log, on_loss)
+
+    def listed(self, tell: TellUnlisted = lambda _: None) -> Iterator[LiveRecords]:
+        """Yield all records of a cursor, with their stamps."""
+        return with_stamps(self._log, self.cursor(tell).rest())
 
     def records(self) -> Iterator[Kept]:
         """Return all live records, including the recovered ones."""
@@ -129,15 +133,21 @@ class SegmentLog:
             self._log.lock.wait_for(lambda: ended or not reads)
         return ended[0].statuses if reads else ()
 
-    def scrub(self, advance: Advance, tell: TellDamaged = lambda _: None) -> Counter[str]:
+    def scrub(
+        self,
+        advance: Advance,
+        tell: TellDamaged = lambda _: None,
+        progress: ScrubProgress | None = None,
+    ) -> Counter[str]:
         """Check all records, headers and parity, and mend them as far as parity can. It blocks."""
+        progress = progress or ScrubProgress()
         try:
             if self.stripes is None:
-                counts = scrub(self._log, advance, tell)
+                counts = scrub(self._log, advance, tell, progress)
             else:
                 before = self.stripes.directories.repaired_pages
                 self.stripes.check_files()
-                counts = scrub(self._log, advance, tell)
+                counts = scrub(self._log, advance, tell, progress)
                 counts["repaired_pages"] = self.stripes.directories.repaired_pages - before
         except OSError as error:
             raise StorageError(f"scrubbing has failed ({error}); check the devices") from error

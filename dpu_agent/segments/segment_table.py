@@ -179,7 +179,7 @@ class SegmentTable:
             if rows["kind"][ordinal] == layout.EntryKind.BLOCK:
                 yield location_of(segment.incarnation, int(ordinal)), rows[ordinal]
 
-    # What compaction must keep
+    # Shadows and marks
 
     def is_needed(self, shadow: int) -> bool:
         """Whether a shadow must be kept, because the segment of its record is still in use."""

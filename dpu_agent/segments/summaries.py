@@ -6,47 +6,32 @@ the batch headers, so a scan of those stands in for one that is missing or damag
 
 from __future__ import annotations
 
-import logging
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer, failure_of
-from dpu_agent.segments.entry_list import HELD_ENTRY, Life, found_rows
+from dpu_agent.segments.entry_list import found_rows
 from dpu_agent.segments.layout import (
     FIRST_BATCH,
     NO_SUMMARY,
     SUMMARY_ENTRY,
-    EntryKind,
     SegmentState,
     Summary,
     Superblock,
 )
-from dpu_agent.segments.locations import location_of
 from dpu_agent.segments.page_reader import PageReader, scanned
 from dpu_agent.segments.recovery import entries_in
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.striped_file import StripedFile, repaired
 
-TellUnlisted = Callable[[int], None]
-"""Is told a number of live records that a listing leaves out, because their keys are lost."""
 _MOST_RESERVED_PART = 32
-_log = logging.getLogger(__name__)
-
-
-class LiveRecords(NamedTuple):
-    """The live records of one segment."""
-
-    locations: NDArray[np.int64]
-    entries: Any
-    """An array of ``HELD_ENTRY``."""
 
 
 def _room_bytes(config: SegmentLogConfig, entries: int) -> int:
@@ -99,7 +84,7 @@ def mend_summary(config: SegmentLogConfig, segment: Segment) -> bool:
     return entries is not None
 
 
-def _stored_entries(log: LogState, segment: Segment) -> Any:
+def stored_entries(log: LogState, segment: Segment) -> Any:
     """Read a sealed segment's entries as ``HELD_ENTRY``; raise ``OSError`` for a dead device."""
     if (entries := read_summary(segment.file, segment.end, segment.summary)) is not None:
         return found_rows(entries)
@@ -112,7 +97,7 @@ def _stored_entries(log: LogState, segment: Segment) -> Any:
 def make_whole(log: LogState, segment: Segment) -> None:
     """Bring all entries of a segment into memory, or raise ``OSError``. It takes the lock."""
     if not segment.entries.is_whole:
-        stored = _stored_entries(log, segment)
+        stored = stored_entries(log, segment)
         with log.lock:
             segment.entries.restore(stored)
 
@@ -126,83 +111,3 @@ def whole_rows_of(log: LogState, segment: Segment) -> Iterator[Any]:
             if segment.entries.is_whole:
                 yield segment.entries.rows
                 return
-
-
-def live_records(log: LogState, on_loss: TellUnlisted) -> Iterator[LiveRecords]:
-    """Yield the records segment by segment, with the flags and stamps of their marks.
-
-    A record that lives throughout is never missed, but a move or a new write may list its key
-    again.
-    """
-    raise_stamps = _stamps_of_marks(log)
-    for segment, rows in _whole_rows(log, on_loss):
-        is_live = rows["life"] == Life.LIVE.value
-        ordinals = (is_live & (rows["kind"] == EntryKind.BLOCK.value)).nonzero()[0]
-        if unlisted := int(np.count_nonzero(is_live)) - len(ordinals):
-            on_loss(unlisted)
-            _note_loss(log, segment, "its summary and some batch headers are damaged")
-        entries = rows if len(ordinals) == len(rows) else rows.take(ordinals)
-        raise_stamps(entries)
-        yield LiveRecords(location_of(segment.incarnation, 0) + ordinals, entries)
-
-
-def _whole_rows(log: LogState, on_loss: TellUnlisted) -> Iterator[tuple[Segment, Any]]:
-    """A settled segment gains no record. The few others come last, all at one moment."""
-    visited: set[int] = set()
-    while True:
-        with log.lock:
-            left = [log.table.in_use[each] for each in sorted(log.table.in_use.keys() - visited)]
-            if not (settled := [each for each in left if each.is_settled]):
-                last = [(each, each.entries.rows.copy()) for each in left]
-                break
-        for segment in settled:
-            visited.add(segment.incarnation)
-            try:
-                yield segment, _copy_of_rows(log, segment)
-            except OSError as error:
-                on_loss(segment.records)
-                _note_loss(log, segment, error.strerror)
-    yield from last
-
-
-def _copy_of_rows(log: LogState, segment: Segment) -> Any:
-    with log.lock:
-        if not segment.live_bytes:  # it may be freed by now
-            return np.zeros(0, HELD_ENTRY)
-        if segment.entries.is_whole:
-            return segment.entries.rows.copy()
-        segment.holders += 1
-    try:
-        stored = _stored_entries(log, segment)
-    finally:
-        with log.lock:
-            segment.holders -= 1
-    with log.lock:
-        entries = segment.entries
-        return entries.rows.copy() if entries.is_whole else entries.joined_with(stored)
-
-
-def _note_loss(log: LogState, segment: Segment, cause: object) -> None:
-    if (loss := (segment.incarnation, 0)) not in log.losses:
-        name = log.directories[segment.directory].volume.name
-        _log.error("%s: segment %d cannot be listed (%s)", name, segment.number, cause)
-    with log.lock:
-        log.losses.add(loss)
-
-
-def _stamps_of_marks(log: LogState) -> Callable[[Any], None]:
-    """Return a function that gives entries the stamps of their marks."""
-    with log.lock:
-        marks = [found for each in log.table.in_use.values() if len(found := each.entries.marks)]
-    sequences = np.concatenate([np.zeros(0, np.uint64), *(each["sequence"] for each in marks)])
-    stamps = np.concatenate([np.zeros(0, np.int64), *(each["stamp"] for each in marks)])
-    order = np.lexsort((stamps, sequences))
-    sequences, stamps = sequences[order], stamps[order]
-
-    def raise_stamps(entries: Any) -> None:
-        if len(sequences):
-            last = sequences.searchsorted(entries["sequence"], "right") - 1
-            marked = stamps[last] * (sequences[last] == entries["sequence"])
-            entries["stamp"] = np.maximum(entries["stamp"], marked)
-
-    return raise_stamps

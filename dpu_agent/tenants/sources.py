@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.cache._source_kernels import MAX_SOURCE, SHARE_BITS, UNKNOWN_SOURCE, owner_number
 from dpu_agent.cache.policy.base import ANYBODY
@@ -55,6 +58,11 @@ class Sources:
         """Return the ``tenant_id`` of an owner's blocks."""
         source, share = divmod(owner, 1 << SHARE_BITS)
         return self._sources[source][1] or self._share_ids[share]
+
+    def ids_of(self, owners: NDArray[np.int64]) -> NDArray[np.uint64]:
+        """Return ``id_of`` each owner."""
+        distinct, places = np.unique(owners, return_inverse=True)
+        return np.array([*map(self.id_of, distinct.tolist())], np.uint64)[places]
 
     def namespace_of(self, source: int) -> Namespace | None:
         """The namespace of a number; None where it is not known."""

@@ -412,6 +412,12 @@ class ColdTier(LowerTier):
         slots = self._slots_of(keys)
         self.unreadable[slots[slots >= 0]] = are_outdated
 
+    def is_promised(self, keys: KeyArray) -> Mask:
+        """Return which blocks are persistent. Thread-safe."""
+        slots = self._slots_of(keys)
+        found: Mask = (slots >= 0) & self._promised[slots]
+        return found
+
     def may_be_promised(self, keys: KeyArray) -> Mask:
         """Return which blocks are persistent, or stem from version 1. Thread-safe."""
         slots = self._slots_of(keys)

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.segments.summaries import LiveRecords
 from dpu_agent.tiers.encoded_block import RAW, plain_facts
 from kvlane.errors import StorageError
 

@@ -227,7 +227,7 @@ class NvmeTier:
         _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
-        self.sync_stamps = self._tier.sync_stamps
+        self.sync_stamps, self.is_persistent = self._tier.sync_stamps, self._tier.is_promised
         self.discarded_blocks = self._tier.discarded_promised
         """The persistent and held blocks that did not fit at the start."""
         self.discarded_ever = self.discards.count

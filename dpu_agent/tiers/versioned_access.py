@@ -10,13 +10,13 @@ import numpy as np
 
 from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.tiers.access import OK, TierAccess
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.lower_tiers import published_keys
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.stamps import ABSENT, VERSION, Versions
 
@@ -64,8 +64,10 @@ class VersionedAccess(TierAccess):
 
     def stamp_unstamped(self, stamp: int) -> None:
         """Give a stamp to the blocks in files that have none, until the agent ends."""
-        if (files := self._blocks.cold) is not None:
-            with _pinned(files, published_keys(files)) as slots:
+        if (files := self._blocks.cold) is None:
+            return
+        for piece in pieces([files]):
+            with _pinned(files, piece.keys[files.stamps.of(piece.slots) == 0]) as slots:
                 unstamped = slots[(slots >= 0) & (files.stamps.of(slots) == 0)]
                 files.stamps.assign(unstamped, np.full(len(unstamped), stamp))
 

@@ -23,6 +23,7 @@ from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
+from kvlane_tools.bench.scale_walks import memory_bytes, walks
 from kvlane_tools.bench.sparse_log import SparseLog, keys_of
 from kvlane_tools.bench.workload import MIB
 
@@ -70,11 +71,6 @@ def _processor_s(agent: LaunchedAgent) -> float:
     return time.clock_gettime(~agent.pid << 3 | 2)  # as clock_getcpuclockid(3) makes it
 
 
-def _memory_bytes(agent: LaunchedAgent, name: str) -> int:
-    status = Path(f"/proc/{agent.pid}/status").read_text()
-    return int(status.partition(f"{name}:")[2].split()[0]) << 10
-
-
 def _require(is_true: bool, failure: str) -> None:
     if not is_true:
         raise KvlaneError(f"{failure}; check the room in the folder for temporary files")
@@ -83,7 +79,7 @@ def _require(is_true: bool, failure: str) -> None:
 def _start_cost(folder: Path, capacity_bytes: int, segments: int, *, kills: bool) -> _StartCost:
     """With ``kills``, the agent ends so that the next start finds a crash."""
     with _agent([folder], f"nvme.capacity_bytes={capacity_bytes}") as agent:
-        memory = _memory_bytes(agent, "VmRSS"), _memory_bytes(agent, "VmHWM")
+        memory = memory_bytes(agent, "VmRSS"), memory_bytes(agent, "VmHWM")
         cost = _StartCost(*memory, 1e6 * _processor_s(agent))
         with host_driver.connect_sync(agent.control, config=_DRIVER) as dpu:
             for number in {0, segments - 1} if segments else ():
@@ -178,8 +174,9 @@ def run(
     blocks: Sequence[int] = BLOCKS,
     segments: Sequence[int] = SEGMENTS,
 ) -> Report:
-    """Measure starts with each number of blocks, and steps with two numbers of segments."""
+    """Measure starts with each number of blocks, walks, and steps with two numbers of segments."""
     report = Report([result for each in blocks for result in _starts(rounds, progress, each)])
+    report.results += walks(NAME, _agent, progress, min(max(blocks), BLOCKS[-1]))
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-scale-") as name:
         sizes = {f"{each} segments": partial(_step_cost, Path(name), each) for each in segments}
         costs = alternate(rounds, sizes, progress, report, warm_up=False)

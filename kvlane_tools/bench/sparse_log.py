@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import zlib
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,13 @@ def keys_of(segment: int, count: int) -> KeyArray:
 class SparseLog:
     """A log in one directory. Its blocks consist of zeros, and every segment has its summary."""
 
-    def __init__(self, block_bytes: int, blocks_per_segment: int) -> None:
+    def __init__(
+        self,
+        block_bytes: int,
+        blocks_per_segment: int,
+        keys: Callable[[int, int], KeyArray] = keys_of,
+    ) -> None:
+        self._keys_of = keys
         self.block_bytes, self.blocks_per_segment = block_bytes, blocks_per_segment
         self._log_id = os.urandom(layout.LOG_ID_BYTES)
         self._checksum = zlib.crc32(bytes(block_bytes))
@@ -73,7 +80,7 @@ class SparseLog:
 
     def _entries(self, number: int) -> Any:
         entries = np.zeros(count := self.blocks_per_segment, layout.ENTRY)
-        entries["key"] = keys_of(number, count).view(layout.ENTRY["key"]).ravel()
+        entries["key"] = self._keys_of(number, count).copy().view(layout.ENTRY["key"]).ravel()
         entries["sequence"] = 1 + number * count + np.arange(count)
         entries["length"], entries["checksum"] = self.block_bytes, self._checksum
         entries["kind"] = layout.EntryKind.BLOCK

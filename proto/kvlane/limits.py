@@ -77,7 +77,13 @@ MAX_STRIPED_DIRECTORIES = 16
 PACK_BYTES = 16 << 20
 """A pack of a backup has at most this size, or one block."""
 MAX_BACKUP_MANIFEST_BYTES = (1 << 31) - 1
-"""The limit of protobuf. A block takes 100 bytes, and the catalogue about its own size."""
+"""The limit of protobuf, for a manifest and for each of its parts."""
+BACKUP_PART_BLOCKS = 8192
+"""A part of a manifest lists up to so many blocks."""
+BACKUP_PART_CATALOGUE_BYTES = 4 << 20
+"""A part of conversations ends with the one that brings it to this size."""
+BACKUP_LISTING_PAGE = 1000
+"""The objects of a target that are listed at once."""
 MAX_BACKUPS = 10_000
 """The most backups in one target."""
 

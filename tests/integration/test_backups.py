@@ -24,6 +24,7 @@ from dpu_agent.features.backup.targets import FolderTarget
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile
+from host_driver import AdminClient
 from kvlane_tools.command_line.main import main
 from tests.crash.backups import TASKS, Kills
 from tests.support.agent_process import AgentProcess
@@ -216,6 +217,27 @@ def test_a_conversation_that_goes_on_during_a_backup_is_whole_in_it(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_drop_during_a_restore_takes_no_block_of_a_restored_conversation(tmp_path):
+    options = *disks(tmp_path / "files"), target_in(tmp_path / "target")
+    with running(*options) as agent, host(agent) as dpu:
+        said = say(chat := dpu.conversation("a"), 0, 40)
+        store(agent, ALL[:60])
+        run(agent, "backup create")
+        forks = [chat.fork("b")]
+        chat.drop()
+        delete(agent, ALL[:60])
+
+        def drop_the_fork(done, _total):
+            if done and forks:
+                forks.pop().drop()
+
+        AdminClient(agent.control).restore_backup(bytes_per_s=1 << 20, on_progress=drop_the_fork)
+        assert not forks
+        assert dpu.conversation("a").read().is_whole
+        assert heard(dpu.conversation("a")) == said
+
+
+@pytest.mark.slow
 def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
     keys, target = KeyPlace(tmp_path), tmp_path / "target"
     options = target_in(target), *keys.agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"
@@ -334,7 +356,7 @@ def test_other_bytes_with_an_equal_checksum_replace_the_former_ones(tmp_path, ha
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("version", [1, 2, 3])
 def test_a_backup_of_an_earlier_version_opens_whole_and_outlasts_repacking(tmp_path, version):
     saved = json.loads(Path(__file__).with_name(f"backup_version_{version}.json").read_text())
     for name, lines in saved["files"].items():
@@ -367,7 +389,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
             whole[:-1],
             whole + b"!",
             b"PK" * 99,
-            whole[:4] + b"\4" + whole[5:],
+            whole[:4] + b"\5" + whole[5:],
         ):
             manifest.write_bytes(harmed)
             for command in ("verify", "restore", "prune"):

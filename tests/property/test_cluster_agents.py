@@ -8,7 +8,9 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
+from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
 from dpu_agent.features.cluster.agreement import Agreement
 from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.copies import Copies
@@ -31,6 +33,18 @@ def test_all_claims_hold(seed):
     verdict = run_seed(seed)
     assert not verdict.faults, str(verdict)
     assert verdict.calls > 50
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", [11, 2626])
+def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
+    for module in (block_entries, checkpoint, known_blocks, repository):
+        monkeypatch.setattr(module, "BACKUP_PART_BLOCKS", 2)
+    monkeypatch.setattr(saved_conversations, "BACKUP_PART_CATALOGUE_BYTES", 1)
+    monkeypatch.setattr(saved_conversations, "_STEP_BYTES", 1)
+    verdict = run_seed(seed)
+    assert not verdict.faults, str(verdict)
+    assert any("restores the backup" in line for line in verdict.story)
 
 
 @pytest.mark.long

@@ -4,8 +4,8 @@ from dataclasses import astuple
 
 import numpy as np
 
+from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
-from dpu_agent.segments.summaries import LiveRecords
 from dpu_agent.tiers.found_blocks import FoundBlocks
 
 

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from dpu_agent.config import BackupConfig
 from kvlane.errors import ConfigError, StorageError
+from kvlane.limits import BACKUP_LISTING_PAGE
 from kvlane.text.saved_files import UnreadableFileError, read_text
 from kvlane.tls.chain import certificates_in
 
@@ -153,8 +154,24 @@ class BucketTarget:
 
     def list(self, folder: str) -> dict[str, int]:
         """Return the size of each object by name."""
-        found = self._retried(lambda: self._store.list(folder).collect())
-        return {each["path"].removeprefix(f"{folder}/"): each["size"] for each in found}
+        return {name: nbytes for page in self.pages(folder) for name, nbytes in page.items()}
+
+    def pages(self, folder: str) -> Iterator[dict[str, int]]:
+        """Yield the same in pages. After a failure, the listing goes on behind its last name."""
+        stream, last = None, None
+
+        def next_page() -> Any:
+            nonlocal stream
+            if (going := stream) is None:
+                going = self._store.list(folder, offset=last, chunk_size=BACKUP_LISTING_PAGE)
+            stream = None
+            page = next(going, None)
+            stream = going
+            return page
+
+        while page := self._retried(next_page):
+            last = page[-1]["path"]
+            yield {each["path"].removeprefix(f"{folder}/"): each["size"] for each in page}
 
     def read(self, folder: str, name: str, into: memoryview) -> int:
         """Read an object as a stream, because some servers fail on ranges."""

@@ -7,30 +7,34 @@ second sends only those changes, while no block is collected or recoded, and mak
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
 
 import numpy as np
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.core.block_entries import Entries, TierReader, key_array, keys_in
+from dpu_agent.core.block_entries import ENTRY, Entries, TierReader, are_persistent, key_array
 from dpu_agent.features.backup.kept_tables import send_tables
 from dpu_agent.features.backup.known_blocks import Origin
-from dpu_agent.features.backup.manifests import Backup
+from dpu_agent.features.backup.manifests import Backup, listing
 from dpu_agent.features.backup.packs import Packer, PackWorkers
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import BACKUPS, Repository
+from dpu_agent.features.backup.restored_conversations import keys_of
+from dpu_agent.features.backup.saved_conversations import conversation_parts
 from dpu_agent.features.backup.sparing_duty import SparingDuty
-from dpu_agent.features.conversations.database import Database
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
-from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode, BackupSummary
+from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import StorageFormatError
+from kvlane.limits import BACKUP_PART_BLOCKS
 
-_NODE_FIELDS = [each.name for each in BackupNode.DESCRIPTOR.fields]
+_LEARNT_FACTOR, _LEAST_LEARNT = 2, 1 << 18
+"""A backup builds on the lists of earlier ones, up to so many times the agent's blocks."""
 _HOST_CHARS = 128
 
 
@@ -49,12 +53,15 @@ def create(
     parts: BackupParts,
     origin: Origin,
     repository: Repository,
+    bases: Sequence[str],
     duty: SparingDuty,
     spare: Callable[[], None],
     advance: Advance,
 ) -> TaskOutcome:
-    """Send a checkpoint to the target. ``spare`` fulfils the duty, or raises."""
-    former_key_ids: set[bytes] = set()
+    """Send a checkpoint to the target. ``spare`` fulfils the duty, or raises.
+
+    ``bases`` are the backups that most likely have the agent's blocks, the best first.
+    """
     with ExitStack() as stack:
         renew = stack.enter_context(repository.locked("shared"))
         workers = stack.enter_context(closing(PackWorkers(parts.environment)))
@@ -65,36 +72,48 @@ def create(
 
         packer, reader = Packer(repository, workers, told), parts.blocks.reader()
         repository.next_id()
-        for each in reversed(repository.ids()):
-            with suppress(StorageFormatError):
-                packer.learn(former := repository.read(each))
-                former_key_ids |= _key_ids(former.contents)
+        former_key_ids = _learn(parts, packer, repository, bases, told)
+        listed = None if parts.config().backup.ordinary_blocks else KeySet()
+        if listed is not None:
+            for chats, _ in conversation_parts(parts):
+                listed.add(keys_of(chats.nodes))
+        packer.coming_bytes = parts.blocks.stores[-1].stats().bytes
+        for entries in _wanted(parts, origin, reader, listed):
+            packer.coming_bytes = max(packer.coming_bytes - int(entries["length"].sum()), 0)
+            packer.send(entries, reader.fill)
             told(0, 0)
-        packer.send(_wanted(parts, origin, reader, None), reader.fill)
+        packer.coming_bytes = 0
         reader.unreadable.clear()
         spare()
         stack.enter_context(duty.checkpoint())
-        with _spared(parts), closing(parts.in_ledger(parts.keeper.ledger.catalogue.snapshot)) as db:
-            name, entries = repository.next_id(), _wanted(parts, origin, reader, db)
-            packer.send(entries, reader.fill)
-            contents = _contents(parts, db)
+        with _spared(parts):
+            name, writer = repository.next_id(), _ManifestWriter(repository)
+            for chats, is_last in conversation_parts(parts):
+                if listed is not None:
+                    listed.add(keys_of(chats.nodes))
+                writer.add_conversations(chats, is_last=is_last)
+                told(0, 0)
+            for entries in _wanted(parts, origin, reader, listed):
+                writer.add_blocks(entries[packer.send(entries, reader.fill)])
+                told(0, 0)
+            (contents := writer.contents).MergeFrom(_settings(parts))
         contents.tables.update(send_tables(repository, parts.offload.tables))
-        entries = packer.placed(entries)[0]
-        figures = {
-            "blocks": len(entries),
-            "persistent_blocks": int(np.count_nonzero(entries["flags"] & EntryFlags.PERSISTENT)),
-            "bytes": int(entries["stored_length"].sum(dtype=np.uint64)),
-            "conversations": len(contents.conversations),
-            "sent_bytes": sum(packer.sent),
+        figures = writer.figures | {
+            "sent_bytes": packer.sent_bytes,
             "unreadable_blocks": len(reader.unreadable) + reader.unlisted,
         }
         summary = BackupSummary(host=parts.environment.host_name()[:_HOST_CHARS], **figures)
         summary.log_id = origin.log_id
-        (backup := Backup(summary, contents, entries)).name_packs(packer.packs)
         spare()
         renew(True)
-        repository.target.put(BACKUPS, name, manifest := backup.emit())
-    outcome = TaskOutcome(backup=name, figures=figures | {"manifest_bytes": len(manifest)})
+        repository.target.put(
+            BACKUPS, name, manifest := Backup(summary, contents, writer.last).emit()
+        )
+        packer.remove_scratch()
+    figures["manifest_bytes"] = len(manifest) + sum(
+        part.size_bytes for part in (*contents.block_parts, *contents.conversation_parts)
+    )
+    outcome = TaskOutcome(backup=name, figures=figures)
     unsent = {each.hex() for each in parts.offload.tables.ids(missed=True)} - {*contents.tables}
     if faults := [*(f"the tables {e} are missing" for e in unsent), *parts.offload.tables.faults()]:
         outcome.is_flawed = True
@@ -111,6 +130,52 @@ def create(
     return outcome
 
 
+class _ManifestWriter:
+    """Writes the parts of a manifest. The last of each kind stays for the manifest itself."""
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository, self.contents, self.last = (
+            repository,
+            BackupContents(),
+            np.zeros(0, ENTRY),
+        )
+        self.figures = dict.fromkeys(("blocks", "persistent_blocks", "bytes", "conversations"), 0)
+
+    def add_conversations(self, chats: BackupContents, *, is_last: bool) -> None:
+        self.figures["conversations"] += len(chats.conversations)
+        if is_last:
+            self.contents.MergeFrom(chats)
+        else:
+            self.contents.conversation_parts.append(self._repository.put_part(chats))
+
+    def add_blocks(self, entries: Entries) -> None:
+        self.figures["blocks"] += len(entries)
+        self.figures["persistent_blocks"] += int(are_persistent(entries).sum())
+        self.figures["bytes"] += int(entries["stored_length"].sum(dtype=np.uint64))
+        if len(self.last) + len(entries) > BACKUP_PART_BLOCKS:
+            self.contents.block_parts.append(self._repository.put_part(listing(self.last)))
+            self.last = self.last[:0]
+        self.last = np.concatenate([self.last, entries])
+
+
+def _learn(
+    parts: BackupParts, packer: Packer, repository: Repository, bases: Sequence[str], told: Advance
+) -> set[bytes]:
+    """Tell the packer of earlier backups' blocks, and return the ids of all backups' data keys."""
+    blocks = sum(store.stats().blocks for store in parts.blocks.stores)
+    left, key_ids = max(_LEARNT_FACTOR * blocks, _LEAST_LEARNT), set[bytes]()
+    ids = repository.ids()
+    for name in dict.fromkeys([*filter(set(ids).__contains__, bases), *reversed(ids)]):
+        with suppress(StorageFormatError):
+            key_ids |= _key_ids((former := repository.read(name)).contents)
+            for load in repository.loaders(name, former):
+                if left > 0:
+                    left -= packer.learn(load)
+                    told(0, 0)
+        told(0, 0)
+    return key_ids
+
+
 def _key_ids(contents: BackupContents) -> set[bytes]:
     return set().union(*map(split_key_ids, contents.key_ids.values()))
 
@@ -122,45 +187,33 @@ def split_key_ids(raw: bytes) -> set[bytes]:
 
 @contextmanager
 def _spared(parts: BackupParts) -> Iterator[None]:
-    collection = parts.keeper.collection
     with ExitStack() as undo:
         parts.on_loop(parts.blocks.replacing.acquire())
         undo.callback(parts.loop.call_soon_threadsafe, parts.blocks.replacing.release)
-        parts.in_ledger(collection.spare)
-        undo.callback(parts.in_ledger, collection.free_spared)
+        undo.enter_context(parts.without_collection())
         yield
 
 
-def _wanted(parts: BackupParts, origin: Origin, reader: TierReader, db: Database | None) -> Entries:
-    entries, statement = reader.entries(), "SELECT stored_key FROM nodes"
-    origin.stamp(entries)
-    if parts.blocks.highest_stamp:
-        versions = parts.blocks.versions(key_array(entries))
-        is_same = (versions["checksum"] == entries["checksum"]) & (versions["stamp"] > 0)
-        entries["stamp"] = versions["stamp"] * is_same
-    restored = np.array([*parts.once_persistent], keys_in(entries).dtype)
-    entries["flags"][np.isin(keys_in(entries), restored)] = EntryFlags.PERSISTENT
-    if parts.config().backup.ordinary_blocks:
-        return entries
-    rows = (
-        db.execute(statement)
-        if db is not None
-        else parts.in_ledger(parts.keeper.ledger.catalogue.run, statement)
-    )
-    listed = np.array([key for (key,) in rows], keys_in(entries).dtype)
-    return entries[(entries["flags"] != 0) | np.isin(keys_in(entries), listed)]
+def _wanted(
+    parts: BackupParts, origin: Origin, reader: TierReader, listed: KeySet | None
+) -> Iterator[Entries]:
+    """Yield all blocks with their stamps, or only the persistent and the ``listed`` ones."""
+    for entries in reader.walk():
+        origin.stamp(entries)
+        keys = key_array(entries)
+        if parts.blocks.highest_stamp:
+            versions = parts.blocks.versions(keys)
+            is_same = (versions["checksum"] == entries["checksum"]) & (versions["stamp"] > 0)
+            entries["stamp"] = versions["stamp"] * is_same
+        entries["flags"][parts.once_persistent.has(keys)] = EntryFlags.PERSISTENT
+        yield entries if listed is None else entries[(entries["flags"] != 0) | listed.has(keys)]
 
 
-def _contents(parts: BackupParts, db: Database) -> BackupContents:
+def _settings(parts: BackupParts) -> BackupContents:
     config, needed = parts.config(), parts.offload.needed_keys.ids
-    contents = BackupContents(
+    return BackupContents(
         learnt=parts.learnt.states(),
         key_ids={namespace: b"".join(sorted(ids)) for namespace, ids in needed.items()},
         tenants=tenant_settings(config),
         has_policy=bool(config.security.policy_file),
     )
-    for (record,) in db.execute("SELECT record FROM conversations"):
-        contents.conversations.add().ParseFromString(record)
-    for row in db.execute(f"SELECT {', '.join(_NODE_FIELDS)} FROM nodes"):
-        contents.nodes.add(**dict(zip(_NODE_FIELDS, row, strict=True)))
-    return contents

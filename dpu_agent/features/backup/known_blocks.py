@@ -1,22 +1,41 @@
-"""Finds the blocks that a target has: by their write without reading them, or by their digest."""
+"""Finds the blocks that a target has: by their write without reading them, or by their digest.
+
+Memory has eight bytes for a block, which name the part of a manifest that lists it. Blocks are
+asked for in about the order of their parts, so a few parts in memory answer most questions.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from dpu_agent.core.block_entries import ENTRY, IN_MEMORY, Bytes, Entries
+from dpu_agent.base.key_set import Fingerprints, SortedRuns
+from dpu_agent.core.block_entries import ENTRY, IN_MEMORY, Bytes, Entries, key_array
+from dpu_agent.features.backup.manifests import listing
+from dpu_agent.features.backup.pack_table import PackTable
+from dpu_agent.features.backup.repository import LoadEntries, Repository
 from dpu_agent.tiers.lower_tier import Mask
+from kvlane.control.v1.backups_pb2 import BackupPart
+from kvlane.errors import StorageFormatError
+from kvlane.limits import BACKUP_PART_BLOCKS
 
 _WRITE = np.dtype({"names": ["first"], "formats": ["S48"], "itemsize": ENTRY.itemsize})
 """Key, length, checksum and write."""
 _BLOCK_BYTES = 40
 """Key, length and checksum."""
 _DIGEST_BYTES = ENTRY["digest"].itemsize
-PLACE = ["stored_length", "stored_checksum", "pack", "offset", "digest"]
+PLACE = ["stored_length", "stored_checksum", "pack", "pack_bytes", "offset", "digest"]
 """The fields that describe a block's bytes in a pack."""
+_PART_MASK = np.uint64((1 << 20) - 1)
+"""The bits of a part's number, below those of a key's fingerprint."""
+_CACHED_PARTS = 3
+
+_Names = Callable[[Entries], Any]
+"""Gives the strings by which entries are compared."""
 
 
 class Origin(NamedTuple):
@@ -39,37 +58,92 @@ def add_digests(entries: Entries, pack: Bytes) -> None:
         entries["digest"][row] = np.void(hashed.digest()[:_DIGEST_BYTES])
 
 
-class KnownBlocks:
-    """Entries with their places in the target."""
+class _Part:
+    """Entries that can be searched."""
 
-    def __init__(self) -> None:
-        self._entries = np.zeros(0, ENTRY)
-        """Sorted by write."""
-        self._by_digest: tuple[Any, Any] | None = None
-        """The sorted digests, and the row of each."""
+    def __init__(self, entries: Entries) -> None:
+        self.entries = entries
+        self._orders: dict[_Names, tuple[Any, Any]] = {}
+
+    def find(self, wanted: Entries, names_of: _Names) -> tuple[Entries, Mask]:
+        """Return the entries that equal some of the wanted ones, and the mask of those."""
+        if names_of not in self._orders:
+            self._orders[names_of] = np.unique(names_of(self.entries), return_index=True)
+        (ordered, rows), names = self._orders[names_of], names_of(wanted)
+        at: Any = np.searchsorted(ordered, names)
+        is_there = at < len(ordered)
+        is_there[is_there] = ordered[at[is_there]] == names[is_there]
+        return self.entries[rows[at[is_there]]], is_there
+
+
+class KnownBlocks:
+    """Entries with their places in the target. One thread may call."""
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository = repository
+        self._fingerprints_of, self._index = Fingerprints(), SortedRuns()
+        self._added = _Part(np.zeros(0, ENTRY))
+        """The last entries of ``add``, which are in no index yet."""
+        self._loaders: list[LoadEntries] = []
+        self._part = lru_cache(_CACHED_PARTS)(partial(_loaded, self._loaders))
+        self.scratch: list[BackupPart] = []
+        """The parts that ``add`` has written, which no manifest names."""
+
+    def learn(self, load: LoadEntries, packs: PackTable) -> int:
+        """Note a backup's blocks whose packs are sound, and return the number of all."""
+        entries = load()
+        self._note(entries, lambda: (found := load())[packs.rows_of(found) >= 0])
+        return len(entries)
 
     def add(self, entries: Entries) -> None:
-        """Take more entries. Of two with one write, the earlier stays."""
-        both = np.concatenate([self._entries, entries])
-        self._entries = both[np.unique(_writes(both), return_index=True)[1]]
-        self._by_digest = None
+        """Note blocks that have just got their places."""
+        both = np.concatenate([self._added.entries, entries])
+        if len(both) >= BACKUP_PART_BLOCKS:
+            self.scratch.append(part := self._repository.put_part(listing(both)))
+            self._note(both, partial(self._repository.entries_of, part))
+            both = both[:0].copy()
+        self._added = _Part(both)
 
-    def by_write(self, entries: Entries) -> tuple[Entries, Mask]:
-        """Return the entries whose write is known, with their places, and their mask."""
-        rows, is_known = _search(_writes(self._entries), _writes(entries))
-        return self._placed(entries[is_known], rows), is_known
+    def _note(self, entries: Entries, load: LoadEntries) -> None:
+        if len(self._loaders) <= _PART_MASK:  # further blocks are merely sent again
+            self._index.add(self._lowest_words(entries) | np.uint64(len(self._loaders)))
+            self._loaders.append(load)
 
-    def by_digest(self, entries: Entries) -> tuple[Entries, Mask]:
-        """Return the same for the entries whose bytes are known."""
-        if self._by_digest is None:
-            self._by_digest = np.unique(_digests(self._entries), return_index=True)
-        digests, rows = self._by_digest
-        at, is_known = _search(digests, _digests(entries))
-        return self._placed(entries[is_known], rows[at]), is_known
+    def place_by_write(self, entries: Entries) -> Mask:
+        """Give the entries whose write is known their places, and return their mask."""
+        return self._place(entries, _writes)
 
-    def _placed(self, entries: Entries, rows: Any) -> Entries:
-        entries[PLACE] = self._entries[PLACE][rows]
-        return entries
+    def place_by_digest(self, entries: Entries) -> Mask:
+        """Do the same for the entries whose bytes are known."""
+        return self._place(entries, _digests)
+
+    def _place(self, entries: Entries, names_of: _Names) -> Mask:
+        is_known = np.zeros(len(entries), np.bool_)
+
+        def place(rows: Any, part: _Part) -> None:
+            found, is_there = part.find(entries[rows], names_of)
+            entries[PLACE][rows[is_there]] = found[PLACE]
+            is_known[rows[is_there]] = True
+
+        place(np.arange(len(entries)), self._added)
+        lowest = self._lowest_words(entries)
+        rows, words = self._index.between(lowest, lowest | _PART_MASK)
+        numbers = words & _PART_MASK
+        distinct, counts = np.unique(numbers, return_counts=True)
+        for number in distinct[np.argsort(-counts, kind="stable")].tolist():
+            if len(left := rows[(numbers == number) & ~is_known[rows]]):
+                place(left, self._part(number))
+        return is_known
+
+    def _lowest_words(self, entries: Entries) -> Any:
+        return self._fingerprints_of(key_array(entries)) & ~_PART_MASK
+
+
+def _loaded(loaders: list[LoadEntries], number: int) -> _Part:
+    try:
+        return _Part(loaders[number]())
+    except StorageFormatError:  # its blocks are sent again
+        return _Part(np.zeros(0, ENTRY))
 
 
 def _writes(entries: Entries) -> Any:
@@ -78,11 +152,3 @@ def _writes(entries: Entries) -> Any:
 
 def _digests(entries: Entries) -> Any:
     return entries["digest"].view(f"S{_DIGEST_BYTES}")
-
-
-def _search(ordered: Any, wanted: Any) -> tuple[Any, Mask]:
-    """Return the positions of the wanted strings that are there, and their mask."""
-    at = np.searchsorted(ordered, wanted)
-    is_there = at < len(ordered)
-    is_there[is_there] = ordered[at[is_there]] == wanted[is_there]
-    return at[is_there], is_there

@@ -1,8 +1,9 @@
-"""The bytes of a backup's manifest. Nothing here does I/O.
+"""The bytes of a backup's manifest and of its parts. Nothing here does I/O.
 
     manifest = "KVBK" | version (4) | length of the summary (4) | summary | SHA-256 | contents
 
-The SHA-256 covers all before it, and the summary has that of the contents.
+The SHA-256 covers all before it, the summary has that of the contents, and these have that of each
+part. A part is a ``BackupContents`` with only blocks, or only conversations.
 """
 
 from __future__ import annotations
@@ -17,27 +18,32 @@ from google.protobuf.message import DecodeError
 
 from dpu_agent.core.block_entries import ENTRY, Entries
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
-from kvlane.errors import CapacityError, StorageFormatError
-from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BLOCK_BYTES
+from kvlane.errors import StorageFormatError
+from kvlane.limits import MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 3, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 4, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
-_ENTRY_OF_VERSION_1 = np.dtype(
+_SAVED_ENTRY = np.dtype(
     [
         ("key", "V32"),
         ("length", "<u4"),
         ("checksum", "<u4"),
+        ("write", "<u8"),
         ("stored_length", "<u4"),
         ("stored_checksum", "<u4"),
         ("tenant", "<u8"),
         ("flags", "<u4"),
-        ("pack", "<u4"),
+        ("pack_number", "<u4"),
         ("offset", "<u4"),
+        ("digest", "V16"),
+        ("stamp", "<i8"),
     ]
 )
-_ENTRY_OF_VERSION_2 = np.dtype(ENTRY.descr[:-1])
+_LACKING = {1: ("write", "digest", "stamp"), 2: ("stamp",)}
+"""The fields that earlier versions lack. They read as zeros, so no backup builds on version 1."""
+_CONTRADICTS = "its manifest contradicts itself"
 
 
 @dataclass(slots=True)
@@ -46,39 +52,27 @@ class Backup:
 
     summary: BackupSummary
     contents: BackupContents
-    """Its ``entries`` are empty."""
+    """Its ``entries`` and its lists of packs are empty."""
     entries: Entries
-
-    @property
-    def packs(self) -> dict[str, int]:
-        """The size of each pack by name, in the order in which the entries count them."""
-        sizes = zip(self.contents.packs, self.contents.pack_bytes, strict=True)
-        return {digest.hex(): nbytes for digest, nbytes in sizes}
-
-    def name_packs(self, packs: list[tuple[str, int]]) -> None:
-        """List those of these names and sizes that the entries refer to, each once."""
-        used, places = np.unique(self.entries["pack"], return_inverse=True)
-        sizes = dict(packs[number] for number in used.tolist())
-        numbers = {name: number for number, name in enumerate(sizes)}
-        self.entries["pack"] = np.array([numbers[packs[n][0]] for n in used], np.uint32)[places]
-        self.contents.packs[:], self.contents.pack_bytes[:] = (
-            map(bytes.fromhex, sizes),
-            sizes.values(),
-        )
+    """The blocks that follow those of ``contents.block_parts``."""
 
     def emit(self) -> bytes:
         """Serialise the manifest."""
-        if self.contents.ByteSize() + self.entries.nbytes + HEAD_BYTES > MAX_BACKUP_MANIFEST_BYTES:
-            raise CapacityError(
-                f"{len(self.entries)} blocks and the conversations exceed a manifest's "
-                f"{MAX_BACKUP_MANIFEST_BYTES} bytes; set backup.ordinary_blocks to false"
-            )
-        parts = self.contents, BackupContents(entries=self.entries.tobytes())
-        body = b"".join(each.SerializeToString() for each in parts)
+        body = b"".join(each.SerializeToString() for each in (self.contents, listing(self.entries)))
         self.summary.contents_sha256 = sha256(body).digest()
         summary = self.summary.SerializeToString()
         head = _START.pack(_MAGIC, _VERSION, len(summary)) + summary
         return head + sha256(head).digest() + body
+
+
+def listing(entries: Entries) -> BackupContents:
+    """Return a message with some blocks and their packs."""
+    names, firsts, numbers = np.unique(entries["pack"], return_index=True, return_inverse=True)
+    saved = np.zeros(len(entries), _SAVED_ENTRY)
+    _copy_fields(entries, saved)
+    saved["pack_number"] = numbers
+    sizes = entries["pack_bytes"][firsts].tolist()
+    return BackupContents(packs=names.tolist(), pack_bytes=sizes, entries=saved.tobytes())
 
 
 def parse_summary(raw: memoryview) -> tuple[BackupSummary, int]:
@@ -95,39 +89,63 @@ def parse_summary(raw: memoryview) -> tuple[BackupSummary, int]:
 
 
 def parse_backup(raw: memoryview) -> Backup:
-    """Parse and check a whole manifest."""
+    """Parse and check a manifest, without its parts."""
     summary, start = parse_summary(raw)
     if sha256(raw[start:]).digest() != summary.contents_sha256:
         raise StorageFormatError("its manifest is damaged or cut short")
     contents = _parsed(BackupContents, raw[start:])
-    entries = _entries_in(contents.entries, version=_START.unpack_from(raw)[1])
-    sizes = np.array([*contents.pack_bytes, 0])
-    contents.ClearField("entries")
-    ends = entries["offset"].astype(np.int64) + entries["stored_length"]
-    is_sound = ends <= sizes[np.minimum(entries["pack"], len(sizes) - 1)]
-    is_sound &= (entries["stored_length"] > 0) & (entries["stored_length"] <= entries["length"])
-    is_sound &= entries["length"] <= MAX_BLOCK_BYTES
-    is_listed = len(set(contents.packs)) == len(contents.packs) == len(sizes) - 1
-    if not (is_listed and is_sound.all() and sizes.max() <= MAX_BLOCK_BYTES):
-        raise StorageFormatError("its manifest contradicts itself")
-    return Backup(summary, contents, entries)
+    entries = entries_in(contents, version=_START.unpack_from(raw)[1])
+    parts = *contents.block_parts, *contents.conversation_parts
+    if any(len(part.sha256) != _DIGEST_BYTES for part in parts):
+        raise StorageFormatError(_CONTRADICTS)
+    for name in ("entries", "packs", "pack_bytes"):
+        contents.ClearField(name)
+    # The cleared fields keep their memory for as long as their message lives.
+    return Backup(summary, BackupContents.FromString(contents.SerializeToString()), entries)
 
 
-def _entries_in(table: bytes, version: int) -> Entries:
-    """Earlier versions get zeros in the new fields, so no later backup builds on version 1."""
-    row = {1: _ENTRY_OF_VERSION_1, 2: _ENTRY_OF_VERSION_2}.get(version, ENTRY)
-    if len(table) % row.itemsize:
-        raise StorageFormatError("its manifest contradicts itself")
+def parse_part(raw: memoryview, digest: bytes) -> BackupContents:
+    """Parse and check a part."""
+    if sha256(raw).digest() != digest:
+        raise StorageFormatError(f"the part {digest.hex()} of its manifest is missing or damaged")
+    contents: BackupContents = _parsed(BackupContents, raw)
+    return contents
+
+
+def entries_in(contents: BackupContents, version: int = _VERSION) -> Entries:
+    """Return the checked blocks of a manifest's contents, or of a part."""
+    row = np.dtype(
+        [each for each in _SAVED_ENTRY.descr if each[0] not in _LACKING.get(version, ())]
+    )
+    table, names, sizes = contents.entries, list(contents.packs), list(contents.pack_bytes)
+    is_listed = len(set(names)) == len(names) == len(sizes) and {*map(len, names)} <= {
+        _DIGEST_BYTES
+    }
+    if len(table) % row.itemsize or not is_listed or max(sizes, default=0) > MAX_BLOCK_BYTES:
+        raise StorageFormatError(_CONTRADICTS)
     saved = np.frombuffer(table, row)
-    if row is ENTRY:
-        return saved
+    if (saved["pack_number"] >= len(names)).any():
+        raise StorageFormatError(_CONTRADICTS)
     entries = np.zeros(len(saved), ENTRY)
-    entries[list(row.names or ())] = saved
+    _copy_fields(saved, entries)
+    entries["pack"] = np.frombuffer(b"".join(names), ENTRY["pack"])[saved["pack_number"]]
+    entries["pack_bytes"] = np.array(sizes, np.uint32)[saved["pack_number"]]
+    is_sound = (
+        entries["offset"].astype(np.int64) + entries["stored_length"] <= entries["pack_bytes"]
+    )
+    is_sound &= (entries["stored_length"] > 0) & (entries["stored_length"] <= entries["length"])
+    if not (is_sound & (entries["length"] <= MAX_BLOCK_BYTES)).all():
+        raise StorageFormatError(_CONTRADICTS)
     return entries
+
+
+def _copy_fields(source: Any, target: Any) -> None:
+    for name in set(source.dtype.names) & set(target.dtype.names):
+        target[name] = source[name]
 
 
 def _parsed(kind: Any, raw: memoryview) -> Any:
     try:
         return kind.FromString(bytes(raw))
     except DecodeError:
-        raise StorageFormatError("its manifest contradicts itself") from None
+        raise StorageFormatError(_CONTRADICTS) from None

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 
 import numpy as np
@@ -16,8 +17,7 @@ from numpy.typing import NDArray
 from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.core.block_entries import Bytes, Entries
 from dpu_agent.features.backup.known_blocks import KnownBlocks, add_digests
-from dpu_agent.features.backup.manifests import Backup
-from dpu_agent.features.backup.repository import DAMAGED, PACKS, Repository
+from dpu_agent.features.backup.repository import DAMAGED, PACKS, PARTS, LoadEntries, Repository
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Advance
@@ -47,7 +47,7 @@ class PackWorkers:
 
     def memory(self, nbytes: int) -> Bytes:
         """Return aligned memory for ``start``; this waits, and raises a worker's error."""
-        while self._busy and (len(self._busy) > _AT_ONCE or self._busy[0][0].done()):
+        while self._busy and (len(self._busy) >= _AT_ONCE or self._busy[0][0].done()):
             self._end_oldest()
         if self._free and len(found := self._free.pop()) >= nbytes:
             return found
@@ -77,11 +77,13 @@ def read_pack(repository: Repository, name: str, nbytes: int, memory: Bytes) -> 
     return memory[: max(repository.target.read(PACKS, name, memory[: nbytes + 1].data), 0)]
 
 
-def by_pack(entries: Entries) -> Iterator[tuple[int, Entries]]:
-    """Yield the number of each pack with its entries, in the order of their offsets."""
-    entries = entries[np.lexsort((entries["offset"], entries["pack"]))]
-    numbers, firsts = np.unique(entries["pack"], return_index=True)
-    yield from zip(numbers.tolist(), np.split(entries, firsts[1:]), strict=False)
+def by_pack(entries: Entries) -> Iterator[tuple[str, int, Entries]]:
+    """Yield each pack's name, size and entries by offset, in the order of their first entries."""
+    _, firsts, packs = np.unique(entries["pack"], return_index=True, return_inverse=True)
+    order = np.lexsort((entries["offset"], turns := firsts[packs]))
+    for rows in np.split(order, np.flatnonzero(np.diff(turns[order])) + 1) if len(order) else ():
+        some = entries[rows]
+        yield some["pack"][0].tobytes().hex(), int(some["pack_bytes"][0]), some
 
 
 def rooms_of(lengths: NDArray[np.uint32]) -> NDArray[np.int64]:
@@ -106,68 +108,67 @@ class Packer:
 
     def __init__(self, repository: Repository, workers: PackWorkers, advance: Advance) -> None:
         self._repository, self._workers, self._advance = repository, workers, advance
-        self._sound, self._damaged = repository.sound_packs(), repository.target.list(DAMAGED)
-        self._known = KnownBlocks()
-        """Their ``pack`` counts ``packs``."""
-        self.packs: list[tuple[str, int]] = []
-        self.sent: list[int] = []
-        """The size of each pack that was sent."""
+        self._damaged = repository.target.list(DAMAGED)
+        self._sound, self._known = repository.packs(self._damaged), KnownBlocks(repository)
+        self.sent_bytes = 0
+        self.coming_bytes = 0
+        """An estimate of the blocks that later calls of ``send`` bring, for the progress."""
         self._done_bytes = 0
+        self._counting = threading.Lock()
 
-    def learn(self, backup: Backup) -> None:
-        """Note the blocks of a backup whose packs are there."""
-        packs = list(backup.packs.items())
-        is_there = [self._sound.get(name) == nbytes for name, nbytes in packs]
-        entries = backup.entries[np.array(is_there, np.bool_)[backup.entries["pack"]]]
-        entries["pack"] += len(self.packs)
-        self.packs += packs
-        self._known.add(entries)
+    def learn(self, load: LoadEntries) -> int:
+        """Note a part's blocks whose packs are there, and return the number of all."""
+        return self._known.learn(load, self._sound)
 
-    def placed(self, entries: Entries) -> tuple[Entries, Mask]:
-        """Return those of the entries that the target has, with their places, and their mask."""
-        return self._known.by_write(entries)
+    def send(self, entries: Entries, fill: Fill) -> Mask:
+        """Give entries their places, and return which have one.
 
-    def send(self, entries: Entries, fill: Fill) -> None:
-        """Read the blocks of unknown writes, and pack those whose bytes the target lacks."""
-        left, placed = entries[~self.placed(entries)[1]], [entries[:0]]
-        total = self._done_bytes + int(rooms_of(left["stored_length"]).sum())
-        memory, end = np.zeros(0, np.uint8), 0
+        This reads the blocks of unknown writes, and packs those whose bytes the target lacks.
+        """
+        is_placed = self._known.place_by_write(entries)
+        unknown = left = np.flatnonzero(~is_placed)
+        total = self._done_bytes + int(rooms_of(entries["stored_length"][left]).sum())
+        memory, end, packed = np.zeros(0, np.uint8), 0, left[:0]
         while len(left):
-            rooms = rooms_of(left["stored_length"][: PACK_BYTES // PAGE_BYTES])
+            rooms = rooms_of(entries["stored_length"][left[: PACK_BYTES // PAGE_BYTES]])
             rooms = rooms[: max(1, fitting_count(rooms, PACK_BYTES - end))]
-            if end and end + rooms.sum() > PACK_BYTES:
-                self._start(memory, end)
-                memory, end = memory[:0], 0
-                continue
-            if rooms.sum() > len(memory):
-                memory = self._workers.memory(int(rooms.sum()))
-            some, left = left[: len(rooms)], left[len(rooms) :]
-            some["pack"], some["offset"] = len(self.packs), end + np.cumsum(rooms) - rooms
-            some = some[fill(some, memory)]
-            add_digests(some, memory)
-            known, is_known = self._known.by_digest(some)
-            end = _close_gaps(new := some[~is_known], memory, end)
-            placed += [known, new]
-            if end and (end > _FULL_BYTES or not len(left)):
-                self._start(memory, end)
-                memory, end = memory[:0], 0
-            self._done_bytes += int(rooms.sum())
-            self._advance(self._done_bytes, total)
+            fits = not end or end + rooms.sum() <= PACK_BYTES
+            if fits:
+                if rooms.sum() > len(memory):
+                    memory = self._workers.memory(int(rooms.sum()))
+                rows, left = left[: len(rooms)], left[len(rooms) :]
+                entries["offset"][rows] = end + np.cumsum(rooms) - rooms
+                some = entries[rows := rows[fill(entries[rows], memory)]]
+                add_digests(some, memory)
+                is_new = ~self._known.place_by_digest(some)
+                end = _close_gaps(new := some[is_new], memory, end)
+                some[is_new] = new
+                entries[rows], is_placed[rows] = some, True
+                packed = np.concatenate([packed, rows[is_new]])
+                self._done_bytes += int(rooms.sum())
+            if end and (not fits or end > _FULL_BYTES or not len(left)):
+                self._workers.start(partial(self._put, memory[:end], entries, packed), memory)
+                memory, end, packed = memory[:0], 0, left[:0]
+            self._advance(self._done_bytes, total + self.coming_bytes)
         self._workers.wait()
-        self._known.add(np.concatenate(placed))
+        self._known.add(entries[unknown[is_placed[unknown]]])
+        return is_placed
 
-    def _start(self, memory: Bytes, nbytes: int) -> None:
-        number, target = len(self.packs), self._repository.target
-        self.packs.append(("", nbytes))
+    def remove_scratch(self) -> None:
+        """Remove the lists of the blocks that were sent. A prune removes those that stay."""
+        with suppress(StorageError):  # the keys may not delete
+            for part in self._known.scratch:
+                self._repository.target.delete(PARTS, part.sha256.hex())
 
-        def put() -> None:
-            name = sha256(pack := memory[:nbytes].data).hexdigest()
-            if self._sound.get(name) != nbytes:  # else an interrupted backup has sent it
-                target.put(PACKS, name, pack)
-                self.sent.append(nbytes)
-            if name in self._damaged:
-                with suppress(StorageError):  # the keys may not delete; the pack is then sent again
-                    target.delete(DAMAGED, name)
-            self.packs[number] = name, nbytes
-
-        self._workers.start(put, memory)
+    def _put(self, pack: Bytes, entries: Entries, rows: NDArray[np.intp]) -> None:
+        """Send a pack, and name it in the entries of its blocks."""
+        digest, target = sha256(pack.data).digest(), self._repository.target
+        name = digest.hex()
+        if not self._sound.has(name, len(pack)):  # else an interrupted backup has sent it
+            target.put(PACKS, name, pack.data)
+            with self._counting:
+                self.sent_bytes += len(pack)
+        if name in self._damaged:
+            with suppress(StorageError):  # the keys may not delete; the pack is then sent again
+                target.delete(DAMAGED, name)
+        entries["pack"][rows], entries["pack_bytes"][rows] = np.void(digest), len(pack)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.conversations.collection import Reprieve
 from dpu_agent.features.conversations.keeper import Keeper
 
 T = TypeVar("T")
@@ -17,9 +20,18 @@ class BackupParts(AgentParts):
     """The shared parts, and the conversations."""
 
     keeper: Keeper
-    once_persistent: set[bytes] = field(default_factory=set)
+    once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
 
     def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the ledger's thread, and wait for it."""
         return self.on_loop(self.keeper.run(function, *arguments))
+
+    @contextmanager
+    def without_collection(self, only: KeySet | None = None) -> Iterator[None]:
+        """Put off the collection of all blocks, or of ``only`` some."""
+        self.in_ledger(self.keeper.collection.spare, reprieve := Reprieve(only))
+        try:
+            yield
+        finally:
+            self.in_ledger(self.keeper.collection.free_spared, reprieve)

@@ -1,27 +1,42 @@
 """The backups in one target: their manifests, their packs, and the marks and locks beside them.
 
-Packs are written before the manifest that names them, and removed after it. So a listed backup is
-whole, wherever its writer was killed.
+Packs and parts are written before the manifest that names them, and removed after it. So a listed
+backup is whole, wherever its writer was killed.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
+from functools import partial
+from hashlib import sha256
+from itertools import chain
 
 from dpu_agent.base.environment import THIS_MACHINE, Environment
-from dpu_agent.features.backup.manifests import HEAD_BYTES, Backup, parse_backup, parse_summary
+from dpu_agent.core.block_entries import Entries
+from dpu_agent.features.backup.manifests import (
+    HEAD_BYTES,
+    Backup,
+    entries_in,
+    parse_backup,
+    parse_part,
+    parse_summary,
+)
+from dpu_agent.features.backup.pack_table import PackTable
 from dpu_agent.features.backup.targets import BackupTarget
 from dpu_agent.segments.direct_file import aligned_buffer
+from kvlane.control.v1.backups_pb2 import BackupContents, BackupPart
 from kvlane.control.v1.durability_pb2 import ListedBackup
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
-from kvlane.limits import MAX_BACKUP_MANIFEST_BYTES, MAX_BACKUPS
+from kvlane.limits import BACKUP_PART_BLOCKS, MAX_BACKUP_MANIFEST_BYTES, MAX_BACKUPS
 
 BACKUPS, PACKS, VERIFIED, DAMAGED, LOCKS = "backups", "packs", "verified", "damaged", "locks"
-SPARED, SUCCEEDED = "spared", "succeeded"
-PACK_NAME = re.compile(r"[0-9a-f]{64}")
+SPARED, SUCCEEDED, PARTS = "spared", "succeeded", "parts"
+LoadEntries = Callable[[], Entries]
+"""Reads the blocks of one part, or raises ``StorageFormatError``."""
+_SALT_BYTES = 16
 _ID = re.compile(r"[0-9]{8}-[0-9]{6}-[0-9]{3}")
 _LOCK = re.compile(r"(\w+)\.(shared|alone)\.([0-9]{1,12})")
 _RENEW_S, _STALE_S = 300, 1800
@@ -34,6 +49,17 @@ def made_ms(backup: str) -> int:
         if _ID.fullmatch(backup):
             return (datetime.strptime(f"{backup}Z", "%Y%m%d-%H%M%S-%f%z") - _EPOCH) // _MS
     return 0
+
+
+@contextmanager
+def _unusable(backup: str) -> Iterator[None]:
+    try:
+        yield
+    except StorageFormatError as error:
+        raise StorageFormatError(
+            f"backup {backup} is unusable, because {error}; use another one, and remove this "
+            f"with `kvlane backup prune --remove {backup}`"
+        ) from None
 
 
 class Repository:
@@ -67,18 +93,24 @@ class Repository:
     def listed(self) -> list[ListedBackup]:
         """Describe all backups by their summaries, and by the marks of damaged packs."""
         verified, head = set(self.ids(VERIFIED)), memoryview(bytearray(HEAD_BYTES))
-        backups, damaged, spared = [], self.target.list(DAMAGED).keys(), self.spared()
+        backups, damaged, spared = [], set(self.target.list(DAMAGED)), self.spared()
         for each in self.ids():
             if (nbytes := self.target.read(BACKUPS, each, head)) >= 0:
                 backups.append(ListedBackup(id=each, is_spared=each in spared))
                 try:
                     backups[-1].summary.CopyFrom(parse_summary(head[:nbytes])[0])
                     backups[-1].is_verified = each in verified
-                    if damaged and (bad := damaged & self.read(each).packs.keys()):
+                    if damaged and (bad := self._packs_among(each, damaged)):
                         backups[-1].damage = f"packs are damaged: {len(bad)}"
                 except StorageFormatError as error:
                     backups[-1].damage = str(error).partition("; ")[0]
         return backups
+
+    def _packs_among(self, backup: str, packs: set[str]) -> set[str]:
+        found = set()
+        for entries in self.blocks_of(backup):
+            found |= packs.intersection(name.hex() for name in entries["pack"].tolist())
+        return found
 
     def log_ids(self, known: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the log's id of each backup; it is empty for an unusable one.
@@ -102,18 +134,66 @@ class Repository:
         """Return a backup's manifest, or raise ``StorageFormatError``."""
         nbytes = min(self.target.list(BACKUPS).get(backup, 0), MAX_BACKUP_MANIFEST_BYTES)
         raw = aligned_buffer(nbytes + 1)
-        try:
+        with _unusable(backup):
             return parse_backup(raw[: max(self.target.read(BACKUPS, backup, raw), 0)])
-        except StorageFormatError as error:
-            raise StorageFormatError(
-                f"backup {backup} is unusable, because {error}; use another one, and remove this "
-                f"with `kvlane backup prune --remove {backup}`"
-            ) from None
 
-    def sound_packs(self) -> dict[str, int]:
-        """Return the size of each pack that is not known as damaged."""
-        damaged = self.target.list(DAMAGED)
-        return {name: n for name, n in self.target.list(PACKS).items() if name not in damaged}
+    def loaders(self, name: str, backup: Backup) -> list[LoadEntries]:
+        """Return a loader for each part of a backup's blocks, in their order."""
+
+        def load(part: BackupPart) -> Entries:
+            with _unusable(name):
+                return self.entries_of(part)
+
+        rest, firsts = backup.entries, range(0, len(backup.entries), BACKUP_PART_BLOCKS)
+        # A part that is not copied would keep all contents in memory.
+        parts = (BackupPart.FromString(e.SerializeToString()) for e in backup.contents.block_parts)
+        own = [rest[first : first + BACKUP_PART_BLOCKS].copy for first in firsts]
+        return [*(partial(load, part) for part in parts), *own]
+
+    def blocks_of(self, name: str, backup: Backup | None = None) -> Iterator[Entries]:
+        """Yield a backup's blocks part by part, or raise ``StorageFormatError``."""
+        return (load() for load in self.loaders(name, backup or self.read(name)))
+
+    def conversations_of(self, name: str, backup: Backup) -> Iterator[BackupContents]:
+        """Yield a backup's conversations part by part, or raise ``StorageFormatError``."""
+        for part in backup.contents.conversation_parts:
+            with _unusable(name):
+                contents = self._read_part(part)
+            yield contents
+        yield BackupContents(
+            conversations=backup.contents.conversations, nodes=backup.contents.nodes
+        )
+
+    def require_usable(self, name: str) -> None:
+        """Read a manifest with all its parts, and raise ``StorageFormatError`` for damage."""
+        backup = self.read(name)
+        for _ in chain(self.blocks_of(name, backup), self.conversations_of(name, backup)):
+            pass
+
+    def entries_of(self, part: BackupPart) -> Entries:
+        """Return the blocks of a part, or raise ``StorageFormatError``."""
+        return entries_in(self._read_part(part))
+
+    def _read_part(self, part: BackupPart) -> BackupContents:
+        raw = aligned_buffer(min(part.size_bytes, MAX_BACKUP_MANIFEST_BYTES) + 1)
+        nbytes = self.target.read(PARTS, part.sha256.hex(), raw)
+        return parse_part(raw[: max(nbytes, 0)], part.sha256)
+
+    def put_part(self, contents: BackupContents) -> BackupPart:
+        """Write a part for a manifest."""
+        contents.salt = self._environment.random.randbytes(_SALT_BYTES)
+        raw = contents.SerializeToString()
+        part = BackupPart(sha256=sha256(raw).digest(), size_bytes=len(raw))
+        self.target.put(PARTS, part.sha256.hex(), raw)
+        return part
+
+    def packs(self, without: Collection[str] = ()) -> PackTable:
+        """List the packs."""
+        return PackTable(self.target.pages(PACKS), without)
+
+    def sound_packs(self) -> PackTable:
+        """List the packs that are not known as damaged."""
+        return self.packs(self.target.list(DAMAGED))
 
     def distrust(self, packs: Iterable[str]) -> None:
         """Mark packs as damaged, so that their blocks are sent again; no backup stays verified."""

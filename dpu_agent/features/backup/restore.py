@@ -5,13 +5,17 @@ Blocks pass the top tier as stored ones do, so the agent's sizes and layout do n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext, suppress
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.core.block_entries import (
     Bytes,
@@ -24,12 +28,11 @@ from dpu_agent.core.block_entries import (
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.kept_tables import restore_tables
-from dpu_agent.features.backup.manifests import Backup
 from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
-from dpu_agent.features.backup.restored_room import fitting
+from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
@@ -46,7 +49,12 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
-Sized = dict[str, list[tuple[bytes, int]]]
+_FIGURES = "blocks", "present_blocks", "skipped_blocks"
+
+
+class _Holds(NamedTuple):
+    keys: KeyArray
+    rooms: NDArray[np.int64]
 
 
 class NewerValues:
@@ -85,14 +93,14 @@ class NewerValues:
         return found
 
 
-def _stamped(parts: BackupParts, entries: Entries) -> Entries:
-    """Give entries the stamps with which they come back.
+def _stamped(parts: BackupParts, entries: Entries, began: int) -> Entries:
+    """Give entries the stamps with which they come back, for a restore that ``began`` at a stamp.
 
     A member that restores before it joins keeps the backup's, and so undoes nothing.
     """
     if parts.config().cluster.listen:
         stamps = np.maximum(entries["stamp"], OLDEST)
-        entries["stamp"] = parts.agent.replicas.restored_stamps(key_array(entries), stamps)
+        entries["stamp"] = parts.agent.replicas.restored_stamps(key_array(entries), stamps, began)
     return entries
 
 
@@ -139,89 +147,153 @@ def restore(
     parts: BackupParts, repository: Repository, asked: str, tenant: str, advance: Advance
 ) -> TaskOutcome:
     """Restore a backup, or one tenant of it. Before the first change, all that can is checked."""
-    backup = repository.read(name := repository.chosen(asked))
-    directory = parts.offload.key_directory
-    destroyed_ids = directory.destroyed_ids() if directory else frozenset()
-    chats = RestoredConversations(backup.contents, tenant, parts.keeper, destroyed_ids)
-    chats.keeps_copies = bool(parts.config().cluster.listen) and not parts.keeper.members.address
-    held, entries = chats.blocks(only_held=True), backup.entries
-    newer = NewerValues(parts, entries)
-    blocks = parts.blocks
-    entries = _stamped(parts, entries[~(newer.supersede(entries) | newer.are_elsewhere(entries))])
-    is_listed = _are_among(entries, chats.blocks(only_held=False))
-    if tenant:
-        is_own = is_listed | np.isin(entries["tenant"], _ids_of(tenant, backup.contents))
-        entries, is_listed = entries[is_own], is_listed[is_own]
-        if not len(entries) and not chats.records:
-            raise ConfigError(f"backup {name} has nothing of tenant {tenant!r}; check the name")
-    is_needed = are_persistent(entries) | _are_among(entries, held)
-    chosen = entries[fitting(parts, entries, is_needed, is_listed)]
-    lacking_ids = _adopt_key_ids(parts, backup.contents, tenant)
-    lost_tables = restore_tables(repository, backup.contents.tables, parts.offload.tables)
-    policies = 0 if tenant else parts.learnt.adopt(backup.contents.learnt)
-    is_present = blocks.is_readable(key_array(chosen))
-    with _protected(parts, held), parts.files.sparing() if parts.files else nullcontext():
+    return _Restore(parts, repository, repository.chosen(asked), tenant, advance).run()
+
+
+class _Restore:
+    """Walks a backup twice, part by part: to check it and plan its room, and to copy it."""
+
+    def __init__(
+        self, parts: BackupParts, repository: Repository, name: str, tenant: str, advance: Advance
+    ) -> None:
+        self._parts, self._repository, self._advance = parts, repository, advance
+        self._name, self._tenant, self._backup = name, tenant, repository.read(name)
+        self._began = parts.agent.replicas.latest_stamp()
+        directory = parts.offload.key_directory
+        self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
+        self._listed, self._held = KeySet(), KeySet()
+        self._holds: list[_Holds] = []
+        self._counts = Counter(dict.fromkeys(_FIGURES, 0))
+        self._lost = self._hidden = self._locked_chats = 0
+        """The needed blocks without room, and the conversations that stay out."""
+
+    def run(self) -> TaskOutcome:
+        parts, contents, tenant = self._parts, self._backup.contents, self._tenant
+        plan, total_bytes = self._plan()
+        lacking_ids = _adopt_key_ids(parts, contents, tenant)
+        lost_tables = restore_tables(self._repository, contents.tables, parts.offload.tables)
+        self._counts["policies"] = 0 if tenant else parts.learnt.adopt(contents.learnt)
+        copier = _Copier(parts, self._repository, lacking_ids, total_bytes, self._advance)
+        sparing = parts.files.sparing() if parts.files else nullcontext()
+        with parts.without_collection(self._listed), _protected(parts, self._holds), sparing:
+            with closing(copier):
+                for number, wanted in enumerate(self._wanted()):
+                    self._copy(wanted, plan.choose(number, wanted), copier)
+            self._add_conversations(copier.locked, lacking_ids)
+        parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
+        parts.loop.call_soon_threadsafe(parts.agent.replicas.ask_for_repair)
+        if lost_tables:
+            raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
+        self._require_whole(copier)
+        if not tenant and not self._hidden:
+            with suppress(StorageError):  # the target may be read-only
+                self._repository.target.delete(SPARED, self._name)
+        figures = dict(self._counts)
+        notes = [_UNDOES, *_notes(parts, contents, tenant, figures)]
+        if self._hidden:
+            figures["outdated_conversations"] = self._hidden
+            notes.append(
+                f"{self._hidden} of the existing conversations are older than the backup's, or "
+                f"were begun anew; a spared backup stays spared for them."
+            )
+        return TaskOutcome(backup=self._name, figures=figures, notes=notes)
+
+    def _plan(self) -> tuple[RoomPlan, int]:
+        """Return the plan, and the bytes of the blocks that the agent lacks."""
+        found, lowest = 0, self._parts.blocks.stores[-1]
+        for chats in self._conversations():
+            self._listed.add(chats.blocks(only_held=False)[0])
+            keys, lengths = chats.blocks(only_held=True)
+            self._held.add(keys)
+            self._holds.append(_Holds(keys, lowest.shape.rooms_of(lengths)))
+            found += len(chats.records)
+        plan, total_bytes = RoomPlan(self._parts), 0
+        for wanted in self._wanted():
+            plan.count(wanted)
+            is_lacking = ~self._parts.blocks.is_readable(key_array(wanted.entries))
+            total_bytes += int(wanted.entries["stored_length"][is_lacking].sum(dtype=np.uint64))
+            found += len(wanted.entries)
+        if self._tenant and not found:
+            raise ConfigError(
+                f"backup {self._name} has nothing of tenant {self._tenant!r}; check the name"
+            )
+        plan.settle()
+        return plan, total_bytes
+
+    def _conversations(self) -> Iterator[RestoredConversations]:
+        keeper = self._parts.keeper
+        for part in self._repository.conversations_of(self._name, self._backup):
+            chats = RestoredConversations(part, self._tenant, keeper, self._destroyed_ids)
+            chats.keeps_copies = bool(
+                self._parts.config().cluster.listen and not keeper.members.address
+            )
+            yield chats
+            self._advance(0, 0)
+
+    def _wanted(self) -> Iterator[Wanted]:
+        tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
+        for saved in self._repository.blocks_of(self._name, self._backup):
+            entries = saved
+            if tenants is not None:
+                entries = saved[
+                    self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
+                ]
+            newer = NewerValues(self._parts, entries)
+            entries = entries[~(newer.supersede(entries) | newer.are_elsewhere(entries))]
+            keys = key_array(_stamped(self._parts, entries, self._began))
+            yield Wanted(
+                entries, are_persistent(entries) | self._held.has(keys), self._listed.has(keys)
+            )
+            self._advance(0, 0)
+
+    def _copy(self, wanted: Wanted, is_chosen: Mask, copier: _Copier) -> None:
+        parts, blocks, chosen = self._parts, self._parts.blocks, wanted.entries[is_chosen]
+        newer, is_present = (
+            NewerValues(parts, wanted.entries),
+            blocks.is_readable(key_array(chosen)),
+        )
         parts.on_loop(_secure(blocks, chosen[is_present]))
-        copier = _Copier(parts, repository, newer, lacking_ids)
-        copier.copy(backup, chosen[~is_present], advance)
+        copier.copy(chosen[~is_present], newer)
         if parts.files is None:
-            parts.once_persistent.update(keys_in(chosen[are_persistent(chosen)]).tolist())
-        locked_chats = chats.leave_out(copier.locked, lacking_ids)
-        for record in chats.records:
-            parts.on_loop(chats.add(record))
-            advance(0, 0)
-    parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
-    parts.loop.call_soon_threadsafe(parts.agent.replicas.ask_for_repair)
-    if lost_tables:
-        raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
-    _require_whole(name, copier, locked_chats)
-    is_wanted = _are_wanted(parts, entries, newer)
-    entries, is_needed = entries[is_wanted], is_needed[is_wanted]
-    _require_kept(blocks, entries[is_needed])
-    if not tenant and not chats.hidden:
-        with suppress(StorageError):  # the target may be read-only
-            repository.target.delete(SPARED, name)
-    there = int(np.count_nonzero(blocks.is_readable(key_array(entries))))
-    figures = {"present_blocks": int(is_present.sum()), "skipped_blocks": len(entries) - there}
-    figures |= {"blocks": max(there - figures["present_blocks"], 0), **chats.counts}
-    figures["policies"] = policies
-    notes = [_UNDOES, *_notes(parts, backup.contents, tenant, figures)]
-    if chats.hidden:
-        figures["outdated_conversations"] = chats.hidden
-        notes.append(
-            f"{chats.hidden} of the existing conversations are older than the backup's, or were "
-            f"begun anew; a spared backup stays spared for them."
-        )
-    return TaskOutcome(backup=name, figures=figures, notes=notes)
+            parts.once_persistent.add(key_array(chosen[are_persistent(chosen)]))
+        is_wanted = _are_wanted(parts, wanted.entries, newer)
+        keys = key_array(wanted.entries[is_wanted])
+        is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
+        self._lost += int(np.count_nonzero(~is_kept(keys[wanted.is_needed[is_wanted]])))
+        there, present = int(blocks.is_readable(keys).sum()), int(is_present.sum())
+        self._counts.update(present_blocks=present, skipped_blocks=len(keys) - there)
+        self._counts["blocks"] += max(there - present, 0)
 
+    def _add_conversations(self, locked: KeySet, lacking_ids: Collection[bytes]) -> None:
+        for chats in self._conversations():
+            self._locked_chats += chats.leave_out(locked, lacking_ids)
+            for record in chats.records:
+                self._parts.on_loop(chats.add(record))
+                self._advance(0, 0)
+            self._counts.update(chats.counts)
+            self._hidden += chats.hidden
 
-def _require_kept(blocks: LocalBlocks, needed: Entries) -> None:
-    is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
-    if lost := int(np.count_nonzero(~is_kept(key_array(needed)))):
-        raise CapacityError(
-            f"{lost} persistent or held blocks have found no room, and all else is restored; see "
-            f"`kvlane status`, raise the capacity or the tenant's share, and restore again"
-        )
-
-
-def _require_whole(name: str, copier: _Copier, locked_chats: int) -> None:
-    if copier.locked or locked_chats:
-        raise StorageFormatError(
-            f"{len(copier.locked)} blocks and {locked_chats} conversations of backup {name} need "
-            f"data keys that this agent lacks, and all else is restored; run `kvlane keys merge "
-            f"COPY` with a later copy of the key directory, and `kvlane backup restore {name}`. "
-            f"Do not copy its files over the present ones, which may have new keys"
-        )
-    if damaged := sum(copier.damaged.values()):
-        raise StorageFormatError(
-            f"{damaged} blocks of backup {name} are missing or damaged, and all else is restored; "
-            f"restore an older backup too, which may have them"
-        )
-
-
-def _are_among(entries: Entries, blocks: Sized) -> Mask:
-    keys = keys_in(entries)
-    return np.isin(keys, np.array([key for own in blocks.values() for key, _ in own], keys.dtype))
+    def _require_whole(self, copier: _Copier) -> None:
+        name = self._name
+        if len(copier.locked) or self._locked_chats:
+            raise StorageFormatError(
+                f"{len(copier.locked)} blocks and {self._locked_chats} conversations of backup "
+                f"{name} need data keys that this agent lacks, and all else is restored; run "
+                f"`kvlane keys merge COPY` with a later copy of the key directory, and `kvlane "
+                f"backup restore {name}`. Do not copy its files over the present ones, which may "
+                f"have new keys"
+            )
+        if copier.damaged_blocks:
+            raise StorageFormatError(
+                f"{copier.damaged_blocks} blocks of backup {name} are missing or damaged, and all "
+                f"else is restored; restore an older backup too, which may have them"
+            )
+        if self._lost:
+            raise CapacityError(
+                f"{self._lost} persistent or held blocks have found no room, and all else is "
+                f"restored; see `kvlane status`, raise the capacity or the tenant's share, and "
+                f"restore again"
+            )
 
 
 def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
@@ -260,21 +332,15 @@ def _adopt_key_ids(parts: BackupParts, contents: BackupContents, tenant: str) ->
 
 
 @contextmanager
-def _protected(parts: BackupParts, held: Sized) -> Iterator[None]:
+def _protected(parts: BackupParts, holds: Sequence[_Holds]) -> Iterator[None]:
     """Hold blocks until their conversations do, without counting against a tenant's limit."""
-    lowest, sized = parts.blocks.stores[-1], [block for own in held.values() for block in own]
-    keys = key_rows([key for key, _ in sized])
-    rooms = lowest.shape.rooms_of([length for _, length in sized])
-
-    def change(sign: int) -> None:
-        assert lowest.held is not None
-        lowest.held.change(keys, rooms, _NO_ACCOUNT, sign)
-
-    parts.in_ledger(change, 1)
-    try:
+    held = parts.blocks.stores[-1].held
+    assert held is not None
+    with ExitStack() as undo:
+        for keys, rooms in holds:
+            parts.in_ledger(held.change, keys, rooms, _NO_ACCOUNT, 1)
+            undo.callback(parts.in_ledger, held.change, keys, rooms, _NO_ACCOUNT, -1)
         yield
-    finally:
-        parts.in_ledger(change, -1)
 
 
 class _Copier:
@@ -284,46 +350,52 @@ class _Copier:
         self,
         parts: BackupParts,
         repository: Repository,
-        newer: NewerValues,
         lacking_ids: Container[bytes],
+        total_bytes: int,
+        advance: Advance,
     ) -> None:
-        self._parts, self._repository, self._newer = parts, repository, newer
-        self._lacking_ids = lacking_ids
-        self.damaged: dict[str, int] = {}
-        """The number of damaged blocks in each pack."""
-        self.locked: set[bytes] = set()
-        """The keys of the blocks whose data key is lacking."""
+        self._parts, self._repository, self._lacking_ids = parts, repository, lacking_ids
+        self._done_bytes, self._total_bytes, self._advance = 0, total_bytes, advance
+        self._workers, self._counting = PackWorkers(parts.environment), threading.Lock()
+        self._damaged_packs: set[str] = set()
+        self.damaged_blocks = 0
+        self.locked = KeySet()
+        """The blocks whose data key is lacking."""
 
-    def copy(self, backup: Backup, entries: Entries, advance: Advance) -> None:
+    def copy(self, entries: Entries, newer: NewerValues) -> None:
         """Store the blocks of these entries, and mark the damaged packs."""
-        packs = list(backup.packs.items())
-        done, total = 0, int(entries["stored_length"].sum(dtype=np.uint64))
-        with closing(PackWorkers(self._parts.environment)) as workers:
-            for number, some in by_pack(entries):
-                memory = workers.memory(packs[number][1])
-                workers.start(partial(self._copy_pack, *packs[number], some, memory), memory)
-                done += int(some["stored_length"].sum(dtype=np.uint64))
-                advance(done, total)
-            workers.wait()
-        if self.damaged:
-            self._repository.distrust(self.damaged)
+        for name, nbytes, some in by_pack(entries):
+            memory = self._workers.memory(nbytes)
+            self._workers.start(partial(self._copy_pack, name, some, newer, memory), memory)
+            self._done_bytes += int(some["stored_length"].sum(dtype=np.uint64))
+            self._advance(self._done_bytes, max(self._total_bytes, self._done_bytes))
+        self._workers.wait()
+        if self._damaged_packs:
+            self._repository.distrust(self._damaged_packs)
+            self._damaged_packs.clear()
 
-    def _copy_pack(self, name: str, nbytes: int, entries: Entries, memory: Bytes) -> None:
-        pack = read_pack(self._repository, name, nbytes, memory)
+    def close(self) -> None:
+        """Wait for the work that has begun."""
+        self._workers.close()
+
+    def _copy_pack(self, name: str, entries: Entries, newer: NewerValues, memory: Bytes) -> None:
+        pack = read_pack(self._repository, name, int(entries["pack_bytes"][0]), memory)
         sound = entries[are_right(entries, pack)]
-        damaged, rows, blocks = len(entries) - len(sound), [], []
+        damaged, rows, blocks, locked = len(entries) - len(sound), [], [], []
         for row, block in enumerate(_decoded(sound, pack)):
             key = sound["key"][row].tobytes()
             if block is None:
                 damaged += 1
             elif self._lacking_ids and data_key_id(key, block) in self._lacking_ids:
-                self.locked.add(key)
+                locked.append(key)
             else:
                 rows.append(row)
                 blocks.append(block)
-        if damaged:
-            self.damaged[name] = damaged
-        self._parts.on_loop(_put(self._parts, sound[rows], blocks, self._newer))
+        with self._counting:
+            self.locked.add(key_rows(locked))
+            self.damaged_blocks += damaged
+            self._damaged_packs.update([name] if damaged else ())
+        self._parts.on_loop(_put(self._parts, sound[rows], blocks, newer))
 
 
 def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
+from itertools import compress
 
 import numpy as np
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import stamp_of
 from dpu_agent.features.conversations.parcels import supersedes
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
+from dpu_agent.tiers.lower_tier import key_rows
+from kvlane.capsule import KeyArray
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import OverQuotaError, StorageFormatError
@@ -42,9 +46,9 @@ class RestoredConversations:
         """The agent's node for each of the backup's, so that forks cost no more than before."""
         self._collected = 0
 
-    def blocks(self, *, only_held: bool) -> dict[str, list[tuple[bytes, int]]]:
-        """Return key and length of the listed blocks, by namespace."""
-        found: dict[str, list[tuple[bytes, int]]] = {}
+    def blocks(self, *, only_held: bool) -> tuple[KeyArray, list[int]]:
+        """Return the keys and the lengths of the listed blocks."""
+        found: list[BackupNode] = []
         seen: set[int] = set()
         for record in self.records:
             if (
@@ -54,24 +58,24 @@ class RestoredConversations:
                 for tip in record.tips:
                     nodes = list(self._upwards(tip, seen))
                     seen.update(node.id for node in nodes)
-                    own = found.setdefault(record.facts.namespace, [])
-                    own += [(node.stored_key, node.stored_length) for node in nodes]
-        return found
+                    found += nodes
+        return keys_of(found), [node.stored_length for node in found]
 
-    def leave_out(self, locked: Container[bytes], lacking_ids: Collection[bytes]) -> int:
+    def leave_out(self, locked: KeySet, lacking_ids: Collection[bytes]) -> int:
         """Drop and count those with a ``locked`` block, or with tokens under a lacking data key.
 
         A later restore, with all keys, would not replace a part of one.
         """
         if not lacking_ids:
             return 0
+        has_locked_block = set(compress(self._nodes, locked.has(keys_of(self._nodes.values()))))
         is_locked: dict[int, bool] = {}
         for tip in (tip for record in self.records for tip in record.tips):
             for node in reversed(list(self._upwards(tip, is_locked))):
                 tokens = np.frombuffer(node.tokens, np.uint8)
                 is_locked[node.id] = (
                     is_locked.get(node.parent, False)
-                    or node.stored_key in locked
+                    or node.id in has_locked_block
                     or data_key_id(node.key or node.stored_key, tokens) in lacking_ids
                 )
         count = len(self.records)
@@ -142,6 +146,11 @@ class RestoredConversations:
         self._placed, self._collected = placed, ledger.tree.collected
         if record.facts.is_rival:
             ledger.list_rivals()
+
+
+def keys_of(nodes: Iterable[BackupNode]) -> KeyArray:
+    """Return the keys that the blocks of nodes have in the tiers."""
+    return key_rows([node.stored_key for node in nodes])
 
 
 def _is_newer(saved: ConversationRecord, present: ConversationRecord | None) -> bool:

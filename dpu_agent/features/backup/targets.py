@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -19,6 +21,7 @@ from dpu_agent.config import BackupConfig
 from dpu_agent.features.backup.buckets import BucketTarget
 from dpu_agent.features.backup.buckets import read_s3_keys as read_s3_keys  # released here
 from kvlane.errors import ConfigError, StorageError
+from kvlane.limits import BACKUP_LISTING_PAGE
 
 DRAFT = re.compile(r"\.[0-9a-f]{16}\.new")
 """The name of a file that is being written, or whose writer was killed."""
@@ -35,6 +38,9 @@ class BackupTarget(Protocol):
 
     def list(self, folder: str) -> dict[str, int]:
         """Return the size of each object by name."""
+
+    def pages(self, folder: str) -> Iterator[dict[str, int]]:
+        """Yield the same in pages. The objects of a page may be deleted before the next."""
 
     def read(self, folder: str, name: str, into: memoryview) -> int:
         """Read an object from its start; return the bytes read, or -1 if it is absent."""
@@ -82,6 +88,12 @@ class ImpatientTarget:
         """Return the size of each object by name."""
         return self._call(self._target.list, folder)
 
+    def pages(self, folder: str) -> Iterator[dict[str, int]]:
+        """Yield the same in pages."""
+        pages = self._target.pages(folder)
+        while (page := self._call(partial(next, pages, None))) is not None:
+            yield page
+
     def read(self, folder: str, name: str, into: memoryview) -> int:
         """Read an object from its start."""
         return self._call(self._target.read, folder, name, into)
@@ -115,13 +127,21 @@ class FolderTarget:
 
     def list(self, folder: str) -> dict[str, int]:
         """Return the size of each file by name."""
-        sizes = {}
+        return {name: nbytes for page in self.pages(folder) for name, nbytes in page.items()}
+
+    def pages(self, folder: str) -> Iterator[dict[str, int]]:
+        """Yield the same in pages."""
         with self._explained():
-            for name in os.listdir(self._path / folder) if folder in os.listdir(self._path) else ():
-                with suppress(FileNotFoundError):
-                    if (path := self._path / folder / name).is_file():
-                        sizes[name] = path.stat().st_size
-        return sizes
+            if folder not in os.listdir(self._path):
+                return
+            with os.scandir(self._path / folder) as found:
+                while page := list(islice(found, BACKUP_LISTING_PAGE)):
+                    sizes = {}
+                    for each in page:
+                        with suppress(FileNotFoundError):
+                            if each.is_file():
+                                sizes[each.name] = each.stat().st_size
+                    yield sizes
 
     def read(self, folder: str, name: str, into: memoryview) -> int:
         """Read a file, and leave the page cache to others."""

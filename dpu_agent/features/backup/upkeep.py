@@ -8,23 +8,21 @@ from functools import partial
 from hashlib import sha256
 
 import numpy as np
-from numpy.typing import ArrayLike
 
-from dpu_agent.core.block_entries import Bytes, Entries, are_right
+from dpu_agent.core.block_entries import Bytes, Entries
 from dpu_agent.features.backup.kept_tables import TABLES, verify_tables
-from dpu_agent.features.backup.known_blocks import PLACE
+from dpu_agent.features.backup.pack_table import PACK_NAME
 from dpu_agent.features.backup.packs import (
-    Packer,
     PackWorkers,
     by_pack,
     read_pack,
-    rooms_of,
 )
+from dpu_agent.features.backup.repacking import Usage, repack
 from dpu_agent.features.backup.repository import (
     BACKUPS,
     DAMAGED,
-    PACK_NAME,
     PACKS,
+    PARTS,
     SPARED,
     SUCCEEDED,
     VERIFIED,
@@ -32,56 +30,68 @@ from dpu_agent.features.backup.repository import (
 )
 from dpu_agent.features.backup.targets import DRAFT
 from dpu_agent.segments.requests import Advance
-from dpu_agent.tiers.lower_tier import Mask
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import StorageError, StorageFormatError
-
-_OFFSETS = 1 << 32
-_LEAST_USED = 0.5
-"""A pack of which the backups need less is written again without the rest."""
 
 
 def verify(repository: Repository, asked: str, is_quick: bool, advance: Advance) -> TaskOutcome:
     """Check a backup, or raise ``StorageFormatError``. Unless ``is_quick``, read every byte."""
     name, target = repository.chosen(asked), repository.target
+    marked, packs = target.list(DAMAGED), repository.packs()
+    is_due, bad, blocks = np.zeros(len(packs), np.bool_), set[str](), 0
+    marked_own: set[str] = set()
     try:
-        packs = (backup := repository.read(name)).packs
+        for entries in repository.blocks_of(name, backup := repository.read(name)):
+            is_due[(rows := packs.rows_of(entries))[rows >= 0]] = True
+            bad |= _names_of(entries[rows < 0])
+            marked_own |= marked.keys() & _names_of(entries) if marked else set()
+            blocks += len(entries)
+            advance(0, 0)
+        for _ in repository.conversations_of(name, backup):
+            advance(0, 0)
     except StorageFormatError:
         with suppress(StorageError):
             target.delete(VERIFIED, name)
         raise
-    sizes, marked = target.list(PACKS), target.list(DAMAGED)
-    bad = {
-        pack for pack, n in packs.items() if sizes.get(pack) != n or (is_quick and pack in marked)
-    }
+    count, done, total = int(is_due.sum()) + len(bad), 0, int(packs.sizes[is_due].sum(dtype=int))
+    bad |= marked_own if is_quick else set()
 
-    def check(pack: str, memory: Bytes) -> None:
-        if sha256(read_pack(repository, pack, packs[pack], memory).data).hexdigest() != pack:
+    def check(pack: str, nbytes: int, memory: Bytes) -> None:
+        if sha256(read_pack(repository, pack, nbytes, memory).data).hexdigest() != pack:
             bad.add(pack)
 
-    done, total = 0, sum(packs.values())
     with closing(PackWorkers()) as workers:
-        for pack in () if is_quick else packs:
-            workers.start(partial(check, pack, memory := workers.memory(packs[pack])), memory)
-            advance(done := done + packs[pack], total)
+        for entries in () if is_quick else repository.blocks_of(name, backup):
+            rows = packs.rows_of(entries)
+            unread = entries[rows >= 0][is_due[rows[rows >= 0]]]
+            is_due[rows[rows >= 0]] = False
+            for pack, nbytes, _ in by_pack(unread):
+                workers.start(
+                    partial(check, pack, nbytes, memory := workers.memory(nbytes)), memory
+                )
+                advance(done := done + nbytes, total)
         workers.wait()
     if bad:
         repository.distrust(bad)
         raise StorageFormatError(
-            f"backup {name} has {len(bad)} of {len(packs)} packs missing, cut or damaged, as "
+            f"backup {name} has {len(bad)} of {count} packs missing, cut or damaged, as "
             f"{PACKS}/{min(bad)}; run `kvlane backup create`, which sends their blocks again"
         )
     verify_tables(repository, backup.contents.tables, is_quick=is_quick)
     notes = []
     try:
-        for pack in () if is_quick else marked.keys() & packs.keys():
+        for pack in () if is_quick else marked_own:
             target.delete(DAMAGED, pack)
         if not is_quick:
             target.put(VERIFIED, name, b"")
     except StorageError as error:
         notes.append(f"The backup is sound, but is not marked so: {error}.")
-    figures = {"blocks": len(backup.entries), "packs": len(packs), "read_bytes": done}
+    figures = {"blocks": blocks, "packs": count, "read_bytes": done}
     return TaskOutcome(backup=name, figures=figures, notes=notes)
+
+
+def _names_of(entries: Entries) -> set[str]:
+    return {name.hex() for name in np.unique(entries["pack"]).tolist()}
 
 
 def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> TaskOutcome:
@@ -96,9 +106,14 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
         spared = reasons.keys() & (old := ids[:-keep] if keep else [])
         gone = {*old} - spared | {*([repository.chosen(remove)] if remove else ())}
         kept = [each for each in ids if each not in gone]
-        before = sum(target.list(PACKS).values())
+        before = _pack_bytes(repository)
+
+        def told(done: int, total: int) -> None:
+            renew(False)
+            advance(done, total)
+
         try:
-            used = _used_entries(repository, kept)
+            used = Usage(repository, kept, told)
         except StorageFormatError:
             if not remove:
                 raise
@@ -107,14 +122,9 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
             target.delete(BACKUPS, each)
         if used is not None:
             _sweep(repository, kept, used, renew)
-
-            def told(done: int, total: int) -> None:
-                renew(False)
-                advance(done, total)
-
-            if _repack(repository, kept, used, told):
-                _sweep(repository, kept, _used_entries(repository, kept), renew)
-        freed = max(before - sum(target.list(PACKS).values()), 0)
+            if repack(repository, kept, used, told):
+                _sweep(repository, kept, Usage(repository, kept, told), renew)
+        freed = max(before - _pack_bytes(repository), 0)
     notes = [
         f"Backup {each} stays as the last one {reasons[each]}; `--remove {each}` removes it."
         for each in sorted(spared - gone)
@@ -145,89 +155,31 @@ def _last_whole_of_logs(repository: Repository, listed: list[ListedBackup]) -> s
         if each.summary.log_id in newest or each.summary.unreadable_blocks:
             continue
         with suppress(StorageFormatError):
-            if repository.read(each.id).packs.items() <= sound.items():
+            repository.require_usable(each.id)
+            if all((sound.rows_of(part) >= 0).all() for part in repository.blocks_of(each.id)):
                 newest[each.summary.log_id] = each.id
     return set(newest.values())
 
 
-def _used_entries(repository: Repository, ids: list[str]) -> dict[str, Entries]:
-    """Return the entries that some backups have in each pack, each place once."""
-    used: dict[str, Entries] = {}
-    for backup in map(repository.read, ids):
-        names = list(backup.packs)
-        for number, entries in by_pack(backup.entries):
-            both = np.concatenate([used.get(names[number], entries[:0]), entries])
-            used[names[number]] = both[np.unique(both["offset"], return_index=True)[1]]
-    return used
+def _pack_bytes(repository: Repository) -> int:
+    return sum(sum(page.values()) for page in repository.target.pages(PACKS))
 
 
 def _sweep(
-    repository: Repository, ids: list[str], used: dict[str, Entries], renew: Callable[[bool], None]
+    repository: Repository, ids: list[str], used: Usage, renew: Callable[[bool], None]
 ) -> None:
-    """Remove unused packs, their marks and drafts. Objects of other names are not ours."""
+    """Remove unused packs and parts, marks and drafts. Objects of other names are not ours."""
     target = repository.target
     renew(True)
     repository.remove_ended_locks()
     for folder in (VERIFIED, SPARED, SUCCEEDED):
         for each in set(repository.ids(folder)) - set(ids):
             target.delete(folder, each)
-    for folder in (PACKS, DAMAGED, BACKUPS, TABLES):
-        for name in target.list(folder):
-            is_unused = (
-                folder in (PACKS, DAMAGED) and PACK_NAME.fullmatch(name) and name not in used
+    for folder in (PACKS, PARTS, DAMAGED, BACKUPS, TABLES):
+        for page in target.pages(folder):
+            names = (
+                list(filter(PACK_NAME.fullmatch, page)) if folder not in (BACKUPS, TABLES) else []
             )
-            if is_unused or DRAFT.fullmatch(name):
+            for name in [*used.unused_among(names), *filter(DRAFT.fullmatch, page)]:
                 renew(False)
                 target.delete(folder, name)
-
-
-def _repack(
-    repository: Repository, ids: list[str], used: dict[str, Entries], advance: Advance
-) -> bool:
-    """Copy the blocks of mostly unused packs to new ones, and let the manifests name these."""
-    sizes = repository.sound_packs()
-    sparse = [
-        name
-        for name, entries in used.items()
-        if rooms_of(entries["stored_length"]).sum() < _LEAST_USED * sizes.get(name, 0)
-    ]
-    if not sparse:
-        return False
-    numbers = {name: number for number, name in enumerate(sparse)}
-    with closing(PackWorkers()) as workers:
-        opened, memory = "", workers.memory(max(sizes[name] for name in sparse))
-        pack = memory[:0]
-
-        def fill(entries: Entries, into: Bytes) -> Mask:
-            nonlocal opened, pack
-            for entry in entries:
-                number, offset = divmod(int(entry["write"]), _OFFSETS)
-                if (name := sparse[number]) != opened:
-                    opened, pack = name, read_pack(repository, name, sizes[name], memory)
-                found = pack[offset:][: entry["stored_length"]]
-                into[entry["offset"] :][: len(found)] = found
-            return are_right(entries, into)
-
-        packer = Packer(repository, workers, advance)
-        packer.send(np.concatenate([_by_place(used[name], numbers[name]) for name in sparse]), fill)
-    for name in ids:
-        backup = repository.read(name)
-        packs, entries = list(backup.packs.items()), backup.entries.copy()
-        sources = np.array([numbers.get(pack, -1) for pack, _ in packs], np.int64)[entries["pack"]]
-        rows = np.flatnonzero(sources >= 0)
-        moved, is_moved = packer.placed(_by_place(entries[rows], sources[rows]))
-        if len(moved):
-            moved["pack"] += len(packs)
-            entries[PLACE][rows[is_moved]] = moved[PLACE]
-            backup.entries = entries
-            backup.name_packs([*packs, *packer.packs])
-            advance(0, 0)
-            repository.target.put(BACKUPS, name, backup.emit())
-    return True
-
-
-def _by_place(entries: Entries, packs: ArrayLike) -> Entries:
-    """Return entries whose write is their place, because several writes may share one block."""
-    entries = entries.copy()
-    entries["write"] = np.asarray(packs, np.int64) * _OFFSETS + entries["offset"]
-    return entries

@@ -144,7 +144,9 @@ class Warden:
         """Make a backup. Without files, it releases the last backups of the restored runs."""
         restored = set(self._own.restored) if self.parts.files is None else set()
         spare = partial(self._spare_backup, repository)
-        outcome = create(self.parts, self._origin, repository, self._duty, spare, advance)
+        own = self._own.among(repository.log_ids(self._log_ids))
+        bases = [*sorted(self._own.restored, reverse=True), *reversed(own)]
+        outcome = create(self.parts, self._origin, repository, bases, self._duty, spare, advance)
         self._own.note_made(outcome.backup)
         # Without files, a restored persistent block may have been evicted meanwhile.
         has_all = outcome.figures["persistent_blocks"] >= len(self.parts.once_persistent)
@@ -276,7 +278,7 @@ class Warden:
         ids, cause = (repository := self.repository(url)).ids(), ""
         for backup in reversed(ids):
             try:
-                repository.read(backup)
+                repository.require_usable(backup)
             except StorageFormatError as error:
                 if backup == ids[0]:
                     raise

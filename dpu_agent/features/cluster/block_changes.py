@@ -1,4 +1,4 @@
-"""The blocks that an agent has gained and lost, which its member announces and hands over."""
+"""The blocks that an agent has gained and lost, which its member announces."""
 
 from __future__ import annotations
 

@@ -349,16 +349,16 @@ class ConversationCopies:
         if self.are_wanted and not self._node.roster.me.member.draining:
             async for records in self.records(OWN):
                 lacking += await self._check_own(records)
-        return lacking + await self._rescue(await self._all_held())
+        return lacking + (await self._rescue_all_held() if self.are_wanted else 0)
 
-    async def _all_held(self) -> list[tuple[bytes, str]]:
-        def held() -> list[tuple[bytes, str]]:
-            catalogue = self._ledger.catalogue
-            names = {root_of(e): e.facts.namespace for e in catalogue.records("is_held = 1")}
-            listed = self._ledger.tree.held() if names else []
-            return [(key, names[root]) for root, key, length in listed if length]
-
-        return await self._keeper.run(held) if self.are_wanted else []
+    async def _rescue_all_held(self) -> int:
+        records = await self._keeper.run(self._ledger.catalogue.records, "is_held = 1")
+        names = {root_of(each): each.facts.namespace for each in records}
+        lacking, pages = 0, self._ledger.tree.held()
+        while names and (page := await self._keeper.run(lambda: next(pages, None))):
+            held = [(key, names[root]) for root, key, length in page if length and root in names]
+            lacking += await self._rescue(held)
+        return lacking
 
     async def _held_by(self, record: ConversationRecord) -> list[tuple[bytes, str]]:
         blocks = parcels.blocks_in(await self.pack(parcels.pack, record))

@@ -10,6 +10,7 @@ from itertools import compress
 import numpy as np
 
 from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import Edge
@@ -220,14 +221,13 @@ class Copies:
             return 0
         await self._announcer.announce()
         lacking = 0
-        for source, listed in by_source(
-            await self._announcer.blocks.everything(), MAX_KEYS_PER_CAPSULE
-        ):
-            if len(keys := listed[self._own.keeps(listed)]):
-                found, plan = (
-                    await self.restore(source, keys, _FOR_A_REPAIR),
-                    self._node.around().copies,
-                )
+        for piece in pieces(self._own.stores[-1:]):
+            persistent = piece.only(self._own.keeps(piece.keys))
+            for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
+                if not len(keys := listed[self._own.keeps(listed)]):  # they may have gone since
+                    continue
+                found = await self.restore(source, keys, _FOR_A_REPAIR)
+                plan = self._node.around().copies
                 is_short = np.array([not plan.is_enough(keepers) for keepers in found])
                 lacking += int(self._own.keeps(keys[is_short]).sum())
             await asyncio.sleep(0)

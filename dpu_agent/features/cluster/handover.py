@@ -6,13 +6,11 @@ Blocks travel in batches of neighbours, placed by the first key, so that a chain
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 
-import numpy as np
-
-from dpu_agent.cache._index_kernels import KeyWords
-from dpu_agent.cache._presence_kernels import Changes
+from dpu_agent.base.key_set import KeySet
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.copies import Copies
@@ -23,7 +21,6 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of
 from kvlane.cluster.roster import Rumor
-from kvlane.limits import KEY_BYTES
 
 _BATCH_BLOCKS = 64
 _CANDIDATES = 3
@@ -40,10 +37,10 @@ class HandedOver:
     conversations: int = 0
     left_conversations: int = 0
 
-    def leave(self, *are_persistent: Mask) -> None:
+    def leave(self, are_persistent: Mask) -> None:
         """Count blocks as left."""
-        self.left += sum(map(len, are_persistent))
-        self.left_persistent += sum(int(each.sum()) for each in are_persistent)
+        self.left += len(are_persistent)
+        self.left_persistent += int(are_persistent.sum())
 
 
 class _Heirs:
@@ -83,30 +80,29 @@ class Handover:
     async def hand_over_all(self, terms: OfferTerms) -> HandedOver:
         """Offer every block, and the persistent ones first."""
         own, counts = self._own, HandedOver()
+        listed, unkept, offered, left = (KeySet() for _ in range(4))
         async with self._turn:
-            listed, unkept = await self._listed(), set[bytes]()
-            for source, keys in self._batches(listed):
+            await self._announcer.announce()
+            async for source, keys in self._batches():
+                listed.add(keys)
                 if len(promised := keys[own.may_be_persistent(keys)]):
-                    unkept.update(map(bytes, await self._secure(source, promised, terms)))
-                await asyncio.sleep(0)
+                    unkept.add(await self._secure(source, promised, terms))
             present = self._edge.node.roster.by_boot.values()
             heirs = _Heirs(e for e in present if not (e.member.draining or e.member.withholds))
-            for source, listed_keys in self._batches(listed):
-                keys = listed_keys[own.exist(listed_keys) == OK]
-                kept = own.may_be_persistent(keys)
-                left = keys[[bytes(key) in unkept for key in keys]] if unkept else keys[:0]
-                rest = await self._give(heirs, source, keys[~kept], terms)
-                await self._give(heirs, source, left, terms)  # they still give hits
-                counts.taken += len(keys) - len(rest) - len(left)
-                counts.leave(own.may_be_persistent(rest), np.ones(len(left), np.bool_))
+            async for source, found in self._batches():
+                keys = found[listed.has(found) & offered.add(found)]
+                is_unkept = unkept.has(keys)
+                is_cache = ~(own.may_be_persistent(keys) | is_unkept)
+                rest = await self._give(heirs, source, keys[is_cache], terms)
+                await self._give(heirs, source, keys[is_unkept], terms)  # they still give hits
+                counts.taken += len(keys) - len(rest) - int(is_unkept.sum())
+                counts.leave(own.may_be_persistent(rest[left.add(rest)]))
+            # This walk also finds the blocks that have come since the first.
+            for keys in (piece.keys for piece in pieces(own.stores, once=False)):
+                stay = keys[~listed.has(keys) | unkept.has(keys)]
+                counts.leave(own.may_be_persistent(stay[left.add(stay)]))
                 await asyncio.sleep(0)
-            late = await asyncio.to_thread(_without, (await self._listed()).stored, listed.stored)
-            counts.leave(own.may_be_persistent(late))
         return counts
-
-    async def _listed(self) -> Changes:
-        await self._announcer.announce()
-        return await self._announcer.blocks.everything()
 
     async def _secure(self, source: int, keys: KeyArray, terms: OfferTerms) -> KeyArray:
         """Give persistent blocks their copies; return those that need the one here."""
@@ -132,18 +128,26 @@ class Handover:
         async with self._turn:
             newcomers, self._newcomers = self._newcomers, set()
             placement = KeyPlacement(self._edge.node.around().placement.members, 1)
-            for source, listed in self._batches(await self._announcer.blocks.everything()):
+            async for source, keys in self._batches():
                 if not newcomers or self._edge.node.roster.me.member.draining:
                     return
-                (taker,) = _takers(placement, listed)
-                if taker.boot in newcomers and len(keys := listed[self._own.exist(listed) == OK]):
+                (taker,) = _takers(placement, keys)
+                if taker.boot in newcomers:
                     refused = await self._offer(taker, source, keys, may_evict=False)
                     if refused is None or len(refused) == len(keys):
                         newcomers.remove(taker.boot)
-                await asyncio.sleep(0)
 
-    def _batches(self, listed: Changes) -> Iterable[tuple[int, KeyArray]]:
-        return by_source(listed, min(_BATCH_BLOCKS, self._offers.batch_blocks()))
+    async def _batches(self) -> AsyncIterator[tuple[int, KeyArray]]:
+        """Yield the present blocks with their source, as long as the member does not withhold."""
+        for piece in pieces(self._own.stores):
+            size = min(_BATCH_BLOCKS, self._offers.batch_blocks())
+            for source, listed in by_source(piece, size):
+                if self._edge.node.roster.me.member.withholds:
+                    return
+                if len(keys := listed[self._own.exist(listed) == OK]):
+                    yield source, keys
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)
 
     async def _offer(
         self, taker: Rumor, source: int, keys: KeyArray, may_evict: bool
@@ -154,12 +158,6 @@ class Handover:
         self._edge.node.mail.counts["handed_blocks_total"] += int(taken.sum())
         refused: KeyArray = keys[~taken]
         return refused
-
-
-def _without(keys: KeyWords, others: KeyWords) -> KeyArray:
-    names, other_names = (each.view(f"V{KEY_BYTES}").ravel() for each in (keys, others))
-    rest: KeyArray = keys[~np.isin(names, other_names)].view(np.uint8)
-    return rest
 
 
 def _takers(placement: KeyPlacement, keys: KeyArray) -> Iterable[Rumor]:

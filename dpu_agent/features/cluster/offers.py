@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dpu_agent.cache._presence_kernels import Changes
-from dpu_agent.cache._source_kernels import owner_number
+from dpu_agent.cache._source_kernels import SHARE_BITS, owner_number
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.cursor import Piece
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
@@ -43,10 +43,11 @@ class OfferTerms(NamedTuple):
     is_paced: bool = True
 
 
-def by_source(listed: Changes, size: int) -> Iterator[tuple[int, KeyArray]]:
+def by_source(piece: Piece, size: int) -> Iterator[tuple[int, KeyArray]]:
     """Yield batches of neighbours, each of one source."""
-    for source in np.unique(listed.sources).tolist():
-        keys = listed.stored[listed.sources == source].view(np.uint8)
+    sources = piece.owners >> SHARE_BITS
+    for source in np.unique(sources).tolist():
+        keys = piece.keys[sources == source]
         for start in range(0, len(keys), size):
             yield source, keys[start : start + size]
 

@@ -26,9 +26,14 @@ class MemberReplicas(Replicas):
         self._edge, self._node, self._own, self._intake = edge, edge.node, own, intake
         self._floors, self.values = edge.node.journal.floors, values
 
-    def restored_stamps(self, keys: KeyArray, stamps: Stamps) -> Stamps:
-        """They undo the known deletions, and no write, not even one that is under way."""
-        return np.maximum(stamps, self._floors.of(keys))
+    def latest_stamp(self) -> int:
+        """Ask the member's clock."""
+        return self._node.clock.read()
+
+    def restored_stamps(self, keys: KeyArray, stamps: Stamps, began: int) -> Stamps:
+        """They undo the deletions up to ``began``, and no write, not even one under way."""
+        floors = self._floors.of(keys)
+        return np.maximum(stamps, floors * (floors <= began))
 
     async def are_absent(self, places: NDArray[np.uint8]) -> Mask:
         """A member that does not answer may have the value of each key that was overwritten."""

@@ -219,10 +219,6 @@ class Catalogue:
                 for directory in self._directories:
                     witness_file.note(directory / SERIAL_FILE, serial)
 
-    def snapshot(self) -> Database:
-        """Return a copy in memory, which any thread may read."""
-        return self._on_sound_copy(lambda: self._db.snapshot())
-
     def _on_sound_copy(self, step: Callable[[], T]) -> T:
         """Take a step that reads pages. Only mirrors can take it again after damage."""
         return step()

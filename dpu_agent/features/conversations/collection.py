@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from itertools import compress
 from typing import NamedTuple
 
+import numpy as np
+
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.ledger import Ledger
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 
 _NODES_AT_ONCE, _CONVERSATIONS_AT_ONCE = 256, 32
@@ -25,6 +30,20 @@ class Collected(NamedTuple):
     is_urgent: bool = False
 
 
+class Reprieve:
+    """Keeps blocks from collection while a backup reads them, or a restore will list them."""
+
+    def __init__(self, only: KeySet | None = None) -> None:
+        """Without ``only``, it covers all blocks."""
+        self._only, self.spared = only, list[bytes]()
+
+    def take(self, keys: list[bytes]) -> list[bytes]:
+        """Note the keys that it covers, and return the others."""
+        covers = np.ones(len(keys), bool) if self._only is None else self._only.has(key_rows(keys))
+        self.spared += compress(keys, covers)
+        return list(compress(keys, ~covers))
+
+
 class Collection:
     """Runs in the ledger's thread, so no draft gains a block between check and deletion."""
 
@@ -33,25 +52,25 @@ class Collection:
         self._ledger, self._discard = ledger, discard
         self._heaviest = "", 0
         """The namespace that a crowded catalogue takes from, and the end of that choice."""
-        self._spared: list[bytes] | None = None
+        self._reprieves: list[Reprieve] = []
 
-    def spare(self) -> None:
-        """Delete no block until ``free_spared``, because a backup is reading them."""
-        self._spared = []
+    def spare(self, reprieve: Reprieve) -> None:
+        """Delete none of some blocks until ``free_spared``."""
+        self._reprieves.append(reprieve)
 
-    def free_spared(self) -> None:
+    def free_spared(self, reprieve: Reprieve) -> None:
         """Delete the blocks that were spared, as far as nothing needs them by now."""
-        keys, self._spared = self._spared or [], None
-        for first in range(0, len(keys), _NODES_AT_ONCE):
-            self.free(keys[first : first + _NODES_AT_ONCE])
+        self._reprieves.remove(reprieve)
+        for first in range(0, len(reprieve.spared), _NODES_AT_ONCE):
+            self.free(reprieve.spared[first : first + _NODES_AT_ONCE])
 
     def free(self, keys: Sequence[bytes]) -> list[bytes]:
         """Delete the blocks that nothing needs, and return their keys."""
-        unneeded = self._ledger.unneeded(keys)
-        if self._spared is not None:
-            self._spared += unneeded
-        elif unneeded:
-            self._ledger.counts["collected_blocks_total"] += self._discard(unneeded)
+        left = unneeded = self._ledger.unneeded(keys)
+        for reprieve in self._reprieves:
+            left = reprieve.take(left)
+        if left:
+            self._ledger.counts["collected_blocks_total"] += self._discard(left)
         return unneeded
 
     def take_garbage(self) -> Collected:

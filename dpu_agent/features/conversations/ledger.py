@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import pairwise
+from itertools import groupby, pairwise
+from operator import itemgetter
 
 from dpu_agent.config import ConversationsConfig
 from dpu_agent.features.conversations.catalogue import Catalogue
@@ -111,12 +112,10 @@ class Ledger:
             names = {
                 root_of(each): each.facts.namespace for each in catalogue.records("is_held = 1")
             }
-            held: dict[int, list[tuple[bytes, int]]] = {root: [] for root in names}
-            for root, key, length in self.tree.held() if names else ():
-                held[root].append((key, length))
+            for page in self.tree.held() if names else ():
+                for root, rows in groupby(page, itemgetter(0)):
+                    holds.change(names[root], [row[1:] for row in rows], 1)
             self.list_rivals()
-        for root, blocks in held.items():
-            holds.change(names[root], blocks, 1)
 
     def list_rivals(self) -> None:
         """Bring ``rivals`` up to date."""

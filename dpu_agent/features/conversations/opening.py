@@ -23,4 +23,4 @@ def open_catalogue(log: SegmentLog | None, environment: Environment = THIS_MACHI
 def held_keys_of(log: SegmentLog) -> set[bytes]:
     """Return the keys of the held blocks, before the keeper has opened the catalogue."""
     with closing(open_catalogue(log)) as catalogue, catalogue.explained():
-        return {key for _, key, _ in Tree(catalogue).held()}
+        return {key for page in Tree(catalogue).held() for _, key, _ in page}

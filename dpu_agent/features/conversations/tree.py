@@ -6,7 +6,7 @@ its children and the versions that end in it; ``holds`` count those of them that
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -17,6 +17,7 @@ from dpu_agent.offload.frames import data_key_id
 from kvlane.control.conversations import ListedBlock
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
+_READ_AT_ONCE = 4096
 _LISTED = "coalesce(key, stored_key), start, size, length, tokens"
 _COLUMNS = f"stored_key, stored_length, {_LISTED}"
 
@@ -88,15 +89,22 @@ class Tree:
         rows = self._upwards(_LISTED, tip, "up.start + up.size > ?", after)
         return [row for row in reversed(rows) if row[1] + row[2] > after]
 
-    def nodes(self, tips: Iterable[int]) -> dict[int, tuple[int, StoredBlock]]:
-        """Return the parent and the block of all nodes of some versions, parents first."""
+    def nodes(
+        self, tips: Iterable[int], known: Container[int] = ()
+    ) -> dict[int, tuple[int, StoredBlock]]:
+        """Return the parent and the block of all nodes of some versions, parents first.
+
+        The ``known`` nodes are left out, and so are their ancestors.
+        """
         found: dict[int, tuple[int, StoredBlock]] = {}
         for tip in tips:
-            branch, node = [], tip
-            while node > 0 and node not in found:
-                (row,) = self._catalogue.run(
-                    f"SELECT parent, {_COLUMNS} FROM nodes WHERE id = ?", node
-                )
+            branch, node, most = [], tip, 1
+            rows: list[Any] = []
+            while node > 0 and node not in found and node not in known:
+                if not rows:
+                    rows = self._upwards(f"parent, {_COLUMNS}", node, "walked < ?", most)[::-1]
+                    most = min(4 * most, _READ_AT_ONCE)
+                row = rows.pop()
                 branch.append((node, (row[0], StoredBlock._make(row[1:]))))
                 node = row[0]
             found.update(reversed(branch))
@@ -182,9 +190,13 @@ class Tree:
         self._catalogue.run_each("UPDATE nodes SET holds = holds + ? WHERE id = ?", changes)
         return [row[2:] for row in rows if row[1] == turning]
 
-    def held(self) -> list[tuple[int, bytes, int]]:
-        """Return root, key and length of all held blocks."""
-        return self._catalogue.run("SELECT root, stored_key, stored_length FROM nodes WHERE holds")
+    def held(self) -> Iterator[list[tuple[int, bytes, int]]]:
+        """Yield root, key and length of all held blocks, in pages."""
+        columns, last = "id, root, stored_key, stored_length", 0
+        statement = f"SELECT {columns} FROM nodes WHERE holds AND id > ? ORDER BY id LIMIT ?"
+        while rows := self._catalogue.run(statement, last, _READ_AT_ONCE):
+            yield [row[1:] for row in rows]
+            last = rows[-1][0]
 
     def collect(self, most: int) -> list[bytes]:
         """Remove up to so many nodes without a reference, and return their keys."""

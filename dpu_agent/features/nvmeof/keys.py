@@ -8,7 +8,7 @@ marks the namespace, the key's length and the place, so that these never meet a 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from hashlib import blake2b
 from itertools import permutations
 
@@ -23,12 +23,22 @@ from kvlane.capsule import KeyArray
 PLACES = FIRST, SECOND, EMPTY = range(3)
 """A key's values take the first two places in turn; a block in the third stands for no bytes."""
 _HALVES, _BLOCK_KEY = struct.Struct("<2q"), struct.Struct("<4q")
+_NAME = np.dtype(f"S{MAX_NVME_KEY_BYTES + 1}")
+Names = NDArray[np.bytes_]
+"""NVMe keys as ``name_of`` gives them, which sort in the order of a List."""
+NO_NAMES: Names = np.zeros(0, _NAME)
+
+
+def name_of(key: bytes) -> bytes:
+    """Return a key with its padding and its length."""
+    return key.ljust(MAX_NVME_KEY_BYTES, b"\0") + bytes([len(key)])
 
 
 class KeyMap:
     """One namespace's keys."""
 
     def __init__(self, namespace: str) -> None:
+        self.namespace = namespace
         self._tenant = tenant_digest(namespace.partition("/")[0])[0]
         self._ciphers, self._marks = {}, {}
         for length in range(1, MAX_NVME_KEY_BYTES + 1):
@@ -43,14 +53,30 @@ class KeyMap:
         marked = low ^ self._tenant
         return [_BLOCK_KEY.pack(low, high, marked, high ^ mark) for mark in self._marks[len(key)]]
 
-    def listed(self, tiers: Iterable[KeyArray], first: bytes, most: int) -> list[bytes]:
-        """Return up to ``most`` NVMe keys of these blocks, in their order from ``first`` on."""
-        tables = (keys.view(np.int64) for keys in tiers)
-        words = np.concatenate([t[t[:, 0] ^ t[:, 2] == self._tenant] for t in tables])
-        rows = np.concatenate([self._rows(words, length) for length in self._marks])
-        names = np.unique(rows.view(f"S{rows.shape[1]}"))
-        start = np.searchsorted(names, first.ljust(MAX_NVME_KEY_BYTES, b"\0") + bytes([len(first)]))
-        return [name[: name[-1]] for name in names[start : start + most].tolist()]
+    def names_in(self, blocks: KeyArray) -> Names:
+        """Return the names of the NVMe keys whose values are among these blocks."""
+        words = blocks.view(np.int64)
+        words, found = words[words[:, 0] ^ words[:, 2] == self._tenant], [NO_NAMES]
+        marks = words[:, 1] ^ words[:, 3]
+        for length, own in self._marks.items() if len(words) else ():
+            if len(spread := words[np.isin(marks, own), :2]):
+                plain = self._ciphers[length].decryptor().update(spread.tobytes())
+                rows = np.full((len(spread), _NAME.itemsize), length, np.uint8)
+                rows[:, :-1] = np.frombuffer(plain, np.uint8).reshape(-1, MAX_NVME_KEY_BYTES)
+                found.append(rows.view(_NAME).ravel())
+        return np.concatenate(found)
+
+    def blocks_of(self, names: Names) -> KeyArray:
+        """Return the keys of all places, for one name after the other."""
+        rows = np.ascontiguousarray(names).view(np.uint8).reshape(-1, _NAME.itemsize)
+        words = np.empty((len(rows), len(PLACES), 4), np.int64)
+        for length in np.unique(rows[:, -1]).tolist():
+            has_length = rows[:, -1] == length
+            spread = self._ciphers[length].encryptor().update(rows[has_length, :-1].tobytes())
+            words[has_length, :, :2] = np.frombuffer(spread, np.int64).reshape(-1, 1, 2)
+            words[has_length, :, 3] = words[has_length, :, 1] ^ self._marks[length]
+        words[:, :, 2] = words[:, :, 0] ^ self._tenant
+        return words.reshape(-1, 4).view(np.uint8)
 
     def are_superseded(
         self, blocks: KeyArray, are_present: Callable[[KeyArray], NDArray[np.bool_]]
@@ -83,11 +109,3 @@ class KeyMap:
             places.append(each := np.repeat(words[rows, np.newaxis], len(PLACES), axis=1))
             each[:, :, 3] = each[:, :, 1] ^ marks
         return np.concatenate(found), np.concatenate(places).view(np.uint8)
-
-    def _rows(self, words: NDArray[np.int64], length: int) -> NDArray[np.uint8]:
-        """Return the padded keys of one length, each followed by that length."""
-        spread = words[np.isin(words[:, 1] ^ words[:, 3], self._marks[length]), :2]
-        plain = self._ciphers[length].decryptor().update(spread.tobytes())
-        rows = np.full((len(spread), MAX_NVME_KEY_BYTES + 1), length, np.uint8)
-        rows[:, :-1] = np.frombuffer(plain, np.uint8).reshape(-1, MAX_NVME_KEY_BYTES)
-        return rows

@@ -17,12 +17,12 @@ from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
 from dpu_agent.features.nvmeof.bridge import ALL_BUFFERS, BridgeSession, NvmeBridge
 from dpu_agent.features.nvmeof.limits import MAX_CMX_VALUE_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.listing import Listings
 from dpu_agent.features.nvmeof.ports import Ports
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
 from dpu_agent.security.guard import is_loopback
-from dpu_agent.tiers.lower_tiers import published_keys
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError, SessionNotFoundError
 from kvlane.namespace import Namespace
@@ -52,8 +52,8 @@ class NvmeTarget:
         config, agent = parts.config(), parts.agent
         settings, top = config.nvmeof, parts.tiers.ports[0]
         self._random = parts.environment.random
-        self._agent, self._stores, self._loop = agent, top.stores, asyncio.get_running_loop()
-        self._listing = asyncio.Lock()
+        self._agent, self._loop = agent, asyncio.get_running_loop()
+        self._listings, self._listing = Listings(top.stores), asyncio.Lock()
         for name in settings.served():
             pipeline = parts.offload.pipeline_for(Namespace(name=name), "", agent.max_block_bytes)
             if QUANTISE in parse_pipeline(pipeline.text):
@@ -133,12 +133,11 @@ class NvmeTarget:
             self._on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:
-        """Look through all tiers in another thread, for one command at a time."""
+        """List keys in another thread, for one command at a time."""
 
         async def listed() -> list[bytes]:
             async with self._listing:
-                tiers = map(published_keys, self._stores)
-                return await asyncio.to_thread(values.keys.listed, tiers, first, most)
+                return await asyncio.to_thread(self._listings.page, values.keys, first, most)
 
         return self._on_loop(listed())
 

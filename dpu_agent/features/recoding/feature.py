@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.features.recoding.idle_times import IdleTimes
 from dpu_agent.features.recoding.recoder import Recoder
 
 
@@ -15,7 +16,9 @@ class Recoding(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        self._recoders = {name: Recoder(parts, name) for name in parts.offload.cold_steps}
+        names = parts.offload.cold_steps
+        idle = IdleTimes(parts.blocks.stores if names else ())
+        self._recoders = {name: Recoder(parts, name, idle) for name in names}
         for name, recoder in self._recoders.items():
             parts.offload.on_use[name] = recoder.note_use
             parts.feature(Conversations).keeper.on_outside[name] = recoder.note_outside

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -17,61 +16,88 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.core.block_entries import Entries, TierReader, key_array
+from dpu_agent.cache.cursor import Piece, copies_of, pieces
+from dpu_agent.core.block_entries import Entries, TierReader, key_array, plain_entries
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.recoding.idle_times import DONE, DUE, IdleTimes
 from dpu_agent.offload.frames import Bytes
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import padded
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.sources import tenant_id
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane.key_names import key_names
 
 T = TypeVar("T")
 _LOOKS_IN_IDLE_TIME, _LONGEST_REST_S, _TRY_AGAIN_S = 4, 60.0, 1.0
-_DUE, _DONE = -math.inf, math.inf
+_REST_FACTOR = 100
+"""After a look at all blocks, the recoder rests at least so many times as long."""
 _log = logging.getLogger(__name__)
 
 
 class Recoder:
     """Serves one entry of ``tenants``. Lives on the agent's loop."""
 
-    def __init__(self, parts: AgentParts, name: str) -> None:
+    def __init__(self, parts: AgentParts, name: str, idle: IdleTimes) -> None:
         tenants = parts.config().tenants
         self._parts, self._name, self._terms = parts, name, tenants[name]
         self._is_draining, self._ids = parts.agent.is_draining, _ids_under(name, tenants)
         self._blocks, self._environment = parts.blocks, parts.environment
-        self._idle_since_s: dict[bytes, float] = {}
-        """The tenant's blocks at the last look. A restart counts as a use."""
+        self._idle, self._began_s = idle, parts.environment.now_s()
         self._used_s: dict[bytes, float] = {}
-        self._outside: set[bytes] = set()
+        """The uses that ``_idle`` does not have yet."""
+        self._urgent: set[bytes] = set()
+        """The keys that wait for no look: they lie outside a window, or their turn has failed."""
         self._woken = asyncio.Event()
+        self._looked_s = 0.0
+        """The processor time of the present look."""
+
+    def _now_s(self) -> float:
+        return self._environment.now_s() - self._began_s
 
     def note_use(self, key: bytes) -> None:
         """Note that a host has stored or read a block; any thread may call."""
-        self._used_s[key] = self._environment.now_s()
+        self._used_s[key] = self._now_s()
 
     def note_outside(self, keys: KeyArray) -> None:
         """Note that blocks lie outside a conversation's window."""
-        known = self._idle_since_s
-        if new := {name for name in key_names(keys) if known.get(name) != _DONE}:
-            self._outside |= new
-            self._woken.set()
+        self._idle.mark(keys, DUE)
+        self._urgent.update(key_names(keys))
+        self._woken.set()
 
     async def keep_recoding(self) -> None:
         """Look for cold blocks until the agent stops."""
         rest_s = min(self._terms.cold_after_s / _LOOKS_IN_IDLE_TIME, _LONGEST_REST_S)
+        look_at_s = 0.0
         while True:
-            self._woken.clear()
-            outside, self._outside = self._outside, set()
-            reader, pause_s = self._blocks.reader(), rest_s
-            due = await self._within_budget(partial(self._due, reader, outside))
-            for at in range(len(due)):
-                if await self._recode(reader, due[at : at + 1].copy()):
-                    pause_s = min(rest_s, _TRY_AGAIN_S)
+            if self._now_s() >= look_at_s:
+                self._looked_s, walk = 0.0, pieces(self._blocks.stores)
+                while await self._recode_next(walk):
+                    await self._recode_urgent()
+                look_at_s = self._now_s() + max(rest_s, _REST_FACTOR * self._looked_s)
+            await self._recode_urgent()
+            pause_s = min(look_at_s - self._now_s(), _TRY_AGAIN_S if self._urgent else rest_s)
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._woken.wait(), pause_s)
+
+    async def _recode_urgent(self) -> None:
+        self._woken.clear()
+        keys, self._urgent = key_rows(sorted(self._urgent)), set()
+        copies = (piece for piece, _ in copies_of(self._blocks.stores, keys))
+        while (len(keys) or self._used_s) and await self._recode_next(copies):
+            pass
+
+    async def _recode_next(self, walk: Iterator[Piece]) -> bool:
+        """Recode the cold blocks of the next piece; return False if there is none."""
+        if (due := await self._within_budget(partial(self._due, walk))) is None:
+            return False
+        reader, entries = self._blocks.reader(), plain_entries(due)
+        for at in range(len(entries)):
+            if await self._recode(reader, entries[at : at + 1].copy()):
+                self._urgent.add(due.keys[at].tobytes())
+        return True
 
     async def _within_budget(self, work: Callable[[], T]) -> T:
         """Do work in a thread, and rest for as long as its processor time demands."""
@@ -85,49 +111,50 @@ class Recoder:
         await asyncio.sleep(spent_s / self._terms.cold_cores - spent_s)
         return result
 
-    def _due(self, reader: TierReader, outside: set[bytes]) -> Entries:
-        """Return the entries of the blocks that are cold, and may have a weaker step."""
-        entries, now_s = reader.entries(), self._environment.now_s()
-        entries = entries[np.isin(entries["tenant"], self._ids)]
-        used_s, self._used_s, since_s = self._used_s, {}, {}
-        for name in key_names(key_array(entries)):
-            known_s = self._idle_since_s.get(name, now_s)
-            is_due = name in outside or known_s == _DUE
-            since_s[name] = _DUE if is_due else used_s.get(name, known_s)
-        self._idle_since_s = since_s
-        return entries[np.fromiter(since_s.values(), float) <= now_s - self._terms.cold_after_s]
+    def _due(self, walk: Iterator[Piece]) -> Piece | None:
+        """Return the next piece's blocks that are cold, and may have a weaker step."""
+        began_s = self._environment.thread_s()
+        used_s, self._used_s = self._used_s, {}
+        used_s = used_s.copy()  # another thread may still add to it
+        self._idle.note_uses(key_rows(list(used_s)), np.fromiter(used_s.values(), float))
+        if (piece := next(walk, None)) is not None:
+            piece = piece.only(np.isin(self._parts.sources.ids_of(piece.owners), self._ids))
+            now_s = self._now_s()
+            piece = piece.only(self._idle.of(piece, now_s) <= now_s - self._terms.cold_after_s)
+        self._looked_s += self._environment.thread_s() - began_s
+        return piece
 
     async def _recode(self, reader: TierReader, entry: Entries) -> bool:
         """Recode one block; return whether to try again soon, because a host was using it."""
-        keys, counts = key_array(entry), self._parts.offload.counts
-        name, files = keys.tobytes(), self._parts.files
-        if self._is_draining() or (name in self._used_s and self._idle_since_s[name] != _DUE):
+        keys, counts, files = key_array(entry), self._parts.offload.counts, self._parts.files
+        if self._is_draining():
             return False
+        if keys.tobytes() in self._used_s:
+            return True  # with that use noted, it is cold only if it lies outside a window
         if files and not (files.log.takes_appends() and files.log.has_room()):
             return False  # a write would fail, or evict others
-        frame, is_settled = await self._within_budget(lambda: self._stronger(reader, entry))
+        frame = await self._within_budget(lambda: self._stronger(reader, entry))
         if frame is not None:
             async with self._blocks.replacing:
-                is_settled = await self._blocks.replace(keys, int(entry["checksum"][0]), frame)
-            counts["recoded_blocks"] += is_settled
-            counts["recoded_saved_bytes"] += is_settled * (int(entry["length"][0]) - len(frame))
-        if is_settled:
-            self._idle_since_s[name] = _DONE
-        return not is_settled
+                if not await self._blocks.replace(keys, int(entry["checksum"][0]), frame):
+                    return True
+            counts["recoded_blocks"] += 1
+            counts["recoded_saved_bytes"] += int(entry["length"][0]) - len(frame)
+        self._idle.mark(keys, DONE)
+        return False
 
-    def _stronger(self, reader: TierReader, entry: Entries) -> tuple[Bytes | None, bool]:
-        """Return a block's stronger frame, or else whether another try is of no use."""
-        if (nbytes := int(entry["length"][0])) != entry["stored_length"][0]:
-            return None, True  # the files have compressed it, so it is not entropy-coded
+    def _stronger(self, reader: TierReader, entry: Entries) -> Bytes | None:
+        """Return a block's stronger frame, if it has one."""
+        nbytes = int(entry["length"][0])
         frame = np.frombuffer(aligned_buffer(padded(nbytes)), np.uint8)
         try:
             if not reader.fill(entry, frame)[0]:
-                return None, False
+                return None  # it has gone, or the files have compressed it: it is not entropy-coded
             key, step = key_array(entry).tobytes(), self._terms.cold_step
-            return self._parts.offload.recoded(key, frame[:nbytes], step), True
+            return self._parts.offload.recoded(key, frame[:nbytes], step)
         except KvlaneError as error:  # a host's RETRIEVE reports it, and makes the block due again
             _log.debug("a block of %r is not recoded: %s", self._name, error)
-            return None, True
+            return None
 
 
 def _ids_under(name: str, tenants: Mapping[str, TenantConfig]) -> NDArray[np.uint64]:

@@ -12,11 +12,13 @@ from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.core.long_tasks import LongTask
+from dpu_agent.features.scrub.bookmark import Bookmark
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.revision_witness import lacks_segments, require_segments
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.tiers.lower_tier import key_rows
+from dpu_agent.tiers.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError
 
@@ -36,6 +38,10 @@ class Scrubbing(Feature):
         self._damage = ""
         self._scrubbed_losses = 0
         """The log's losses at the last scrub."""
+        if (files := parts.files) is not None:
+            directories = readable_directories(parts.config().nvme).split(":")
+            self._bookmark = Bookmark(files.log, directories, parts.environment.now_s)
+            parts.agent.mirrored.each.append(self._bookmark.file)
 
     def start_task(self, name: str, bytes_per_s: int) -> LongTask:
         """Begin one of ``TASKS``, or raise ``ConfigError`` for an agent without files."""
@@ -73,8 +79,14 @@ class Scrubbing(Feature):
 
     def _scrub_all(self, log: SegmentLog, advance: Advance) -> TaskOutcome:
         parts = self.parts
-        # Damaged blocks are written again or dropped so that a restore brings them.
-        counts = log.scrub(advance, lambda keys: parts.on_loop(parts.renew(key_rows(keys))))
+
+        def renew(keys: list[bytes]) -> None:
+            """Damaged blocks are written again, or dropped so that a restore brings them."""
+            parts.on_loop(parts.renew(key_rows(keys)))
+
+        with self._bookmark.resumed() as progress:
+            has_resumed = progress.after > 0
+            counts = log.scrub(advance, renew, progress)
         lost = _lost_paths(log)
         counts["repaired_mirrors"] = sum(file.scrub(lost) for file in parts.agent.mirrored.each)
         notes = _lost_directories(log)
@@ -95,6 +107,8 @@ class Scrubbing(Feature):
         outcome = TaskOutcome(figures=counts, notes=notes, is_flawed=bool(notes))
         for feature in parts.features:
             feature.scrub(outcome)
+        if has_resumed:
+            outcome.notes.append("This scrub went on where an earlier one had stopped.")
         return outcome
 
     def _faults_of_keys(self) -> list[str]:
@@ -112,6 +126,8 @@ class Scrubbing(Feature):
         if (stripes := log.stripes) is None:
             raise ConfigError("this agent's files have no parity; see nvme.parity")
         filled, unreadable = stripes.rebuild(self._prepare_folder, advance)
+        if filled:
+            self._bookmark.forget()
         log.revive()
         notes = _lost_directories(log)
         if unreadable:

@@ -256,7 +256,7 @@ class SimulatedAgent:
     async def back_up(self, target: Path) -> None:
         """Make a backup."""
         origin = Origin(self._disk.log_id, self._core.boot_id)
-        rest = self._repository(target), SparingDuty((), 0), lambda: None, _ignore
+        rest = self._repository(target), (), SparingDuty((), 0), lambda: None, _ignore
         await asyncio.to_thread(create, self.parts, origin, *rest)
 
     async def restore(self, target: Path) -> None:

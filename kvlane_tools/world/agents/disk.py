@@ -13,18 +13,18 @@ from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
-from dpu_agent.segments.summaries import LiveRecords
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.found_blocks import FoundBlocks
@@ -136,13 +136,17 @@ class SimulatedLog:
         """Return the live records."""
         return [self._disk.blocks[key].facts for key in self._live.values()]
 
-    def live_entries(self, _tell: object = None) -> Any:
-        """Return the same as an array of ``HELD_ENTRY``."""
+    def listed(self) -> Iterator[LiveRecords]:
+        """Yield the same as one segment."""
         rows = np.zeros(len(self._live), HELD_ENTRY)
         described = rows[["key", "sequence", *DESCRIBING]]
         for row, each in enumerate(self.records()):
             described[row] = astuple(each)
-        return rows
+        yield LiveRecords(rows["sequence"].astype(np.int64), rows)
+
+    def cursor(self, _tell: object) -> SimpleNamespace:
+        """Return a ``SegmentCursor`` for that segment, which is open."""
+        return SimpleNamespace(settled=tuple, rest=self.listed)
 
     def fetch(self, records: Sequence[Record]) -> Sequence[ItemStatus]:
         """Read records by key, at once."""
@@ -223,12 +227,10 @@ class SimulatedFiles:
         self.store = BlockStore.lowest(shape, make_policy("lru", shape.slots), 0, None, promised)
         tier = ColdTier(self.store, log, takes_blocks=log.takes_appends, promised=promised)
         tier.tenants = TenantIds(sources.id_of, sources.owner_of_id)
-        entries = log.live_entries()
-        found = LiveRecords(entries["sequence"].astype(np.int64), entries)
-        tier.load(FoundBlocks([found], len(entries)), 0)
+        tier.load(FoundBlocks(log.listed(), len(log.records())), 0)
         self.unreadable, self.may_be_persistent = tier.unreadable, tier.may_be_promised
         self.persistent_bytes, self.outdate = tier.kept_bytes, tier.outdate
-        self.sync_stamps = tier.sync_stamps
+        self.sync_stamps, self.is_persistent = tier.sync_stamps, tier.is_promised
         self.cold_keys: Counter[bytes] = Counter()
         self.mover = TierMover(top, tier, address)
 

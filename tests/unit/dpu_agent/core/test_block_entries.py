@@ -25,13 +25,13 @@ def test_a_block_that_leaves_memory_before_its_pin_is_left_out(gone, monkeypatch
     for slot, block in zip(slots.tolist(), blocks, strict=True):
         SlotBytes(store, arena).write(slot, block)
     store.publish(slots, np.array([*map(crc32, blocks)], np.uint32), 0)
-    top = SimpleNamespace(store=store, pool=SimpleNamespace(arena=arena))
+    top = SimpleNamespace(store=store, stores=[store], pool=SimpleNamespace(arena=arena))
     tiers, sources = (
         SimpleNamespace(ports=[top], lower=None, files=None),
-        SimpleNamespace(id_of=lambda _: 0),
+        SimpleNamespace(ids_of=lambda _: 0),
     )
     reader = block_entries.TierReader(tiers, sources)
-    entries, pin = reader.entries(), block_entries.hold
+    (entries,), pin = reader.walk(), block_entries.hold
     entries["offset"] = np.arange(BLOCKS) * BLOCK_BYTES
 
     def delete_and_pin(*arguments):

@@ -6,13 +6,17 @@ import numpy as np
 import pytest
 
 from dpu_agent.core.block_entries import ENTRY
-from dpu_agent.features.backup import packs
+from dpu_agent.features.backup import known_blocks, packs
 from dpu_agent.features.backup.repository import PACKS, Repository
 from dpu_agent.features.backup.targets import FolderTarget
 
 
+@pytest.mark.parametrize("part_blocks", [9, 999])
 @pytest.mark.parametrize("seed", range(4))
-def test_only_new_writes_are_read_and_only_new_bytes_are_sent(tmp_path, monkeypatch, seed):
+def test_only_new_writes_are_read_and_only_new_bytes_are_sent(
+    tmp_path, monkeypatch, seed, part_blocks
+):
+    monkeypatch.setattr(known_blocks, "BACKUP_PART_BLOCKS", part_blocks)
     monkeypatch.setattr(packs, "PACK_BYTES", 32768)
     monkeypatch.setattr(packs, "_FULL_BYTES", 24576)
     random, entries = np.random.default_rng(seed), np.zeros(60, ENTRY)
@@ -30,19 +34,20 @@ def test_only_new_writes_are_read_and_only_new_bytes_are_sent(tmp_path, monkeypa
 
     with closing(packs.PackWorkers()) as workers:
         packer = packs.Packer(Repository(FolderTarget(str(tmp_path))), workers, lambda *_: None)
-        packer.send(entries, fill)
+        for some in np.split(entries.copy(), 12):
+            packer.send(some, fill)
         read.clear()
-        packer.sent.clear()
+        packer.sent_bytes = 0
         written = sorted({*random.choice(60, 40).tolist(), 7})
         changed = [number for number in written[::3] if number != 7]
         entries["write"][written] = 1
         for number in changed:
             values[number] = random.bytes(len(values[number]))
-        packer.send(entries, fill)
+        is_placed = packer.send(entries, fill)
     assert read == written
-    assert sum(packer.sent) == packs.rooms_of(entries["length"][changed]).sum()
-    placed = packer.placed(entries)[0][["key", "pack", "offset", "length"]].tolist()
+    assert packer.sent_bytes == packs.rooms_of(entries["length"][changed]).sum()
+    placed = entries[is_placed][["key", "pack", "offset", "length"]].tolist()
     assert len(placed) == 59
     for key, pack, offset, length in placed:
-        raw = (tmp_path / PACKS / packer.packs[pack][0]).read_bytes()
+        raw = (tmp_path / PACKS / pack.hex()).read_bytes()
         assert raw[offset : offset + length] == values[key[0]]

@@ -22,8 +22,8 @@ def add_backup(repository, flaw="", log_id=b"log"):
     entries = np.zeros(1, ENTRY)
     entries["length"] = entries["stored_length"] = len(content)
     summary = BackupSummary(log_id=log_id, unreadable_blocks=int(flaw == "unreadable blocks"))
+    entries["pack"], entries["pack_bytes"] = bytes.fromhex(pack), len(content)
     backup = Backup(summary, BackupContents(), entries)
-    backup.name_packs([(pack, len(content))])
     if flaw != "missing pack":
         repository.target.put(PACKS, pack, content[:5] if flaw == "cut pack" else content)
     if flaw == "damaged pack":

@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.nvmeof.keys import KeyMap, name_of
 from dpu_agent.features.nvmeof.wire import Kv
 from kvlane_tools.nvme_host.host import kv_command
 from tests.support import nvme_rig as rig
@@ -49,5 +49,5 @@ def test_keys_of_other_lengths_and_namespaces_have_other_blocks():
     everything = list(itertools.chain(*blocks.values()))
     assert len(set(everything)) == len(everything)
     table = np.frombuffer(b"".join(everything), np.uint8).reshape(-1, 32)
-    assert KeyMap("team/a").listed([table, table], bytes(3), 5) == keys[2:7]
-    assert KeyMap("team/c").listed([table], b"", 5) == []
+    assert set(KeyMap("team/a").names_in(table).tolist()) == set(map(name_of, keys))
+    assert not len(KeyMap("team/c").names_in(table))
