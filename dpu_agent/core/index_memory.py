@@ -18,6 +18,8 @@ _START_BYTES = 70
 """The list of a start. Dead records and tombstones take less than that in a running agent."""
 _MEMBER_BYTES = 16
 """A stamp."""
+_BUDGET_BYTES, _RECODER_BYTES = 4, 8
+"""The history of a key, and the time of a block's last use."""
 
 
 def block_index_bytes(policies: list[str]) -> int:
@@ -34,7 +36,10 @@ def full_index_bytes(config: AgentConfig) -> int:
     shape = index_shape_of(nvme, top_shape(config), is_compressed=nvme.compression != "none")
     shares = config.tenant_table().shares.values()
     policies = [nvme.policy, *(each.policy_in("nvme") or nvme.policy for each in shares)]
-    return shape.slots * (block_index_bytes(policies) + _MEMBER_BYTES * bool(config.cluster.listen))
+    slot_bytes = block_index_bytes(policies) + _MEMBER_BYTES * bool(config.cluster.listen)
+    slot_bytes += _BUDGET_BYTES * bool(nvme.drive_writes_per_day)
+    slot_bytes += _RECODER_BYTES * any(each.cold_step for each in config.tenants.values())
+    return shape.slots * slot_bytes
 
 
 def index_causes(config: AgentConfig, left_bytes: int | None) -> dict[str, str]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent import futures
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import numpy as np
@@ -136,6 +137,19 @@ class LocalBlocks(VersionedAccess):
         return np.where(slots >= 0, self.stores[-1].owners(np.maximum(slots, 0)), ANYBODY)
 
     # Writing
+
+    @contextmanager
+    def sparing(self, keys: KeyArray) -> Iterator[None]:
+        """Keep the write budget from skipping these blocks, also those that come meanwhile."""
+        if self.files is None or self.files.budget is None:
+            yield
+            return
+        with self.files.budget.sparing(keys):
+            try:
+                yield
+            finally:
+                for store in self.stores[:-1]:
+                    spare_blocks(store.arrays, key_words(keys))
 
     async def put(self, new: NewBlocks) -> None:
         """Store the blocks that no tier has, as far as they find room."""

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
-from dpu_agent.cache._demotion_kernels import describe, hold, peek, unpin_held
+from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _tier_kernels as tiers
@@ -29,7 +29,7 @@ from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, crc32
 
-_CHECKSUM = int(CommandFlags.CHECKSUM)
+_CHECKSUM, _PERSISTENT = int(CommandFlags.CHECKSUM), int(CommandFlags.PERSISTENT)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 
 
@@ -105,7 +105,13 @@ def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgenc
     keys, lengths = keys_at(command, positions), np.empty(len(positions), np.int64)
     for i in range(len(positions)):
         lengths[i] = capsules.stored_length(connection, command, positions[i], store.block_bytes)
+    # No write budget may skip a block between here and its sync: neither an old nor a new one.
+    is_persistent = command.command_flags & _PERSISTENT != 0
+    if is_persistent:
+        spare_blocks(store, keys)
     slots, statuses, unfit = store_kernels.reserve(store, keys, lengths, connection.owner, urgency)
+    if is_persistent:
+        spare_blocks(store, keys)
     waits = False
     for i in range(len(positions)):
         results[positions[i]]["status"] = statuses[i]

@@ -328,6 +328,15 @@ class SegmentLog:
             keys = {place: move.key for move in self._told for place in (move.old, move.new)}
             return [keys[place] for place in locations if place in keys]
 
+    @property
+    def written_bytes(self) -> int:
+        """The bytes of all batches since the opening, with their parity. This takes no lock."""
+        nbytes = self._log.counters.written_bytes
+        if self.stripes is None:
+            return nbytes
+        count, parity = len(self.stripes.directories.paths), self.stripes.directories.parity
+        return nbytes * count // (count - parity)
+
     def usage(self) -> Usage:
         """Return the log's use of space and its counters."""
         with self._log.lock:

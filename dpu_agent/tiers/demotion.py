@@ -18,6 +18,7 @@ from dpu_agent.cache._demotion_kernels import (
     are_there,
     choose_victims,
     describe,
+    evict_unspared,
     hold,
 )
 from dpu_agent.cache.index import key_words
@@ -27,6 +28,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Record
 from dpu_agent.tiers import _rule_kernels as rules
 from dpu_agent.tiers.eviction import TierPair, kept_bytes, keys_of, reserve_bytes, select
 from dpu_agent.tiers.lower_tier import Held, Mask, WrittenBlock, key_rows
+from dpu_agent.tiers.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
@@ -73,9 +75,11 @@ class _Keeper:
 class Demotions:
     """Copies blocks to the lower tier. It does no I/O itself."""
 
-    def __init__(self, pair: TierPair, limit: RateLimiter) -> None:
-        """``limit`` paces demotions; hosts wait for ``keep``, so that ignores it."""
-        self._pair, self._limit = pair, limit
+    def __init__(
+        self, pair: TierPair, limit: RateLimiter, budget: WriteBudget | None = None
+    ) -> None:
+        """``limit`` and ``budget`` apply to demotions; hosts wait for ``keep``, so not to that."""
+        self._pair, self._limit, self._budget = pair, limit, budget
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures
         self._reserve, self._kept = reserve_bytes(pair.upper), kept_bytes(pair.upper)
         self._tickets: dict[int, _Copying] = {}
@@ -125,12 +129,15 @@ class Demotions:
         wait_ns = self._limit.opens_in_ns()
         return wait_ns if wait_ns and self._is_short() else None
 
-    def begin(self) -> bool:
+    def begin(self, now: int) -> bool:
         """Choose a batch of victims and start demoting; return False if all of them stay."""
         victims = choose_victims(self._upper.arrays, _BATCH, self._wanted_bytes)
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))
+        if (is_skipped := self._skip(victims, has_copy, now)).all():
+            return True
+        victims, has_copy = select(victims, ~is_skipped), has_copy[~is_skipped]
         fits = has_copy.copy()
         if not self._refused:
             fits[np.flatnonzero(~has_copy)[: self._lower.takes(victims.lengths[~has_copy])]] = True
@@ -140,6 +147,16 @@ class Demotions:
         if begun := self._copy(select(victims, fates == rules.DEMOTE), evicts=True):
             self._limit.take(int(begun.blocks.lengths.sum()))
         return bool((fates != rules.STAY).any()) and crowded == self._lower.store.crowded_blocks
+
+    def _skip(self, victims: Victims, has_copy: Mask, now: int) -> Mask:
+        """Evict the victims that the budget does not let be written, and return which."""
+        is_skipped = np.zeros(len(has_copy), np.bool_)
+        if self._budget is not None:
+            rows = np.flatnonzero(~has_copy)
+            rows = rows[self._budget.skips(keys_of(victims)[rows], now)]
+            is_skipped[rows] = evict_unspared(self._upper.arrays, victims.slots[rows])
+            self._figures.skipped += int(is_skipped.sum())
+        return is_skipped
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
         """Copy down the blocks that have no copy; call ``tell()`` when all writes have ended."""

@@ -8,7 +8,15 @@ from contextlib import contextmanager
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import ALL_BYTES, Victims, choose_victims, peek, unpin_held
+from dpu_agent.cache._demotion_kernels import (
+    ALL_BYTES,
+    Victims,
+    choose_victims,
+    peek,
+    spare_blocks,
+    unpin_held,
+)
+from dpu_agent.cache._slot_kernels import are_spared
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
@@ -139,6 +147,9 @@ class TierPair:
 
     def unpin(self, blocks: Victims, which: Mask, *, evict: bool) -> int:
         """Unpin blocks and return how many were evicted; a block with other pins stays."""
+        if evict and self.lower.store.extents is not None:  # a tier in memory, which may skip too
+            is_spared = which & are_spared(self.upper.arrays.table[blocks.slots])
+            spare_blocks(self.lower.store.arrays, blocks.keys[is_spared])
         return unpin_held(self.upper.arrays, blocks.slots[which], blocks.generations[which], evict)
 
     def addresses(self, slots: SlotArray) -> NDArray[np.int64]:

@@ -20,6 +20,8 @@ class TierFigures:
     """Prefetches that were abandoned because they waited too long or the queue was full."""
     dropped: int = 0
     """Blocks evicted without a copy, because the lower tier was full, stalled or failing."""
+    skipped: int = 0
+    """Blocks evicted without a copy, because of the write budget."""
     no_room: int = 0
     """Blocks of RETRIEVEs that have waited in vain for a slot of the upper tier."""
     damaged: int = 0

@@ -117,6 +117,8 @@ class LowerTiers:
         self._thread: TierWork | None = None
         self._tiers = [tier for tier in (memory, nvme) if tier is not None]
         self._notices = max(_NOTICES[tier.mode] for tier in self._tiers)
+        if nvme is not None and nvme.budget is not None:
+            self._notices = Notices.ALL
         self._upper = self._tiers[0].mover
         self._mover: Mover = self._upper
         if memory is not None and nvme is not None:

@@ -19,6 +19,7 @@ from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.prefetch import Prefetches, PrefetchMode
 from dpu_agent.tiers.promotion import Promotions, Wish
 from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
+from dpu_agent.tiers.write_budget import WriteBudget
 from dpu_agent.tiers.write_down import WriteDown
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
@@ -46,18 +47,20 @@ class TierMover:
         address: int,
         pace: Pace = _UNHURRIED,
         has_spare: Callable[[], bool] | None = None,
+        budget: WriteBudget | None = None,
     ) -> None:
         """``address`` is the upper tier's memory. ``has_spare`` turns ``WriteDown`` on."""
         self._pair = pair = TierPair(upper, lower, address)
         self.upper, self.lower, self.figures = upper, lower, pair.figures
-        self._demotions = Demotions(pair, limit := RateLimiter.full(pace.demote_bytes_per_s))
+        limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
+        self._demotions = Demotions(pair, limit, budget)
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
         self.hurry_for(lambda: False)
         self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
-        budget = RateLimiter.full(pace.prefetch_bytes_per_s)
+        rate = RateLimiter.full(pace.prefetch_bytes_per_s)
         self._prefetches = Prefetches(
-            upper, lower, self._promotions, pace.prefetch, budget, self.figures
+            upper, lower, self._promotions, pace.prefetch, rate, self.figures
         )
 
     @property
@@ -113,7 +116,9 @@ class TierMover:
         return removed
 
     def notice(self, chain: KeyArray, now: int) -> None:
-        """Report a MATCH's chain for prefetching."""
+        """Report a MATCH's chain for prefetching, and to the write budget."""
+        if self._budget is not None:
+            self._budget.notice(chain)
         self._prefetches.notice(chain, now)
 
     def next_step_in_ns(self, now: int) -> int | None:
@@ -133,7 +138,7 @@ class TierMover:
         worked = self.lower.poll(partial(self._finish, now), now)
         self._demotions.try_again(now)
         self._promotions.step(now)
-        while self._demotions.is_due(now) and self._demotions.begin():
+        while self._demotions.is_due(now) and self._demotions.begin(now):
             worked = True
         self._prefetches.step(now)
         self.upper.asked_bytes = 0

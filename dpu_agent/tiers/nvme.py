@@ -44,6 +44,7 @@ from dpu_agent.tiers.found_blocks import FoundBlocks, found_in
 from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.key_names import key_names
@@ -238,8 +239,19 @@ class NvmeTier:
         self.write_out_ms = config.write_out_ms
         self.mode = PrefetchMode(config.prefetch)
         pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)
-        self.mover = TierMover(above, self._tier, address, pace, room.has_spare)
+        self._device_bytes = config.capacity_bytes * len(self.directories)
+        self._budget_bytes_per_day = config.drive_writes_per_day * self._device_bytes
+        self._clock, self.budget = clock, None
+        if self._budget_bytes_per_day:
+            self.budget = WriteBudget(
+                self._budget_bytes_per_day, self.store, lambda: log.written_bytes, clock()
+            )
+        self.mover = TierMover(above, self._tier, address, pace, self._may_write_down, self.budget)
         self._compact_bytes_per_s = config.compact_bytes_per_s
+
+    def _may_write_down(self) -> bool:
+        is_affordable = self.budget is None or self.budget.has_surplus(self._clock())
+        return is_affordable and self._room.has_spare()
 
     def _hurry(self) -> None:
         if self._compaction is not None:
@@ -278,8 +290,18 @@ class NvmeTier:
             figures[name] = getattr(usage, name)
         full, failed = self._segments.troubled_directories()
         figures |= {"full_disks": full, "failed_directories": failed}
-        figures |= self.parity_figures()
+        figures |= self.parity_figures() | self.wear_figures()
         return {f"nvme_{name}": int(value) for name, value in figures.items()}
+
+    def wear_figures(self) -> dict[str, int]:
+        """Return the figures of which drive writes a day consist. Thread-safe."""
+        figures = {
+            "device_bytes": self._device_bytes,
+            "device_written_bytes": self.log.written_bytes,
+        }
+        if self.budget is not None:
+            figures["budget_bytes_per_day"] = round(self._budget_bytes_per_day)
+        return figures
 
     def parity_figures(self) -> dict[str, int]:
         """Return the figures of parity; none without it. Thread-safe."""

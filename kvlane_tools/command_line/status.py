@@ -14,7 +14,7 @@ from rich.text import Text
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.report.terminal import cell, terminal_lines, terminal_text
-from kvlane.report.units import bytes_text
+from kvlane.report.units import bytes_text, drive_writes_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
@@ -22,6 +22,7 @@ from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Va
 _LINES_BESIDE_NAMESPACES = 16
 _MOST_TENANTS = 8
 _LINES_OF_A_NAMESPACE = 2
+_DAY_MS = 86_400_000
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
 
 
@@ -77,6 +78,8 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
     yield "room", _room(report.store, number(report.agent, "max_block_bytes"))
     yield from _lower_tiers(report.device_counters)
+    if "nvme_device_bytes" in report.device_counters:
+        yield "SSD wear", _wear(report.device_counters, number(report.agent, "uptime_ms"))
     for tenant in report.tenants[:_MOST_TENANTS]:
         yield "tenant", _tenant(tenant)
     if (more := len(report.tenants) - _MOST_TENANTS) > 0:
@@ -172,6 +175,19 @@ def _lower_tiers(counters: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
             for name in ("backup_age_s", "backup_verified_age_s")
         ]
         yield "backup", f"newest: {ages[0]}; newest verified: {ages[1]}"
+
+
+def _wear(counters: Mapping[str, Value], uptime_ms: int) -> str:
+    size, written = (number(counters, f"nvme_device_{name}") for name in ("bytes", "written_bytes"))
+    rate = written / size * _DAY_MS / max(uptime_ms, 1)
+    text = f"{bytes_text(written)} written, {drive_writes_text(rate)} since the start"
+    if "nvme_budget_bytes_per_day" not in counters:
+        return f"{text}; no budget"
+    budget, skipped = (
+        number(counters, "nvme_budget_bytes_per_day"),
+        number(counters, "nvme_skipped"),
+    )
+    return f"{text}; budget {drive_writes_text(budget / size)}, {skipped:,} blocks skipped"
 
 
 def duration_text(milliseconds: int) -> str:

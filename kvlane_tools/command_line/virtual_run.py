@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -46,6 +48,7 @@ from kvlane_tools.planning.virtual_replay import (
     replay_virtually,
 )
 from kvlane_tools.planning.virtual_report import as_page
+from kvlane_tools.planning.wear import wear_rows
 
 MAX_SCALE = 1e6
 _KEEPING_COPIES = (DRAM, NVME, REMOTE)
@@ -76,6 +79,13 @@ _DEFAULTS = NvmeConfig()
     "prefetch_rate",
     default=str(format_bytes(_DEFAULTS.prefetch_bytes_per_s)),
     help="Rate limit for prefetching; 0 means no limit.",
+)
+@click.option(
+    "--drive-writes-per-day",
+    "budget",
+    type=click.FloatRange(0, 1e6),
+    default=0.0,
+    help="Write budget of the nvme tier, like nvme.drive_writes_per_day; 0 means no limit.",
 )
 @options.compared
 @click.option("--scales", default="0.25,0.5,1,2,4", help="Multiples of the tier sizes to compare.")
@@ -108,6 +118,7 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
     policies: tuple[str, ...],
     prefetch: str,
     prefetch_rate: str,
+    budget: float,
     compared: str,
     scales: str,
     profile_name: str,
@@ -127,7 +138,9 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
     """
     if report is not None:
         check_can_write(report, trace)
-    virtual_tiers(tiers, policies, 1)  # check the options before reading a long trace
+    _with_budget(
+        virtual_tiers(tiers, policies, 1), budget
+    )  # check the options before reading a long trace
     profile = load_profile(profile_name)
     given_bytes = None if block_bytes is None else _parse_size("--block-bytes", block_bytes)
     if given_bytes == 0:
@@ -141,7 +154,7 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
         tokens = reader.block_tokens(block_tokens, profile.model.block_tokens)
         profile = with_block_tokens(profile, tokens.tokens)
         size = given_bytes or profile.model.block_bytes
-        chosen = virtual_tiers(tiers, policies, size)
+        chosen = _with_budget(virtual_tiers(tiers, policies, size), budget)
         job = VirtualJob(
             trace=title_of(trace),
             tiers=chosen,
@@ -232,6 +245,14 @@ def virtual_tiers(
     return tuple(found)
 
 
+def _with_budget(tiers: tuple[VirtualTier, ...], budget: float) -> tuple[VirtualTier, ...]:
+    if math.isnan(budget):
+        raise ConfigError("--drive-writes-per-day is not a number; write such as 0.6")
+    if budget and NVME not in [tier.name for tier in tiers[1:]]:
+        raise ConfigError("--drive-writes-per-day needs --tier nvme=SIZE below a tier in memory")
+    return tuple(replace(e, drive_writes_per_day=budget) if e.name == NVME else e for e in tiers)
+
+
 def _totals_table(replay: VirtualReplay) -> Table:
     outcome, prefill = replay.outcome, replay.prefill
     left = prefill.tokens_left
@@ -243,6 +264,7 @@ def _totals_table(replay: VirtualReplay) -> Table:
         ("hits behind a gap", f"{outcome.total('stranded'):,}"),
         ("orphans at the end", f"{outcome.total('orphaned'):,}"),
         *_prefetch_rows(replay),
+        *(wear_rows(replay.wear) if replay.wear else ()),
         ("tokens saved", f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,}"),
         ("operations saved", amount_text(prefill.flops_saved, "FLOP")),
         ("tokens left P50 / P90 / P99", f"{left.p50:,.0f} / {left.p90:,.0f} / {left.p99:,.0f}"),

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import NOT_INTERESTED, NOT_WORTH_A_SLOT
 from dpu_agent.tiers import _rule_kernels as rules
+from dpu_agent.tiers._budget_kernels import charge, note_chain, rank_of, written_share
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import keep, words_at
@@ -67,6 +68,8 @@ def _put(state: int, tier: int, block: int, slot: int, now: int) -> None:
     slots_of(hierarchy.blocks, block)[tier] = slot
     small_at(row.block_in, row.capacity)[slot] = block
     call(row.inserted, row.context, slot, _key_of(state, block), now)
+    if row.budget:
+        charge(row.budget, 1)
     record = block_at(hierarchy.blocks, block)
     record.copies += 1
     if record.copies == 1:
@@ -93,7 +96,7 @@ def _remove(state: int, tier: int, block: int, evicted: int) -> int:
 
 
 @kernel
-def _admitting_tier(state: int, block: int, first: int, end: int) -> int:
+def _admitting_tier(state: int, block: int, first: int, end: int, now: int) -> int:
     """Return the highest tier in a range that admits a block, ``NONE``, or ``_COVERED``."""
     hierarchy = hierarchy_at(state, 0)
     slots = slots_of(hierarchy.blocks, block)
@@ -101,9 +104,13 @@ def _admitting_tier(state: int, block: int, first: int, end: int) -> int:
         if slots[tier] >= 0:
             return _COVERED
         row = tier_at(hierarchy.tiers, tier)
-        if call(row.missed, row.context, _key_of(state, block), 0, 0) != NOT_WORTH_A_SLOT:
+        key = _key_of(state, block)
+        if row.budget and rank_of(row.budget, key) >= written_share(row.budget, now):
+            counts_at(hierarchy.counts, tier).skipped += 1
+        elif call(row.missed, row.context, key, 0, 0) != NOT_WORTH_A_SLOT:
             return tier
-        counts_at(hierarchy.counts, tier).passed_by += 1
+        else:
+            counts_at(hierarchy.counts, tier).passed_by += 1
     return NONE
 
 
@@ -153,7 +160,7 @@ def _insert(state: int, target: int, arriving: int, now: int) -> bool:
         if victim == NONE:
             return False
         _put(state, tier, block, _remove(state, tier, victim, 1), now)
-        tier, block = _admitting_tier(state, victim, tier + 1, hierarchy.tier_count), victim
+        tier, block = _admitting_tier(state, victim, tier + 1, hierarchy.tier_count, now), victim
         if _victim_fate(tier == _COVERED, tier >= 0, False) != rules.DEMOTE:
             _count_drop(state, victim)
             return True
@@ -183,7 +190,7 @@ def _promote_or_store(state: int, block: int, found: int, is_read: bool, now: in
     """Promote or store a block into the highest tier that admits it; False if a policy fails."""
     hierarchy = hierarchy_at(state, 0)
     end = found if found >= 0 else hierarchy.tier_count
-    target = _admitting_tier(state, block, 0, end)
+    target = _admitting_tier(state, block, 0, end, now)
     if found >= 0:
         if target >= 0 and tier_at(hierarchy.tiers, found).keeps_copies == 0:
             _free_slot(state, found, block)
@@ -209,7 +216,7 @@ def _slot_for_prefetch(state: int, now: int) -> int:
     if victim == NONE:
         return NONE
     has_copy = block_at(hierarchy.blocks, victim).copies > 1
-    target = NONE if has_copy else _admitting_tier(state, victim, 1, hierarchy.tier_count)
+    target = NONE if has_copy else _admitting_tier(state, victim, 1, hierarchy.tier_count, now)
     fate = _victim_fate(has_copy, target >= 0 and not _is_full(state, target), True)
     if fate == rules.STAY:
         return NONE
@@ -226,7 +233,7 @@ def _slot_for_prefetch(state: int, now: int) -> int:
 def prefetch_block(state: int, block: int, found: int, now: int) -> bool:
     """Prefetch a block; return False if the policy refuses it or another block would be lost."""
     hierarchy = hierarchy_at(state, 0)
-    if _admitting_tier(state, block, 0, 1) != 0:
+    if _admitting_tier(state, block, 0, 1, now) != 0:
         return False
     slot = _slot_for_prefetch(state, now)
     if slot == NONE:
@@ -262,13 +269,15 @@ def learn_chain(state: int, chain: NDArray[np.int64], request: int) -> None:
 
 @kernel
 def _announce(state: int, chain: NDArray[np.int64], now: int) -> int:
-    """Report a request's chain to the policies that want it."""
+    """Report a request's chain to the policies that want it, and to write budgets."""
     hierarchy = hierarchy_at(state, 0)
     keys = words_at(hierarchy.keys, hierarchy.block_count)[chain]
     for tier in range(hierarchy.tier_count):
         row = tier_at(hierarchy.tiers, tier)
         if row.asked != NOT_INTERESTED:
             call(row.asked, row.context, int(keys.ctypes.data), len(keys), now)
+        if row.budget:
+            note_chain(row.budget, keys)
     keep(keys)
     return len(chain)
 

@@ -21,6 +21,7 @@ COUNTS = np.dtype(
         ("promoted", "i8"),  # promoted or prefetched from here
         ("demoted", "i8"),  # demoted to here
         ("passed_by", "i8"),  # refused by the policy
+        ("skipped", "i8"),  # kept from here by the write budget
     ]
 )
 """Block counts of one tier."""
@@ -61,6 +62,7 @@ TIER = np.dtype(
         ("capacity", "i8"),
         ("free", "i8"),
         ("keeps_copies", "i8"),
+        ("budget", "i8"),  # address of a write budget in blocks, or 0
     ]
 )
 

@@ -12,6 +12,7 @@ from dpu_agent.base.rate_limiter import UNLIMITED
 from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.tiers._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
 from dpu_agent.tiers._next_turn_kernels import NEVER, new_conversations
 from dpu_agent.tiers._pacing_kernels import new_bucket
 from dpu_agent.tiers._rule_kernels import MOST_WAITING, most_open
@@ -28,6 +29,9 @@ from kvlane_tools.planning._tier_state_kernels import (
 )
 from kvlane_tools.planning._walk_kernels import Windows, walk
 from kvlane_tools.planning.accesses import Accesses
+
+_BUDGET_KEYS_FACTOR = 16
+"""A write budget gains nothing from more entries for each block of the trace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,10 @@ class VirtualTier:
     policy: str
     keeps_copies: bool
     """Whether a promoted block also stays here, as in nvme, where rewriting it is expensive."""
+    drive_writes_per_day: float = 0.0
+    """The write budget; 0 means none."""
+    skips_at_random: bool = False
+    """Whether that budget learns nothing, as a baseline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +174,12 @@ class _Tables:
         row["free_slots"] = free_slots.ctypes.data
         row["capacity"] = row["free"] = slots
         row["keeps_copies"] = tier.keeps_copies
+        if tier.drive_writes_per_day:
+            blocks_per_s = tier.drive_writes_per_day * tier.capacity_blocks / DAY_S
+            keys = min(2 * tier.capacity_blocks, _BUDGET_KEYS_FACTOR * len(self.blocks))
+            keys = 1 if tier.skips_at_random else max(keys, LEAST_KEYS)
+            self._kept.append(budget := BudgetState(blocks_per_s, keys, 0))
+            row["budget"] = budget.address
 
 
 def run_hierarchy(

@@ -15,11 +15,12 @@ from kvlane.report.over_time import (
     time_figure,
 )
 from kvlane.report.page import figure
-from kvlane.report.units import bytes_text, ms_text
+from kvlane.report.units import bytes_text, drive_writes_text, ms_text
 from kvlane_tools.planning.costs import tokens_left
 from kvlane_tools.planning.planner import BOUNDS, UNBOUNDED, PlannedRate
 from kvlane_tools.planning.sizing import total_blocks
 from kvlane_tools.planning.virtual_replay import VirtualReplay
+from kvlane_tools.planning.wear import Wear
 
 _LEAST_MS, _LEAST_TOKENS = 1e-6, 1.0
 _MARKED_BYTES = tuple(float(1 << shift) for shift in range(10, 61, 4))
@@ -125,6 +126,30 @@ def prefetch_chart(windows: Mapping[str, Any]) -> str:
     }
     return prefetch_figure(
         _minutes(windows), {shown: windows[name] for name, shown in names.items()}
+    )
+
+
+def wear_chart(wear: Wear) -> str:
+    """Prefix hits against the wear of the SSDs."""
+    sides = {"write budget": wear.learnt, "random admission": wear.at_random}
+    lines = [
+        Line(name, [(p.drive_writes_per_day, p.prefix_hit_rate) for p in (*points, wear.unlimited)])
+        for name, points in sides.items()
+    ]
+    most = wear.unlimited.drive_writes_per_day
+    chart = Chart(
+        title="Prefix hit rate against SSD wear",
+        x_name="drive writes a day",
+        y_name="prefix hits per requested block",
+        lines=lines,
+        x_labels={most * step / 4: drive_writes_text(most * step / 4) for step in range(5)},
+    )
+    rows = [[e.name, drive_writes_text(x), f"{y:.4f}"] for e in lines for x, y in e.points]
+    return figure(
+        chart,
+        "Each point is one budget. Both lines end at the wear without a budget.",
+        ["admission", "wear", "prefix hit rate"],
+        rows,
     )
 
 

@@ -44,6 +44,7 @@ def as_figures(replay: VirtualReplay) -> dict[str, Any]:
             "first_token_without_cache_ms": asdict(replay.first_token_without_cache_ms),
         },
         "waste": _waste(outcome),
+        "wear": replay.wear and asdict(replay.wear),
         "prefetch": {
             "mode": job.prefetch.mode.value,
             "bytes_per_s": job.prefetch.bytes_per_s,

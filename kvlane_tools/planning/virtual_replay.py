@@ -34,6 +34,7 @@ from kvlane_tools.planning.sizing import (
     sweep,
     worthwhile_capacity,
 )
+from kvlane_tools.planning.wear import Wear, wear_of
 
 WINDOWS = 60
 """The number of time windows in reports."""
@@ -97,6 +98,7 @@ class VirtualReplay:
     guessing: Guessing
     coldest_alone: float | None
     """The hit rate of the lowest tier alone; None if there is only one tier."""
+    wear: Wear | None
     prefill: Prefill
     loads: tuple[TierLoads, ...]
     first_token_ms: Spread
@@ -134,12 +136,14 @@ def replay_virtually(
     start_s = time.monotonic()
     points = sweep(accesses, job.tiers, job.policies, job.scales, progress, job.prefetch)
     seconds = time.monotonic() - start_s
+    coldest = replace(job.tiers[-1], drive_writes_per_day=0)
     return VirtualReplay(
         job=job,
         accesses=accesses,
         outcome=outcome,
         guessing=_guessing(accesses, job, outcome),
-        coldest_alone=run_hierarchy(accesses, job.tiers[-1:]).hit_rate if len(names) > 1 else None,
+        coldest_alone=run_hierarchy(accesses, [coldest]).hit_rate if len(names) > 1 else None,
+        wear=wear_of(accesses, outcome, job.prefetch),
         prefill=prefill_of(accesses, outcome.served, job.profile),
         loads=tuple(TierLoads(name, times[name], Spread.of(times[name])) for name in names),
         first_token_ms=Spread.of(first),
@@ -195,7 +199,8 @@ def remarks(replay: VirtualReplay) -> list[str]:
     prompt_blocks = np.diff(replay.accesses.request_ends, prepend=0)
     found = small_tiers({tier.name: tier.capacity_blocks for tier in job.tiers}, prompt_blocks)
     alone, together = replay.coldest_alone, replay.outcome.hit_rate
-    if alone is not None and alone > together:
+    has_budget = any(tier.drive_writes_per_day for tier in job.tiers)
+    if alone is not None and alone > together and not has_budget:
         lowest = job.tiers[-1]
         found.append(
             f"{lowest.name} alone would hit {share_text(alone)}, more than all tiers together "

@@ -22,6 +22,7 @@ from kvlane_tools.planning import virtual_charts
 from kvlane_tools.planning.sizing import LeastCapacity, WorthwhileCapacity
 from kvlane_tools.planning.virtual_figures import as_figures, prefetch_figures, windows_of
 from kvlane_tools.planning.virtual_replay import VirtualReplay, remarks
+from kvlane_tools.planning.wear import wear_rows
 
 _WASTE = (
     ("hits behind a gap", "stranded_hits", "Stored blocks that follow a miss and are recomputed."),
@@ -43,6 +44,7 @@ def as_page(replay: VirtualReplay) -> str:
         _summary(replay),
         Section("Hit rates", [charts(rates)]),
         _tiers(replay, figures),
+        *_wear(replay),
         _prefill(replay),
         _waste(figures),
         _prefetch(replay),
@@ -106,6 +108,18 @@ def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
     loads = virtual_charts.load_chart(replay)
     moves = virtual_charts.bytes_chart(figures["windows"], replay.job.block_bytes)
     return Section("Tiers", [table(headings, rows), charts([loads, moves])])
+
+
+def _wear(replay: VirtualReplay) -> list[Section]:
+    if (wear := replay.wear) is None:
+        return []
+    parts = [facts(wear_rows(wear))]
+    if wear.learnt:
+        parts.append(charts([virtual_charts.wear_chart(wear)]))
+    parts.append(
+        note("DWPD are drive writes a day. Compaction adds about a tenth to them with lru.")
+    )
+    return [Section("SSD wear", parts)]
 
 
 def _prefill(replay: VirtualReplay) -> Section:

@@ -31,6 +31,7 @@ _SERVE = "tests.warm.programs serve"
 _RESTART = "tests.warm.programs restart"
 _IDLE = "tests.warm.programs idle"
 _KVLANE = "kvlane_tools.command_line.main"
+_BUDGET = "--set=nvme.drive_writes_per_day=1"
 _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
 _VIRTUAL = f"{_KVLANE} replay {_TRACE} --virtual --tier=dram=1GiB --tier=nvme=4GiB"
@@ -65,7 +66,10 @@ RECIPES = {
         (f"{_KVLANE} fabric simulate victim", _tests("emulator/fabric/test_live_switch")),
         ("emulator.fabric",),
     ),
-    warm_ups.TIERS: Recipe((f"{_RESTART} pcie {_FILES}", f"{_IDLE} {_FILES}"), without=_START),
+    warm_ups.TIERS: Recipe(
+        (f"{_RESTART} pcie {_FILES}", f"{_IDLE} {_FILES}", f"{_IDLE} {_FILES} {_BUDGET}"),
+        without=_START,
+    ),
     warm_ups.CLUSTER: Recipe(("tests.warm.programs cluster",), without=_START),
     warm_ups.PYVERBS: Recipe(
         (

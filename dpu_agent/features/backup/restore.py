@@ -129,7 +129,10 @@ async def _put(
             blocks.demote(keys[rows])
 
     owners = np.array([*map(parts.sources.owner_of_id, entries["tenant"].tolist())], np.int64)
-    await blocks.put(NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on))
+    with blocks.sparing(keys):
+        await blocks.put(
+            NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on)
+        )
 
 
 async def _secure(blocks: LocalBlocks, entries: Entries) -> None:

@@ -177,7 +177,7 @@ class Intake:
         for boot in sorted(stamps):
             if len(rows := np.flatnonzero(is_left & (stamps[boot] == newest))):
                 offered = survey.versions[boot][rows] if boot in survey.versions else None
-                with suppress(*PEER_ERRORS):
+                with suppress(*PEER_ERRORS), self._own.sparing(keys[rows]):
                     statuses = await self.take(by_boot.get(boot), owner, keys[rows], offered)
                     is_left[rows] = (statuses != OK) & (statuses != SUPERSEDED)
         return is_known

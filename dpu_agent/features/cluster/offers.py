@@ -127,9 +127,10 @@ class Offers:
         most = None if offer.may_evict else self._own.spare_blocks
         if offered is not None and not offer.persistent:  # cache replaces no persistent block
             offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
-        statuses = await self._intake.take(
-            holder, owner, keys, offered, most, has_values=offer.has_values
-        )
+        with self._own.sparing(keys if offer.persistent else keys[:0]):
+            statuses = await self._intake.take(
+                holder, owner, keys, offered, most, has_values=offer.has_values
+            )
         if offer.persistent:
             await self._persist(keys, statuses, offer)
         if roster.me.member.draining:  # its own handover may have missed these blocks

@@ -106,6 +106,7 @@ _MEANINGS = {
         ),
         "kvlane_evicted_block_age_seconds tier": "time from storing to eviction, in sampled slots",
         "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
+        "kvlane_skipped_blocks_total tier": "cache that the write budget has kept from this tier",
         "kvlane_dropped_blocks_total tier": (
             "blocks evicted from above without a copy in this tier: this tier was full or "
             "stalled, or the write failed"

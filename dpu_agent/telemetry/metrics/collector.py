@@ -60,6 +60,7 @@ TIER_FIGURES: dict[str, tuple[str, ...]] = {
     "prefetched_bytes": ("kvlane_prefetched_bytes_total",),
     "prefetch_skipped": ("kvlane_prefetch_skipped_blocks_total",),
     "dropped": ("kvlane_dropped_blocks_total",),
+    "skipped": ("kvlane_skipped_blocks_total",),
     "no_room": ("kvlane_no_room_blocks_total",),
     "damaged": ("kvlane_damaged_blocks_total",),
     "unread": ("kvlane_unread_blocks_total",),

@@ -75,6 +75,17 @@ CORE_COUNTERS = (
         ),
     ),
     FigureGroup(
+        "SSD wear",
+        "kvlane_",
+        Gauge("nvme_device_bytes", "`nvme.capacity_bytes` of all directories", default=None),
+        Count(
+            "nvme_device_written_bytes",
+            "bytes written to them, with headers, compaction and parity",
+            default=None,
+        ),
+        Gauge("nvme_budget_bytes_per_day", "the write budget; absent without one", default=None),
+    ),
+    FigureGroup(
         "Parity and backups",
         "kvlane_",
         Gauge(

@@ -37,3 +37,8 @@ def ms_text(milliseconds: float | None) -> str:
     if milliseconds >= 1000:
         return f"{milliseconds / 1000:,.2f} s"
     return f"{milliseconds:,.2f} ms" if milliseconds >= 1 else f"{milliseconds * 1000:,.0f} us"
+
+
+def drive_writes_text(per_day: float) -> str:
+    """Format wear, such as 0.58 DWPD."""
+    return f"{per_day:,.0f} DWPD" if per_day >= 100 else f"{per_day:.3g} DWPD"

@@ -207,6 +207,14 @@ class NvmeConfig:
         "Size of one number in a block. Compression groups bytes by their position in a number.",
         rule="Use 2 for bf16 and fp16, 4 for fp32, and 1 for fp8 or other data.",
     )
+    drive_writes_per_day: float = setting(
+        0.0,
+        "Write budget, in multiples of capacity_bytes a day; 0 means no limit. Beyond it, the "
+        "cache blocks that are least likely to return are not written.",
+        rule="Use the SSDs' rated DWPD. Persistent and held blocks are always written, and count.",
+        minimum=0,
+        maximum=1_000_000,
+    )
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for an unsupported element size."""
