@@ -29,8 +29,8 @@ REMEDIES = {
     "spared backup, or accept the loss and restart the agent",
     "mirror_missing": "the agent tries again every 5 s; check the disk and its room",
     "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
-    "index_too_large": "set nvme.mean_block_bytes to the length of your blocks, choose nvme.policy "
-    "lru, or lower nvme.capacity_bytes or store.capacity_bytes",
+    "index_too_large": "set nvme.mean_block_bytes to the length of your blocks, or lower "
+    "nvme.capacity_bytes or store.capacity_bytes; the policy lru needs the least",
     "descriptors_short": "raise the limit of open files",
     "loop_failed": "the agent restarts it; see the log, and report a failure that repeats",
     "nic_port_down": "check the cable, the switch and the interface's address",

@@ -71,6 +71,8 @@ class LongTask:
             _log.info("%s %s: %s", self.name, outcome.backup or "has ended", ", ".join(told))
             for note in outcome.notes:
                 _log.warning("%s: %s", self.name, note)
+        elif isinstance(error, StoppedTaskError):
+            _log.warning("%s", error)
         else:
             unforeseen = None if isinstance(error, KvlaneError) else error
             _log.error("%s has failed: %s", self.name, error, exc_info=unforeseen)

@@ -115,6 +115,17 @@ def _enough_memory(section: str, capacity_bytes: int) -> Iterator[None]:
         ) from error
 
 
+@contextmanager
+def _enough_index_memory() -> Iterator[None]:
+    try:
+        yield
+    except MemoryError as error:
+        raise ConfigError(
+            "the index of the nvme tier needs more memory than Linux grants; raise "
+            "nvme.mean_block_bytes, lower nvme.capacity_bytes, or use a smaller policy such as lru"
+        ) from error
+
+
 @dataclass(frozen=True, slots=True)
 class OpenedTiers:
     """An agent's tiers: the top tier as each port sees it, and the tiers below."""
@@ -164,16 +175,17 @@ def open_tiers(
         if config.nvme.directories:
             seed, policy = _index_seed(), policies(_NVME)
             ids = TenantIds(tenants.sources.id_of, tenants.sources.owner_of_id)
-            nvme = NvmeTier(
-                config.nvme,
-                store,
-                address,
-                seed=seed,
-                clock=clock,
-                new_policy=policy,
-                tenants=ids,
-                held_keys=held_keys,
-            )
+            with _enough_index_memory():
+                nvme = NvmeTier(
+                    config.nvme,
+                    store,
+                    address,
+                    seed=seed,
+                    clock=clock,
+                    new_policy=policy,
+                    tenants=ids,
+                    held_keys=held_keys,
+                )
             learnt.keep(_NVME, nvme.store)
             ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]
             if below is not None:

@@ -86,6 +86,8 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
         yield "tenant", f"{more:,} more; --json lists them"
     if (chats := report.conversations).get("kept"):
         held = f"{chats['held']:,} held with {bytes_text(chats['held_bytes'])}"
+        if displaced := chats.get("displaced_total"):
+            held += f"; {displaced:,} displaced by a crowded catalogue"
         yield "conversations", f"{chats['kept']:,}, of which {held}"
     if "nvmeof_controllers" in (counters := report.device_counters):
         hosts, queues = (number(counters, f"nvmeof_{n}") for n in ("controllers", "connections"))

@@ -117,7 +117,10 @@ def _wear(replay: VirtualReplay) -> list[Section]:
     if wear.learnt:
         parts.append(charts([virtual_charts.wear_chart(wear)]))
     parts.append(
-        note("DWPD are drive writes a day. Compaction adds about a tenth to them with lru.")
+        note(
+            "DWPD are drive writes a day. The replay leaves out compaction, which adds about a "
+            "tenth with lru. A budget begins with 90 s of credit, so a short trace may exceed it."
+        )
     )
     return [Section("SSD wear", parts)]
 

@@ -39,6 +39,7 @@ def test_a_backup_in_parts_is_built_on_pruned_checked_and_restored(tmp_path):
             assert "of its manifest is missing" in run(
                 agent, f"backup {command} {first['backup']}", 2
             )
+        assert "is missing or damaged" in run(agent, "backup list")["backups"][0]["damage"]
         assert run(agent, "backup prune --keep 1")["freed_bytes"] == 0
         assert len(list(target.glob("parts/*"))) == 1
         with running(*disks(tmp_path / "whole"), target_in(target, "restore_from")) as other:

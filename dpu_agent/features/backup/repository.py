@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from hashlib import sha256
-from itertools import chain
 
 from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.core.block_entries import Entries
@@ -108,7 +107,7 @@ class Repository:
 
     def _packs_among(self, backup: str, packs: set[str]) -> set[str]:
         found = set()
-        for entries in self.blocks_of(backup):
+        for entries in self.checked_blocks(backup):
             found |= packs.intersection(name.hex() for name in entries["pack"].tolist())
         return found
 
@@ -150,9 +149,9 @@ class Repository:
         own = [rest[first : first + BACKUP_PART_BLOCKS].copy for first in firsts]
         return [*(partial(load, part) for part in parts), *own]
 
-    def blocks_of(self, name: str, backup: Backup | None = None) -> Iterator[Entries]:
+    def blocks_of(self, name: str, backup: Backup) -> Iterator[Entries]:
         """Yield a backup's blocks part by part, or raise ``StorageFormatError``."""
-        return (load() for load in self.loaders(name, backup or self.read(name)))
+        return (load() for load in self.loaders(name, backup))
 
     def conversations_of(self, name: str, backup: Backup) -> Iterator[BackupContents]:
         """Yield a backup's conversations part by part, or raise ``StorageFormatError``."""
@@ -166,9 +165,14 @@ class Repository:
 
     def require_usable(self, name: str) -> None:
         """Read a manifest with all its parts, and raise ``StorageFormatError`` for damage."""
-        backup = self.read(name)
-        for _ in chain(self.blocks_of(name, backup), self.conversations_of(name, backup)):
+        for _ in self.checked_blocks(name):
             pass
+
+    def checked_blocks(self, name: str) -> Iterator[Entries]:
+        """Check the parts with a backup's conversations, and then yield those with its blocks."""
+        for _ in self.conversations_of(name, backup := self.read(name)):
+            pass
+        return self.blocks_of(name, backup)
 
     def entries_of(self, part: BackupPart) -> Entries:
         """Return the blocks of a part, or raise ``StorageFormatError``."""
@@ -177,7 +181,12 @@ class Repository:
     def _read_part(self, part: BackupPart) -> BackupContents:
         raw = aligned_buffer(min(part.size_bytes, MAX_BACKUP_MANIFEST_BYTES) + 1)
         nbytes = self.target.read(PARTS, part.sha256.hex(), raw)
-        return parse_part(raw[: max(nbytes, 0)], part.sha256)
+        try:
+            return parse_part(raw[: max(nbytes, 0)], part.sha256)
+        except StorageFormatError:
+            with suppress(StorageError):  # with any mark, ``listed`` reads the parts
+                self.target.put(DAMAGED, part.sha256.hex(), b"")
+            raise
 
     def put_part(self, contents: BackupContents) -> BackupPart:
         """Write a part for a manifest."""

@@ -155,8 +155,7 @@ def _last_whole_of_logs(repository: Repository, listed: list[ListedBackup]) -> s
         if each.summary.log_id in newest or each.summary.unreadable_blocks:
             continue
         with suppress(StorageFormatError):
-            repository.require_usable(each.id)
-            if all((sound.rows_of(part) >= 0).all() for part in repository.blocks_of(each.id)):
+            if all((sound.rows_of(part) >= 0).all() for part in repository.checked_blocks(each.id)):
                 newest[each.summary.log_id] = each.id
     return set(newest.values())
 
