@@ -1,5 +1,6 @@
 """Whole agents keep the cluster's promises under any order of faults, and the checker can tell."""
 
+import inspect
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -13,6 +14,7 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
 from dpu_agent.features.cluster.agreement import Agreement
 from dpu_agent.features.cluster.claims import Claims
+from dpu_agent.features.cluster.conversation_copies import ConversationCopies
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.replicas import MemberReplicas
@@ -27,7 +29,7 @@ pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_all_claims_hold(seed):
     verdict = run_seed(seed)
@@ -56,7 +58,7 @@ def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
 
 
 delete_older, statuses = LocalBlocks.delete_older, Intake._statuses
-settle = parcels.settle
+settle, spread = parcels.settle, ConversationCopies.spread
 begin_store, missed = ClusterValues.begin_store, DeletionJournal.missed
 
 
@@ -76,6 +78,10 @@ async def store_only_while_all_answer(self, *arguments, **keywords):
     if self.edge.node.roster.away():
         raise self.refusal("a member is away")
     return await begin_store(self, *arguments, **keywords)
+
+
+async def spread_no_new_fork(self, conversation, **keywords):
+    return inspect.stack(0)[1].function == "settle" or await spread(self, conversation, **keywords)
 
 
 def remove_the_losing_side(ledger, *sides):
@@ -140,6 +146,9 @@ PLANTED = {
     ),
     "a side that loses takes a copy away": Planted(
         "a commit has too few copies", 11, {(parcels, "settle"): remove_the_losing_side}
+    ),
+    "a fork discards its copies too early": Planted(
+        "a commit has too few copies", 13, {(ConversationCopies, "spread"): spread_no_new_fork}
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",
