@@ -45,6 +45,7 @@ class KeyMap:
             seed = blake2b(bytes([length]) + namespace.encode(), person=b"kvlane nvme key").digest()
             self._ciphers[length] = Cipher(algorithms.AES(seed[:16]), modes.ECB())
             self._marks[length] = struct.unpack_from(f"<{len(PLACES)}q", seed, 16)
+        self._lengths = {mark: length for length, marks in self._marks.items() for mark in marks}
         self._spread = {length: each.encryptor().update for length, each in self._ciphers.items()}
 
     def places_of(self, key: bytes) -> list[bytes]:
@@ -58,12 +59,12 @@ class KeyMap:
         words = blocks.view(np.int64)
         words, found = words[words[:, 0] ^ words[:, 2] == self._tenant], [NO_NAMES]
         marks = words[:, 1] ^ words[:, 3]
-        for length, own in self._marks.items() if len(words) else ():
-            if len(spread := words[np.isin(marks, own), :2]):
-                plain = self._ciphers[length].decryptor().update(spread.tobytes())
-                rows = np.full((len(spread), _NAME.itemsize), length, np.uint8)
-                rows[:, :-1] = np.frombuffer(plain, np.uint8).reshape(-1, MAX_NVME_KEY_BYTES)
-                found.append(rows.view(_NAME).ravel())
+        for mark in self._lengths.keys() & np.unique(marks).tolist():
+            length, spread = self._lengths[mark], words[marks == mark, :2]
+            plain = self._ciphers[length].decryptor().update(spread.tobytes())
+            rows = np.full((len(spread), _NAME.itemsize), length, np.uint8)
+            rows[:, :-1] = np.frombuffer(plain, np.uint8).reshape(-1, MAX_NVME_KEY_BYTES)
+            found.append(rows.view(_NAME).ravel())
         return np.concatenate(found)
 
     def blocks_of(self, names: Names) -> KeyArray:

@@ -25,5 +25,5 @@ STALL_NS = 30 * 10**9
 """A connection ends if no byte moves for so long while the target waits for one."""
 SETUP_NS = 120 * 10**9
 """The time from a new connection to the end of its Connect and authentication."""
-LIST_WINDOW_KEYS, LIST_WINDOWS = 1 << 19, 4
+LIST_WINDOW_KEYS, LIST_WINDOWS = 1 << 18, 4
 """The keys that one walk over the tiers sorts for a List, and the listings that keep theirs."""

@@ -30,7 +30,7 @@ class _Window:
         found, count = [], 0
         for piece in pieces(stores, once=False):
             found.append(self._inside(keys.names_in(piece.keys)))
-            if (count := count + len(found[-1])) >= LIST_WINDOW_KEYS // 2:
+            if (count := count + len(found[-1])) >= LIST_WINDOW_KEYS // 4:
                 self._add(np.concatenate(found))
                 found, count = [], 0
         self._add(np.concatenate([NO_NAMES, *found]))
@@ -77,9 +77,11 @@ class _Window:
         return names if self.end is None else names.compress(names < np.bytes_(self.end))
 
     def _add(self, names: Names) -> None:
-        names = np.unique(self._inside(names))
+        names = np.sort(self._inside(names))  # ``np.unique`` would build a far larger hash table
         rows = self.names.searchsorted(names)
-        if (is_new := rows == self.names.searchsorted(names, "right")).any():
+        is_new = rows == self.names.searchsorted(names, "right")
+        is_new[1:] &= names[1:] != names[:-1]
+        if is_new.any():
             self.names = np.insert(self.names, rows[is_new], names[is_new])
         if len(self.names) > LIST_WINDOW_KEYS:
             self.end = bytes(self.names[LIST_WINDOW_KEYS])
@@ -100,6 +102,8 @@ class Listings:
         while start is not None and len(found) < most:
             window = self._window_at(keys, start)
             found += window.take(start, most - len(found))
+            if len(found) < most and window.end is not None:
+                self._windows.remove(window)  # its listing has passed it
             start = window.end
         return [name[: name[-1]] for name in found]
 

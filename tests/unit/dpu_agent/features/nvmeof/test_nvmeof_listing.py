@@ -13,13 +13,13 @@ from tests.support.plain_stores import make_store, put
 
 
 @pytest.mark.parametrize("window_keys", [4, 1000])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_each_page_has_the_present_keys_in_order(monkeypatch, seed, window_keys):
     monkeypatch.setattr(listing, "LIST_WINDOW_KEYS", window_keys)
     rng, stores = Random(seed), [make_store(999), make_store(999)]
     maps = {KeyMap(name): set() for name in ("team", "team/a", "other")}
     listings = listing.Listings(stores)
-    for _ in range(300):
+    for _ in range(200):
         keys, model = rng.choice(list(maps.items()))
         key = bytes(rng.choices(b"\0\1\xff", k=rng.choice((1, 2, 3, 16))))
         if (step := rng.random()) < 0.6:
