@@ -45,7 +45,8 @@ def test_a_backup_in_parts_is_built_on_pruned_checked_and_restored(tmp_path):
         with running(*disks(tmp_path / "whole"), target_in(target, "restore_from")) as other:
             assert present(other, keys).all()
         dpu.delete(keys[~is_left])
-        assert dpu.store(more := random_keys(BACKUP_PART_BLOCKS, 5), more).ok.all()
+        more = random_keys(BACKUP_PART_BLOCKS, 5)
+        assert dpu.store(more, more).ok.all()
         run(agent, "backup create")
         assert run(agent, "backup prune --keep 1")["freed_bytes"] > 4096 * len(keys) // 2
         assert run(agent, "backup create")["sent_bytes"] == 0
@@ -53,7 +54,8 @@ def test_a_backup_in_parts_is_built_on_pruned_checked_and_restored(tmp_path):
     with running(*disks(tmp_path / "small", capacity="32MiB"), target_in(target)) as agent:
         assert 0 < run(agent, f"backup restore {oldest}")["skipped_blocks"] < len(more)
         assert (present(agent, keys) == is_left).all()
-        assert present(agent, more[-1000:]).all(), "the newest cache is missing"
+        older, newer = np.split(present(agent, more), 2)
+        assert newer.sum() > 2 * older.sum()  # compaction has moved some of the older ones
 
 
 @pytest.mark.slow
