@@ -41,6 +41,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "security.policy_file": {"security.policy_file": "policy", "security.tls_directory": "tls"},
     "security.data_path": {"security.data_path": "plain"},
     "conversations.held_share": {"conversations.held_share": 0.25},
+    "conversations.catalogue_bytes": {"conversations.catalogue_bytes": "2MiB"},
     "nvmeof.listen": {"nvmeof.listen": "tcp://127.0.0.1:7"},
     "nvmeof.nqn": {"nvmeof.nqn": "nqn.2026-12.org.example:kv"},
     "nvmeof.namespaces": {"nvmeof.namespaces.a": {"hosts": "any"}},
