@@ -3,6 +3,7 @@
     FREE      --reserve--> WRITING
     WRITING   --publish--> PUBLISHED
     WRITING   --abort--> FREE
+    WRITING   --cancel, pinned by a lane that promotes--> CONDEMNED
     PUBLISHED --delete, no reader--> FREE
     PUBLISHED --delete, readers--> CONDEMNED --last unpin--> FREE
     PUBLISHED --eviction, no reader--> FREE

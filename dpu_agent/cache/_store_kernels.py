@@ -344,13 +344,30 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
 
 
 @kernel
+def cancel(arrays: StoreArrays, slot: int) -> None:
+    """Free the key of a reserved slot that has a pin. Its room is free after the pin."""
+    book = arrays.ledger[0]
+    tally(book, arrays.by_key.keys, slot, -rooms.room_in(arrays, slot))
+    remove(arrays.by_key, slot)
+    tell_move(arrays, slot, base.GIVEN_UP)
+    slot_table.set_state(arrays.table, slot, _CONDEMNED)
+    book["writing"] -= 1
+    book["aborted"] += 1
+
+
+@kernel
 def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
-    """Delete published blocks. Return OK or NOT_FOUND for each key."""
+    """Delete published blocks, and cancel their promotions by lanes. Return OK for each published
+    key, or else NOT_FOUND."""
     statuses = np.full(len(keys), _NOT_FOUND, np.uint8)
     for i in range(len(keys)):
         # One at a time: the second of two equal keys finds nothing.
         slot = find(arrays.by_key, keys, i)
-        if slot < 0 or slot_table.state_of(arrays.table, slot) != _PUBLISHED:
+        if slot < 0:
+            continue
+        if slot_table.state_of(arrays.table, slot) != _PUBLISHED:
+            if slot_table.pins_of(arrays.table, slot) > 0:
+                cancel(arrays, slot)
             continue
         statuses[i] = _OK
         rooms.withdraw(arrays, slot, 0)

@@ -1,7 +1,7 @@
 """The stamps of a store's blocks, which give their writes a place in the order of a cluster.
 
-They lie beside the slots, so the data path never touches them. A block that a lane has just
-published has the stamp 0, and an agent that works alone gives no memory to any.
+They lie beside the slots, and a lane only copies them when it promotes. A block that a host has
+just stored has the stamp 0, and an agent that works alone gives no memory to any.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotTable
 from dpu_agent.cache.policy.base import SlotArray
+from kvlane.native.rawmem import int_record
 
 Stamps = NDArray[np.int64]
-_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])
+STAMP_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])
 """A row counts only for the generation of its slot that it names."""
+STAMPS = int_record("highest", "rows")
 
 
 class SlotStamps:
@@ -22,9 +24,14 @@ class SlotStamps:
 
     def __init__(self, table: SlotTable) -> None:
         self._generations = table["generation"]
-        self._rows = np.zeros(len(table), _ROW)
-        self.highest = 0
+        self._rows = np.zeros(len(table), STAMP_ROW)
+        self._record = np.array([(0, self._rows.ctypes.data)], STAMPS)
+        self.address = int(self._record.ctypes.data)
+
+    @property
+    def highest(self) -> int:
         """The highest stamp that any block has had."""
+        return int(self._record["highest"][0])
 
     def of(self, slots: SlotArray) -> Stamps:
         """Return each slot's stamp."""
@@ -55,8 +62,9 @@ class SlotStamps:
         self._rows["is_unsynced"][slots[self.of(slots) == stamps]] = False
 
     def _write(self, slots: SlotArray, stamps: Stamps, *, is_unsynced: bool) -> None:
-        rows = np.empty(len(slots), _ROW)
+        rows = np.empty(len(slots), STAMP_ROW)
         rows["stamp"], rows["generation"] = stamps, self._generations[slots]
         rows["is_unsynced"] = is_unsynced
         self._rows[slots] = rows
-        self.highest = max(self.highest, int(stamps.max(initial=0)))
+        if (highest := int(stamps.max(initial=0))) > self.highest:
+            self._record["highest"] = highest

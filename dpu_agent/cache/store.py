@@ -238,6 +238,11 @@ class BlockStore:
             owners |= self.arrays.sources[slots].astype(np.int64) << SHARE_BITS
         return owners
 
+    @property
+    def share_column(self) -> NDArray[np.int8] | None:
+        """A view of every slot's share, if the store has shares."""
+        return self.policy.owner_column if isinstance(self.policy, TenantShares) else None
+
     def slot_offset(self, slot: _Slots) -> _Slots:
         """Return the byte offset of a slot, or of an array of slots, in the payload memory."""
         offsets = slot_offsets(self.arrays, np.array(slot, np.int64).ravel())

@@ -50,7 +50,7 @@ IN_MEMORY = 1 << 63
 _TIER_SHIFT, _SLOT_SHIFT = 62, 32
 _PINNED_AT_ONCE = 16
 _HELD_BACK_PIECES = 16
-"""So much of memory follows the open segments in a walk, as it is newer."""
+"""The pieces of memory that a walk lists after the open segments, because they are newer."""
 
 
 def keys_in(entries: Entries) -> Any:

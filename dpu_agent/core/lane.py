@@ -143,4 +143,6 @@ class Lane:
             self.server.close_all()
         if self.offload is not None:
             self.offload.close()
+        if self._tier is not None:
+            self._tier.close()
         self._pool.close()

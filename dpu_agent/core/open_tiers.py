@@ -190,6 +190,8 @@ def open_tiers(
             ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]
             if below is not None:
                 below.tier.stand_on(nvme.mover)
+            else:
+                nvme.open_to_lanes()
         undo.pop_all()
     return OpenedTiers(ports, LowerTiers(top.store, below, nvme, clock) if below or nvme else None)
 

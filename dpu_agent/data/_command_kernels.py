@@ -82,7 +82,8 @@ def _act(  # noqa: PLR0915 - one branch for each action
         tiers.hand_over(server, connection, command)
     elif action in (Action.ASK_TIERS.value, Action.ASK_COPIES.value):
         command.waited_for = tiers.awaited_depth(server, command)
-        tiers.hand_over(server, connection, command)
+        if not tiers.join_waiters(server, connection, command, now):
+            tiers.hand_over(server, connection, command)
     elif action == Action.RESERVE.value:
         event = _outcome(transfers.reserve(serving, connection, command))
     elif action == Action.RESERVE_FREED.value:
@@ -184,6 +185,7 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
+    command.needs_tier_thread = 0
     command.status = capsules.read_command(connection, command)
     if server.marks != 0:
         read_trace(command)

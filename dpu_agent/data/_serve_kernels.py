@@ -25,9 +25,11 @@ from dpu_agent.data._posting_kernels import (
 from dpu_agent.data._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data._terms_kernels import ask_quota
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
+from dpu_agent.data._waiter_kernels import attend_reads
 from dpu_agent.data._want_kernels import answers_want, has_rung
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
+from dpu_agent.data.ssd_state import reader_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from dpu_agent.data.wants import bell_at
 from kvlane.capsule import Opcode
@@ -249,7 +251,7 @@ def _attend_wants(serving: Serving, now: int) -> bool:
 
 @kernel
 def serve(serving: Serving, now: int) -> int:
-    """Handle the pending completions and wants; return their count, or ``FAULT``."""
+    """Handle the pending completions, wants and reads; return their count, or ``FAULT``."""
     server = server_at(serving.server, 0)
     count = verbs.poll_cq(serving.calls, server.cq, server.completions, state.POLL_BATCH)
     for i in range(count):
@@ -258,6 +260,10 @@ def serve(serving: Serving, now: int) -> int:
         count += 1
     if server.has_moved:
         _take_moved(serving, now)
+    if server.reader != 0 and count != FAULT:
+        if count > 0:  # memory hits need not wait for this turn's reads and checksums
+            _post_touched(serving)
+        count += attend_reads(serving, now)
     if count > 0 or server.has_moved or 0 < server.retry_at <= now:
         server.has_moved = 0
         _post_due(serving, now)
@@ -293,15 +299,19 @@ def _is_room_wanted(serving: Serving) -> bool:
 
 
 @kernel
-def _sleep(serving: Serving, limit_ns: int, wake_fd: int) -> int:
+def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
     """Sleep until a command arrives. Completed sends wake the loop only if it needs their room."""
     server = server_at(serving.server, 0)
     if server.retry_at != 0 or server.wanting > 0:
         limit_ns = min(limit_ns, _RETRY_NS if server.retry_at != 0 else _CHECK_WANTS_NS)
+    if server.reader != 0 and reader_at(server.reader, 0).look_at != 0:
+        limit_ns = min(limit_ns, reader_at(server.reader, 0).look_at - now)
     is_patient = server.retry_at == 0 and not _is_room_wanted(serving)
     result = verbs.sleep(serving.calls, limit_ns, wake_fd, is_patient)
     if server.board != 0:  # a bell and an interruption both leave a flag that the loop sees next
         silence(bell_at(server.bell, 0).fd, server.clock)
+    elif server.reader != 0:  # so does a read
+        silence(reader_at(server.reader, 0).wake_fd, server.clock)
     return result
 
 
@@ -327,7 +337,7 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
             idle_since, patience_ns = now, spin_ns
         elif now - idle_since < patience_ns:
             wait_a_turn(now - idle_since)
-        elif _sleep(serving, limit_ns - (now - start), wake_fd) == FAULT:
+        elif _sleep(serving, limit_ns - (now - start), wake_fd, now) == FAULT:
             return FAULT
         else:
             idle_since = now = monotonic_ns(server.clock)

@@ -1,4 +1,4 @@
-"""Look keys up in all tiers, and hand waiting commands and MATCH chains to Python.
+"""Look keys up in all tiers, and hand waiting commands and MATCH chains on.
 
 Lookups go from the top tier down, because a demotion copies a block before it frees the slot.
 """
@@ -20,14 +20,16 @@ from dpu_agent.data._capsule_kernels import (
     stored_length,
 )
 from dpu_agent.data._counting_kernels import count_for_tenant
+from dpu_agent.data._prefetch_kernels import lanes_prefetch, queue_guesses
 from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
+from dpu_agent.data.ssd_state import reader_at, ssd_tier_at, waiter_at
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
 from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import bytes_at, copy, words_at
+from kvlane.native.rawmem import bytes_at, copy, copy_elements, words_at
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""
@@ -138,10 +140,29 @@ def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
         depths = depths_of(serving, keys[matched:], _HOT)
         end = found_prefix(depths)
         lower = count_depths(connection, word, depths[:end])
+        if lower > 0 and _guess_cold(server, keys[matched:], depths[:end], now):
+            lower = 0
         matched += end
     if server.notices == Notices.ALL.value or (lower > 0 and server.notices != Notices.NONE.value):
         _note_chain(server, keys, lower > 0)
     return matched
+
+
+@kernel
+def _guess_cold(server: Any, keys: Any, depths: Any, now: int) -> bool:
+    """Queue the blocks on SSD for the lanes to prefetch; return False if they do not."""
+    if server.reader == 0:
+        return False
+    reader = reader_at(server.reader, 0)
+    if not lanes_prefetch(ssd_tier_at(reader.tier, 0)):
+        return False
+    cold, count = np.empty_like(keys), 0
+    for i in range(len(depths)):
+        copy_elements(cold[count], keys[i])
+        count += depths[i] == _COLD
+    queue_guesses(reader.tier, cold[:count], now)
+    reader.guess_at = 0
+    return True
 
 
 @kernel
@@ -202,6 +223,24 @@ def awaited_depth(server: Any, command: Any) -> int:
         if results[i]["status"] == AWAITED_COLD:
             return _COLD
     return _WARM
+
+
+@kernel
+def join_waiters(server: Any, connection: Any, command: Any, now: int) -> bool:
+    """Queue a RETRIEVE for the lane's own reads; return False for any other wait."""
+    if server.reader == 0 or command.opcode != Opcode.RETRIEVE.value:
+        return False
+    reader = reader_at(server.reader, 0)
+    if command.needs_tier_thread or reader.waiter_count == reader.waiter_size:
+        command.needs_tier_thread = 0
+        return False
+    waiter = waiter_at(reader.waiters, reader.waiter_count)
+    waiter.connection, waiter.serial = connection.index, connection.serial
+    waiter.row, waiter.number = command.row, command.number
+    waiter.since, waiter.has_begun = now, 0
+    reader.waiter_count += 1
+    reader.has_news = 1
+    return True
 
 
 @kernel

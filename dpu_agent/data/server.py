@@ -30,6 +30,7 @@ from dpu_agent.data.failures import explain
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.offloaded import Offloader
+from dpu_agent.data.ssd_reader import SsdReader
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
 from dpu_agent.data.terms import DEFAULT_TERMS, SessionTerms
 from dpu_agent.data.wants import WantBoard
@@ -303,6 +304,15 @@ class CapsuleServer:
         with self._device.hold():
             resume(self._serving, which, int(event), np.ascontiguousarray(statuses), now)
         self._look_after(0)
+
+    @property
+    def most_commands(self) -> int:
+        """The number of commands that all sessions together can have."""
+        return len(self._awaiting)
+
+    def read_by(self, reader: SsdReader) -> None:
+        """Read blocks from SSD in the loop; call this before the first session."""
+        self._arrays["reader"], self._record["reader"] = reader, reader.address
 
     def defer_to(self, defer: Callable[[DeferredCommand], None]) -> None:
         """Pass the commands that need a cluster to ``defer``; ``execute`` must follow for each."""

@@ -91,6 +91,7 @@ SERVER = int_record(
     "defers",  # 1 = commands that need other members of a cluster wait for Python
     "purges",  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
     "unreadable",  # address of Blocks.unreadable, or 0
+    "reader",  # address of the READER; 0 = the tier thread reads all blocks from SSD
     "board",  # address of the want BOARD; 0 = the agent works alone
     "bell",  # address of this lane's BELL on the board
     "wanting",  # number of commands that have a want
@@ -199,6 +200,8 @@ COMMAND = int_record(
     "has_frames",  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
     "want",  # address of the first WANT that fetches this RETRIEVE's missing blocks, or 0
+    "open_readings",  # blocks that the lane is reading from SSD for this RETRIEVE
+    "needs_tier_thread",  # 1 = such a read has failed
     "is_heartbeat",
     "is_check",  # 1 = an EXIST whose keys do not count as lookups
     "matched",  # length of the prefix that a MATCH found

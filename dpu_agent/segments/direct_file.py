@@ -9,6 +9,8 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+import numpy as np
+
 from dpu_agent.segments.layout import PAGE_BYTES
 
 Transfer = Callable[[int, Sequence[Any], int], int]
@@ -83,6 +85,8 @@ class DescriptorFile:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        self.descriptors = np.array([fd], np.int64)
+        """The descriptor for a ``SegmentMap``; -1 once it is closed."""
 
     def read(self, buffers: Sequence[memoryview], offset: int) -> None:
         """Fill the buffers with preadv."""
@@ -102,6 +106,6 @@ class DescriptorFile:
 
     def close(self) -> None:
         """Close the descriptor. Further calls do nothing."""
-        fd, self._fd = self._fd, -1
+        fd, self._fd, self.descriptors[0] = self._fd, -1, -1
         if fd >= 0:
             os.close(fd)

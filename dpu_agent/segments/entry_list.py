@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
@@ -29,7 +30,7 @@ HELD_ENTRY = np.dtype([*SUMMARY_ENTRY.descr, ("life", "u1")])
 DESCRIBING = ["length", "checksum", "tag", "encoding", "tenant", "flags", "stamp"]
 """The last fields of ``Record`` and ``Kept``, in their order."""
 _PLACE_FIELDS = "sequence", "page", "length", "checksum", "flags", "life"
-_PLACE = np.dtype([(name, HELD_ENTRY[name]) for name in _PLACE_FIELDS])
+PLACE = np.dtype([(name, HELD_ENTRY[name]) for name in _PLACE_FIELDS])
 """The part of a record's entry that reads, deletes and marks need. It has 22 bytes."""
 _LIVE, _DEAD, _BLOCK, _MARK = map(int, (Life.LIVE, Life.DEAD, EntryKind.BLOCK, EntryKind.MARK))
 _NO_SHADOWS, _NO_MARKS = np.zeros(0, np.int64), np.zeros(0, HELD_ENTRY)
@@ -63,7 +64,7 @@ class EntryList:
     rest back, for the one segment at a time that compaction or a repair works on.
     """
 
-    __slots__ = ("_count", "_marks", "_ordinals", "_rows", "_shadows", "longest_bytes")
+    __slots__ = ("_count", "_marks", "_ordinals", "_rows", "_shadows", "longest_bytes", "on_move")
 
     def __init__(self, rows: Any = _NO_MARKS) -> None:
         """``rows`` is an array of ``HELD_ENTRY``."""
@@ -73,6 +74,18 @@ class EntryList:
         self._shadows: NDArray[np.int64] | None = None
         self._marks: Any = None
         self.longest_bytes = int(rows["length"].max(initial=0))
+        self.on_move: Callable[[], None] | None = None
+        """Is called when ``arrays`` has changed."""
+
+    @property
+    def arrays(self) -> tuple[Any, NDArray[np.int32] | None]:
+        """All rows, of which the unused ones are DEAD, and their ordinals unless it is whole."""
+        return self._rows, self._ordinals
+
+    def _move_to(self, rows: Any, ordinals: NDArray[np.int32] | None) -> None:
+        self._rows, self._ordinals = rows, ordinals
+        if self.on_move is not None:
+            self.on_move()
 
     def __len__(self) -> int:
         return self._count
@@ -136,7 +149,7 @@ class EntryList:
             more = np.zeros(max(ordinal, 2 * len(self._rows)), HELD_ENTRY)
             more["life"] = _DEAD
             _bytes_of(more)[: self._count] = _bytes_of(self.rows)
-            self._rows = more
+            self._move_to(more, None)
         self._count = max(self._count, ordinal)
 
     # Shadows and marks, which compaction writes elsewhere before it frees the segment
@@ -177,10 +190,10 @@ class EntryList:
         self._shadows, self._marks = self.shadows, self.marks
         kept = (self.rows["life"] != _DEAD).nonzero()[0]
         rows = self.rows if len(kept) == len(self.rows) else self.rows.take(kept)
-        places = np.empty(len(rows), _PLACE)
+        places = np.empty(len(rows), PLACE)
         for name in _PLACE_FIELDS:
             places[name] = rows[name]
-        self._ordinals, self._rows = self.ordinals_of(kept).astype(np.int32), places
+        self._move_to(places, self.ordinals_of(kept).astype(np.int32))
 
     def joined_with(self, stored: Any) -> Any:
         """Return a shrunk list's whole rows, given the array of ``HELD_ENTRY`` that the disk has.
@@ -200,4 +213,4 @@ class EntryList:
     def restore(self, stored: Any) -> None:
         """Make the list whole again; see ``joined_with``."""
         if not self.is_whole:
-            self._rows, self._ordinals = self.joined_with(stored), None
+            self._move_to(self.joined_with(stored), None)

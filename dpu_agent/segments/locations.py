@@ -8,20 +8,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 _Locations = TypeVar("_Locations", int, NDArray[np.int64])
-_ORDINAL_BITS = 24
-MAX_ORDINAL = (1 << _ORDINAL_BITS) - 1
+ORDINAL_BITS = 24
+MAX_ORDINAL = (1 << ORDINAL_BITS) - 1
 NOWHERE = 0
 """No location. Incarnations start at 1."""
 
 
 def location_of(incarnation: int, ordinal: int) -> int:
     """Pack an incarnation and an ordinal into a location."""
-    return incarnation << _ORDINAL_BITS | ordinal
+    return incarnation << ORDINAL_BITS | ordinal
 
 
 def incarnation_of(location: _Locations) -> _Locations:
     """Return the incarnation of the location's segment."""
-    return location >> _ORDINAL_BITS
+    return location >> ORDINAL_BITS
 
 
 def ordinal_of(location: _Locations) -> _Locations:

@@ -30,6 +30,7 @@ from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, R
 from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.revival import revive
 from dpu_agent.segments.scrubbing import ScrubProgress, TellDamaged, scrub
+from dpu_agent.segments.segment_map import SegmentMap
 from dpu_agent.segments.segment_table import Segment, SegmentTable
 from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
 from dpu_agent.segments.striped_volume import StripedVolume
@@ -68,6 +69,7 @@ class SegmentLog:
         self._compacting = threading.Lock()
         self._told: list[Move] = []
         self._held: Counter[int] = Counter()
+        self._map: SegmentMap | None = None
         self._closed = False
 
     @classmethod
@@ -94,6 +96,17 @@ class SegmentLog:
                 raise StorageError(f"the log cannot be opened: {error}") from error
             undo.pop_all()
         return log
+
+    def open_map(self) -> SegmentMap:
+        """Return the map by which compiled code reads records. Its readers end before ``close``."""
+        with self._log.lock:
+            table = self._log.table
+            self._map = segments = SegmentMap(table.in_use.values())
+            table.on_add, table.on_retire = segments.put, segments.remove
+        if self.stripes is not None:
+            self.stripes.call_before_close(segments.await_submits)
+            self._follow_losses()
+        return segments
 
     def cursor(self, tell: TellUnlisted = lambda _: None) -> SegmentCursor:
         """Return a cursor over the live records."""
@@ -357,6 +370,8 @@ class SegmentLog:
 
     def _follow_losses(self) -> None:
         """Stop appending when no parity is left; ``revive`` resumes after a rebuild."""
+        if self.stripes is not None and self._map is not None:
+            self._map.pause(is_paused=bool(self.stripes.directories.lost))
         if self.stripes is not None and not self.stripes.takes_appends:
             directory = self._log.directories[0]
             directory.failed, directory.error_number = True, errno.EROFS

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
@@ -93,12 +93,15 @@ class SegmentTable:
         self.next_incarnation = 1
         self.index = KeyIndex(secret, self.in_use)
         self.live_bytes = self.records = 0
+        self.on_add: Callable[[Segment], None] = lambda _: None
+        self.on_retire: Callable[[Segment], None] = lambda _: None
 
     def add(self, segment: Segment) -> None:
         """Register a segment as in use."""
         self.in_use[segment.incarnation] = segment
         self.numbers[segment.directory].add(segment.number)
         self.next_incarnation = max(self.next_incarnation, segment.incarnation + 1)
+        self.on_add(segment)
         self.note_state(segment)
 
     def note_state(self, segment: Segment) -> None:
@@ -114,6 +117,7 @@ class SegmentTable:
 
     def retire(self, segment: Segment) -> None:
         """Move a segment without live records to the free list."""
+        self.on_retire(segment)
         del self.in_use[segment.incarnation]
         self.unsynced.pop(segment.incarnation, None)
         self.condemned.pop(segment.incarnation, None)

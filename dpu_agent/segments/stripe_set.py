@@ -248,6 +248,7 @@ class StripeSet:
             self.lost = {at: cause for at, cause in self.lost.items() if at not in filled}
             self.filling = frozenset()
             self.record(anew=bool(filled))
+        self.on_change()
 
     def close(self) -> None:
         """Unlock the directories. New generations tell a copy from this run as stale."""

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer, failure_of
+from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer, failure_of
 from dpu_agent.segments.erasure import Columns, StripeCode
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, Vouch, padded
 from dpu_agent.segments.state import FULL_DISK
@@ -41,6 +41,8 @@ class Stripes:
         """The stripes that one buffer holds."""
         self.threads = ThreadPoolExecutor(depth * self.code.width, "segments-stripe")
         self._buffers: list[Columns] = []
+        self.before_close: Callable[[], None] = lambda: None
+        """Is called between the removal of a file from ``descriptors`` and its closing."""
 
     @contextmanager
     def staged(self, count: int) -> Iterator[Columns]:
@@ -107,6 +109,16 @@ class StripedFile:
         self.file_bytes = max((file.nbytes() for file in files.values()), default=0)
         self.read_errors = 0
         """Grows when a read of any file fails, even if parity stands in."""
+        self.descriptors = np.full(self._code.data, -1, np.int64)
+        """The descriptor of each data column for a ``SegmentMap``, or -1."""
+        self._note_descriptors()
+
+    def _note_descriptors(self) -> None:
+        for column in range(self._code.data):
+            file = self._files.get(self._positions[column])
+            self.descriptors[column] = (
+                file.descriptors[0] if isinstance(file, DescriptorFile) else -1
+            )
 
     def nbytes(self) -> int:
         """Return the length of the segment."""
@@ -239,12 +251,15 @@ class StripedFile:
         """Write to one more file from now on."""
         with self._admission.alone():
             self._files[position] = file
+            self._note_descriptors()
 
     def detach(self, position: int) -> None:
         """Close the file of a position."""
         if position in self._files:
             with self._admission.alone(), suppress(OSError):
                 if (file := self._files.pop(position, None)) is not None:
+                    self._note_descriptors()
+                    self._stripes.before_close()
                     file.close()
 
     def used_stripes(self) -> int:

@@ -42,6 +42,10 @@ class StripedVolume:
         """Whether new batches would have any parity."""
         return len(self._set.lost) < self._set.parity
 
+    def call_before_close(self, wait: Callable[[], None]) -> None:
+        """Let ``wait`` delay the closing of each file whose descriptor is no longer given out."""
+        self._stripes.before_close = wait
+
     def sound_paths(self) -> list[Path]:
         """Return the directories that are not lost."""
         return [self._set.paths[at] for at in self._set.sound]

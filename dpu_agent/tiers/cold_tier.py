@@ -96,8 +96,8 @@ class ColdTier(LowerTier):
         self._has_room, self._is_squeezed = has_room, is_squeezed
         self._unsure = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the blocks from files of version 1, which may be persistent."""
-        self._locations = np.zeros(store.capacity_blocks, np.int64)
-        """0 is ``NOWHERE``, so slots that were never used take no memory."""
+        self.locations = np.zeros(store.capacity_blocks, np.int64)
+        """0 is ``NOWHERE``, so slots that were never used take no memory. Lanes read it too."""
         self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the slots whose last read or mark has failed. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
@@ -157,7 +157,7 @@ class ColdTier(LowerTier):
         slots, blocks = slots[has_slot], blocks.compress(has_slot)
         self._set_promised(slots[blocks["flags"] & _PERSISTENT != 0], is_promised=True)
         self._unsure[slots[blocks["flags"] & _UNSURE != 0]] = True
-        self._locations[slots] = blocks["location"]
+        self.locations[slots] = blocks["location"]
         self.store.stamps.assign(slots, blocks["stamp"])
         self.store.publish(slots, blocks["checksum"], now)
         return has_slot
@@ -180,7 +180,7 @@ class ColdTier(LowerTier):
         # Look up by key: a search by location would scan all slots.
         slots = self._slots_of(key_rows(self._medium.keys_at(list(new_of))))
         for slot in slots[slots >= 0].tolist():
-            self._locations[slot] = newest_of(new_of, int(self._locations[slot]))
+            self.locations[slot] = newest_of(new_of, int(self.locations[slot]))
 
     def has_room(self) -> bool:
         """Return whether to retry refused writes now."""
@@ -280,12 +280,12 @@ class ColdTier(LowerTier):
         return max(int(rooms.sum()) - self.store.free_bytes, slotless_bytes)
 
     def _publish(self, slot: int, location: int, checksum: int, now: int) -> None:
-        self._locations[slot] = location
+        self.locations[slot] = location
         self.store.publish(np.array([slot]), np.array([checksum], np.uint32), now)
 
     def location(self, slot: int) -> int:
         """Return the location of a pinned block on the medium."""
-        return int(self._locations[slot])
+        return int(self.locations[slot])
 
     def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
         """Append blocks to the medium durably, with their tenants; return a ticket."""
@@ -535,8 +535,8 @@ class ColdTier(LowerTier):
 
     def _clear(self, slots: SlotArray) -> list[int]:
         """Reset slots, and return the locations that they referred to."""
-        places = dict.fromkeys(self._locations[slots].tolist())
-        self._locations[slots] = NOWHERE
+        places = dict.fromkeys(self.locations[slots].tolist())
+        self.locations[slots] = NOWHERE
         self._set_promised(slots, is_promised=False)
         self._unsure[slots] = self.unreadable[slots] = False
         return [place for place in places if place != NOWHERE]

@@ -10,8 +10,10 @@ from functools import partial
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
+from dpu_agent.data.ssd_reader import SsdReader
 from dpu_agent.data.state import Notices
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
+from dpu_agent.tiers.lane_reads import LaneReads
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray, Opcode
@@ -24,8 +26,16 @@ class LaneTier:
     """Passes a lane's deferred commands to the tier thread, and resumes them on the lane."""
 
     def __init__(
-        self, thread: TierWork, low_water_bytes: int, notices: Notices, clock: Clock
+        self,
+        thread: TierWork,
+        low_water_bytes: int,
+        notices: Notices,
+        clock: Clock,
+        reads: LaneReads | None = None,
     ) -> None:
+        """With ``reads``, the lane reads sound blocks from SSD by itself."""
+        self._reads = reads
+        self._reader: SsdReader | None = None
         self._thread = thread
         self.notices = notices
         self._clock = clock
@@ -36,6 +46,15 @@ class LaneTier:
     def attach(self, server: CapsuleServer, worker: DataWorker) -> None:
         """Set the server and worker that resume commands; call before the worker starts."""
         self._server, self._worker = server, worker
+        if self._reads is not None:
+            self._reader = self._reads.new_reader(server.most_commands, worker.wake_fd)
+        if self._reader is not None:
+            server.read_by(self._reader)
+
+    def close(self) -> None:
+        """Wait for the lane's reads; its worker has stopped."""
+        if self._reader is not None:
+            self._reader.close()
 
     def notice(self, chain: KeyArray) -> None:
         """Report a MATCH's chain for prefetching."""

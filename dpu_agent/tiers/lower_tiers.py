@@ -144,7 +144,8 @@ class LowerTiers:
     def new_lane(self) -> LaneTier:
         """Return a new lane's connection to the tier thread."""
         assert self._thread is not None
-        return LaneTier(self._thread, reserve_bytes(self._top), self._notices, self._clock)
+        reads = self.nvme.lane_reads if self.nvme is not None else None
+        return LaneTier(self._thread, reserve_bytes(self._top), self._notices, self._clock, reads)
 
     def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
         """Promote or delete blocks for a caller other than a lane."""

@@ -14,6 +14,7 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.requests import Completion
 from dpu_agent.tiers.demotion import Demotions
 from dpu_agent.tiers.eviction import TierPair
+from dpu_agent.tiers.lane_reads import LaneReads
 from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
 from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.prefetch import Prefetches, PrefetchMode
@@ -56,6 +57,9 @@ class TierMover:
         self._demotions = Demotions(pair, limit, budget)
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
+        self.crowded_word = self._promotions.crowded_word
+        self._lanes: LaneReads | None = None
+        self._lane_reads = 0
         self.hurry_for(lambda: False)
         self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
         rate = RateLimiter.full(pace.prefetch_bytes_per_s)
@@ -71,6 +75,10 @@ class TierMover:
     def hurry_for(self, others_wait: Callable[[], bool]) -> None:
         """Demote without a rate limit while a RETRIEVE waits for room, or ``others_wait()``."""
         self._demotions.is_urgent = lambda: self.has_waiting or others_wait()
+
+    def share_reads_with(self, lanes: LaneReads) -> None:
+        """Leave prefetches to the lanes, and write nothing down while they read."""
+        self._lanes = self._prefetches.lanes = lanes
 
     def share_slots_with(self, stores: SlotQueue) -> None:
         """Give scarce room to STOREs and RETRIEVEs in the order in which they began to wait."""
@@ -107,9 +115,9 @@ class TierMover:
         names = key_names(keys)
         self._promotions.forget(names)
         self._prefetches.forget(names)
-        # A block may have been promoted since the lane deleted it from the upper tier.
-        removed: Mask = self.upper.delete(keys) == KeyStatus.OK
-        removed |= self.lower.remove(keys, now)
+        removed = self.lower.remove(keys, now)
+        # Until now a lane could promote the blocks, so the upper tier comes second.
+        removed |= self.upper.delete(keys) == KeyStatus.OK
         # Pending reads and writes must end first, so that their copies are removed too.
         bury = partial(self.lower.bury, keys, told)
         self._promotions.after_reads(keys, partial(self._demotions.after_copies, keys, bury))
@@ -143,8 +151,13 @@ class TierMover:
         self._prefetches.step(now)
         self.upper.asked_bytes = 0
         if self._write_down:
-            self._write_down.step(now, is_reading=not self._promotions.is_idle)
+            self._write_down.step(now, is_reading=self._is_reading())
         return worked
+
+    def _is_reading(self) -> bool:
+        before = self._lane_reads
+        self._lane_reads = self._lanes.count("promoted") if self._lanes else 0
+        return self._lane_reads != before or not self._promotions.is_idle
 
     def _finish(self, now: int, done: Completion) -> bool:
         return self._promotions.finish(done, now) or self._demotions.finish(done, now)

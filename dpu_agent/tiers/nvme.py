@@ -41,6 +41,7 @@ from dpu_agent.tiers.compressed_medium import CompressedMedium, CompressionFigur
 from dpu_agent.tiers.discard_record import DiscardRecord
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.found_blocks import FoundBlocks, found_in
+from dpu_agent.tiers.lane_reads import LaneReads
 from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.mover import Pace, TierMover
 from dpu_agent.tiers.prefetch import PrefetchMode
@@ -248,6 +249,18 @@ class NvmeTier:
             )
         self.mover = TierMover(above, self._tier, address, pace, self._may_write_down, self.budget)
         self._compact_bytes_per_s = config.compact_bytes_per_s
+        self._prefetch_bytes_per_s: int | None = config.prefetch_bytes_per_s
+        if is_compressed or self.mode is PrefetchMode.NONE:
+            self._prefetch_bytes_per_s = None
+        self.lane_reads: LaneReads | None = None
+
+    def open_to_lanes(self) -> None:
+        """Let the lanes read the files, because the tier above is the top one."""
+        is_crowded, segments = self.mover.crowded_word, self.log.open_map()
+        self.lane_reads = LaneReads(
+            self._above, self._tier, segments, is_crowded, self._prefetch_bytes_per_s
+        )
+        self.mover.share_reads_with(self.lane_reads)
 
     def _may_write_down(self) -> bool:
         is_affordable = self.budget is None or self.budget.has_surplus(self._clock())
@@ -282,7 +295,7 @@ class NvmeTier:
         """Return the counters, prefixed with ``nvme_``."""
         usage = self._segments.usage()
         stats = self.store.stats()
-        figures = {**asdict(self.mover.figures), **asdict(self._medium.figures)}
+        figures = {**asdict(self.moves), **asdict(self._medium.figures)}
         figures |= {"blocks": stats.blocks, "evicted": stats.evicted}
         figures["evicted_persistent"] = self.evicted_persistent
         figures |= self.guesses.outcomes()
@@ -291,6 +304,10 @@ class NvmeTier:
         full, failed = self._segments.troubled_directories()
         figures |= {"full_disks": full, "failed_directories": failed}
         figures |= self.parity_figures() | self.wear_figures()
+        if (lanes := self.lane_reads) is not None:
+            figures["lane_reads"] = lanes.count("promoted")
+            figures["lane_reads_failed"] = lanes.count("failed")
+            figures["lane_reads_off"] = not lanes.are_open
         return {f"nvme_{name}": int(value) for name, value in figures.items()}
 
     def wear_figures(self) -> dict[str, int]:
@@ -313,8 +330,9 @@ class NvmeTier:
 
     @property
     def moves(self) -> TierFigures:
-        """A copy of the mover's counters. Thread-safe."""
-        return replace(self.mover.figures)
+        """A copy of the counters of the mover and the lanes. Thread-safe."""
+        figures = replace(self.mover.figures)
+        return self.lane_reads.added_to(figures) if self.lane_reads else figures
 
     @property
     def evicted_persistent(self) -> int:
@@ -373,8 +391,11 @@ class NvmeTier:
                 str(stripes.paths[at]): cause for at, cause in (stripes.lost | stripes.gone).items()
             }
         troubles, is_squeezed = log.troubles(), self._room.is_squeezed(log.usage())
+        slowest_ns = log.take_slowest_ns()
+        if self.lane_reads is not None:
+            slowest_ns = max(slowest_ns, self.lane_reads.take_slowest_ns(time.monotonic_ns()))
         return DiskHealth(
-            {} if is_exhausted else troubles, is_squeezed, log.take_slowest_ns(), lost, is_exhausted
+            {} if is_exhausted else troubles, is_squeezed, slowest_ns, lost, is_exhausted
         )
 
     def stop_compaction(self) -> None:

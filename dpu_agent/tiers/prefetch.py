@@ -24,6 +24,7 @@ from dpu_agent.tiers._next_turn_kernels import (
 )
 from dpu_agent.tiers.eviction import kept_bytes
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.lane_reads import LaneReads
 from dpu_agent.tiers.lower_tier import LowerTier, present
 from dpu_agent.tiers.promotion import Promotions
 from kvlane.capsule import KeyArray
@@ -109,6 +110,8 @@ class Prefetches:
         self._waiting: dict[bytes, int] = {}
         """The time (ns) at which each key was queued, oldest first."""
         self._kept_free = kept_bytes(upper)
+        self.lanes: LaneReads | None = None
+        """If they prefetch, they queue a MATCH's blocks themselves, and get the other guesses."""
 
     def notice(self, chain: KeyArray, now: int) -> None:
         """Record a MATCH's chain and queue its blocks that only the lower tier has."""
@@ -116,11 +119,16 @@ class Prefetches:
             return
         if self._turns is not None:
             self._turns.asked(chain, now)
-        self._guess(chain, now)
+        if not (self.lanes and self.lanes.prefetch):
+            self._guess(chain, now)
 
     def _guess(self, chain: KeyArray, now: int) -> None:
         in_upper, in_lower = present(self._upper, chain), present(self._lower.store, chain)
-        for row in rules.prefetch_positions(in_upper, in_lower).tolist():
+        rows = rules.prefetch_positions(in_upper, in_lower)
+        if self.lanes and self.lanes.prefetch:
+            self.lanes.guess(chain[rows], now)
+            return
+        for row in rows.tolist():
             if len(self._waiting) == rules.MOST_WAITING:
                 self._figures.prefetch_skipped += 1
             else:

@@ -85,6 +85,8 @@ class Promotions:
         self._waiting: list[Wish] = []
         self._is_crowded = False
         """True while a wish waits for a slot, so that later ones must not take one."""
+        self.crowded_word = np.zeros(1, np.int64)
+        """The same for the lanes."""
         self.has_older_store: Callable[[int], bool] = lambda _since: False
         """Says whether a STORE has been waiting for slots since before a time."""
 
@@ -94,6 +96,7 @@ class Promotions:
         if not self._serve(wish, now, may_read=not self._is_crowded):
             self._waiting.append(wish)
             self._is_crowded |= wish.lacks_room
+            self.crowded_word[0] = self._is_crowded
 
     def step(self, now: int) -> None:
         """Serve the waiting wishes, in one order with the waiting STOREs."""
@@ -106,6 +109,7 @@ class Promotions:
             elif not self._serve(wish, now, may_read=True, end=end):
                 self._waiting.append(wish)
                 self._is_crowded |= wish.lacks_room
+        self.crowded_word[0] = self._is_crowded
 
     def _serve(self, wish: Wish, now: int, *, may_read: bool, end: WaitEnd | None = None) -> bool:
         """Pin or read what is possible now; return False if the wish has nothing and must wait."""

@@ -105,10 +105,15 @@ class TenantShares(CompiledPolicy):
         order = np.argsort(-excess, kind="stable")
         return np.concatenate([self.owners[row].policy.ordered() for row in order])
 
+    @property
+    def owner_column(self) -> NDArray[np.int8]:
+        """A view of every slot's owner."""
+        column: NDArray[np.int8] = self._slots["owner"]
+        return column
+
     def owners_of(self, slots: SlotArray) -> NDArray[np.int64]:
         """Return the owners of slots that are published or being written."""
-        rows: NDArray[np.int8] = self._slots["owner"][slots]
-        return rows.astype(np.int64)
+        return self.owner_column[slots].astype(np.int64)
 
     def leaving(self) -> NDArray[np.bool_]:
         """Return, for every slot, whether its block is being demoted."""

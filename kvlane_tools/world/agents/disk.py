@@ -215,7 +215,7 @@ class SimulatedFiles:
     """The part of ``NvmeTier`` that movers and features use."""
 
     mode, compresses, capacity_bytes = PrefetchMode.NONE, False, CAPACITY_BYTES
-    budget = None
+    budget = lane_reads = None
 
     def __init__(
         self, disk: Disk, log: SimulatedLog, top: BlockStore, address: int, sources: Sources

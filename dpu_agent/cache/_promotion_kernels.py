@@ -1,0 +1,136 @@
+"""The stores' part of a lane's promotion: reserve a slot for a copy, and publish it or give it up.
+
+The slot is pinned from its reservation on. A DELETE removes the lower block first, and then cancels
+a reserved slot that has a pin. So the lower block is checked under the upper store's lock, and
+needs neither a pin nor its own store's lock for that.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.cache import _slot_kernels as slot_table
+from dpu_agent.cache import _store_kernels as batches
+from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
+from dpu_agent.cache._index_kernels import KeyWords, find, find_all
+from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
+from dpu_agent.cache._slot_kernels import SlotState
+from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
+from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.rawmem import bytes_at, record_accessor
+
+NO_ROOM, NOT_NEEDED = -1, -2
+"""Results of ``reserve_copy`` other than a slot."""
+_PUBLISHED, _WRITING = int(SlotState.PUBLISHED), int(SlotState.WRITING)
+_EVICTED_AT_ONCE = 64
+_stamps_at = record_accessor(STAMPS)
+_stamp_row_at = record_accessor(STAMP_ROW)
+
+
+@kernel
+def states_of(arrays: StoreArrays, keys: KeyWords) -> Any:
+    """Return the ``SlotState`` of each key's slot; FREE for a key without one."""
+    enter(arrays.gate)
+    states = find_all(arrays.by_key, keys)
+    for i in range(len(keys)):
+        states[i] = slot_table.state_of(arrays.table, states[i]) if states[i] >= 0 else 0
+    leave(arrays.gate)
+    return states
+
+
+@kernel
+def _is_unchanged(lower: StoreArrays, copy: Any) -> bool:
+    is_same = np.int64(lower.table[copy.source]["generation"]) == copy.source_generation
+    return bool(is_same and slot_table.state_of(lower.table, copy.source) == _PUBLISHED)
+
+
+@kernel
+def reserve_copy(upper: StoreArrays, lower: StoreArrays, key: KeyWords, copy: Any) -> int:
+    """Reserve and pin free room for one lower block. The caller holds the upper store's lock."""
+    if find(upper.by_key, key, 0) >= 0:
+        return NOT_NEEDED
+    lengths = np.full(1, copy.length, np.int64)
+    slots, statuses, _ = batches.reserve(upper, key, lengths, copy.owner, batches.ANY_FREE)
+    if slots[0] < 0:
+        return NO_ROOM if statuses[0] == batches.NO_SPACE else NOT_NEEDED
+    if not _is_unchanged(lower, copy):
+        batches.abort(upper, slots)
+        return NOT_NEEDED
+    slot_table.add_pin(upper.table, upper.ledger, slots[0])
+    return int(slots[0])
+
+
+@kernel
+def count_uses(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
+    """Tell a store and its policy that blocks are read."""
+    enter(arrays.gate)
+    for slot in batches.pin(arrays, keys, now):
+        if slot >= 0:
+            drop_pin(arrays, slot)
+    leave(arrays.gate)
+
+
+@kernel
+def copy_stamp(upper: StoreArrays, upper_stamps: int, lower_stamps: int, copy: Any) -> None:
+    """Give a reserved slot the stamp of its lower block."""
+    below, above = _stamps_at(lower_stamps, 0), _stamps_at(upper_stamps, 0)
+    if below.highest == 0:
+        return
+    source, target = _stamp_row_at(below.rows, copy.source), _stamp_row_at(above.rows, copy.slot)
+    if np.int64(source.generation) == copy.source_generation:
+        target.stamp, target.is_unsynced = source.stamp, 0
+        target.generation = upper.table[copy.slot]["generation"]
+        if source.stamp > above.highest:
+            above.highest = source.stamp
+
+
+@kernel
+def end_copy(upper: StoreArrays, lower: StoreArrays, copy: Any, is_sound: bool, now: int) -> bool:
+    """Publish a copy if it is sound and its block is unchanged, or else cancel it. Return whether
+    it was published. The pin stays."""
+    enter(upper.gate)
+    is_reserved = slot_table.state_of(upper.table, copy.slot) == _WRITING
+    is_published = is_reserved and is_sound and _is_unchanged(lower, copy)
+    if is_published:
+        slots, checksums = np.full(1, copy.slot, np.int64), np.full(1, copy.checksum, np.int64)
+        batches.publish(upper, slots, checksums, now)
+        if copy.is_guess:
+            slot_table.mark_guessed(upper.table, upper.ledger, copy.slot)
+    elif is_reserved:
+        batches.cancel(upper, copy.slot)
+    leave(upper.gate)
+    return bool(is_published)
+
+
+@kernel
+def _have_copies(lower: StoreArrays, unreadable: int, keys: KeyWords) -> Any:
+    have = np.zeros(len(keys), np.bool_)
+    enter(lower.gate)
+    slots = batches.find_published(lower, keys)
+    for i in range(len(keys)):
+        have[i] = slots[i] >= 0 and bytes_at(unreadable + slots[i], 1)[0] == 0
+    leave(lower.gate)
+    return have
+
+
+@kernel
+def evict_copied(upper: StoreArrays, lower: StoreArrays, unreadable: int, free_bytes: int) -> None:
+    """Evict the policy's victims that have a readable lower copy, until ``free_bytes`` are free.
+
+    It ends at a batch with other victims, which a demotion has to write first.
+    """
+    book = upper.ledger[0]
+    while book["free_bytes"] < free_bytes:
+        victims = choose_victims(upper, _EVICTED_AT_ONCE, free_bytes - book["free_bytes"])
+        have, evicted = _have_copies(lower, unreadable, victims.keys), 0
+        first = 0
+        for end in range(1, len(have) + 1):
+            if end == len(have) or have[end] != have[first]:
+                slots, generations = victims.slots[first:end], victims.generations[first:end]
+                evicted += unpin_held(upper, slots, generations, have[first])
+                first = end
+        if evicted == 0 or evicted < len(have):
+            return

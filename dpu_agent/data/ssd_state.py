@@ -1,0 +1,113 @@
+"""The records by which lanes read blocks from SSD, linked by address as those of ``state`` are."""
+
+from __future__ import annotations
+
+from kvlane.native.rawmem import int_record, record_accessor
+
+REQUEST_PAGES = 32
+"""The pages of one request. Linux refuses RWF_NOWAIT for a request that it must split."""
+QUEUE_DEPTH = 64
+"""A lane's requests in flight."""
+SUBMITTED_AT_ONCE = 16
+SUMMED_AT_ONCE_BYTES = 256 << 10
+"""This and the limit before it keep a turn of the loop short, for the commands that hit memory."""
+READINGS = 512
+PIECE_BLOCKS, PIECE_BYTES = 128, 8 << 20
+"""A command reads so much at a time, or one longer block, while it sends the piece before."""
+OPEN_BYTES = 32 << 20
+"""No piece begins while a lane reads so much, or a quarter of the top tier."""
+GUESSES = 4096
+STALL_NS = 1_000_000_000
+"""After so long without a completion, commands go to the tier thread, whose reads queue by SSD."""
+
+SSD_TIER = int_record(
+    "map",  # address of the MAP of the segments
+    "locations",  # address of a location for each slot of the tier
+    "shares",  # address of the first slot's share, as one byte; 0 = there are none
+    "share_stride",
+    "stamps",  # address of the tier's STAMPS
+    "top_stamps",
+    "is_crowded",  # address of a word: 1 = a RETRIEVE waits for room in the tier thread
+    "prefetches",  # 1 = lanes prefetch what a MATCH finds here
+    "gate",  # address of the lock that guards the rest
+    "guesses",  # ring of GUESS: blocks that wait to be prefetched
+    "guess_head",
+    "guess_tail",
+    "guess_life_ns",
+    "guess_bytes_per_s",  # 0 = no limit
+    "guesses_paid_at",  # time at which the rate has paid for all guesses so far
+    "guesses_skipped",
+)
+"""The part that all lanes share."""
+GUESS = int_record("at", "key_0", "key_1", "key_2", "key_3")
+
+READER = int_record(
+    "tier",  # address of the SSD_TIER
+    "context",  # handle of the AIO context
+    "io_submit",  # numbers of two system calls
+    "io_getevents",
+    "wake_fd",
+    "requests",  # address of SUBMITTED_AT_ONCE IOCB
+    "request_addresses",
+    "vectors",  # address of REQUEST_PAGES IOVEC for each of them
+    "events",  # address of QUEUE_DEPTH IO_EVENT
+    "no_wait",  # address of a timespec of zero
+    "in_flight",  # requests
+    "heard_at",  # last time at which a request completed, or none was in flight
+    "readings",  # address of the READING table
+    "free",  # stack of unused readings
+    "free_count",
+    "queued",  # ring of readings that have requests to submit
+    "queued_head",
+    "queued_tail",
+    "arrived",  # ring of readings whose requests have all ended
+    "arrived_head",
+    "arrived_tail",
+    "ended",  # list of readings that keep their pin until their command goes on
+    "ended_count",
+    "open_bytes",  # of the readings that have not ended
+    "open_guesses",
+    "waiters",  # list of WAITER, the oldest first
+    "waiter_count",
+    "waiter_size",
+    "has_news",  # 1 = a command has begun to wait, or a reading has ended
+    "look_at",  # time at which waiters are looked at without news; 0 = never
+    "guess_at",  # the same for the guesses
+    "slowest_ns",  # of the readings since Python last looked
+    "promoted",
+    "promoted_bytes",
+    "prefetched",
+    "prefetched_bytes",
+    "failed",  # readings that were left to the tier thread to repeat
+)
+"""One lane's part."""
+
+READING = int_record(
+    "begun_at",  # 0 = it is unused, or has ended
+    "source",  # slot of the block in the SSD tier
+    "source_generation",
+    "owner",
+    "length",
+    "checksum",
+    "location",
+    "page",  # first page of the record in its segment
+    "slot",  # reserved and pinned in the top tier
+    "address",
+    "next_page",  # first page of the next request, counted from the block's start
+    "in_flight",  # requests, and 1 more while it is queued
+    "has_failed",
+    "summed_bytes",
+    "sum",
+    "is_guess",
+    *("connection", "serial", "row", "number"),  # its command, unless it is a guess
+)
+"""A block on its way from SSD into the top tier."""
+
+WAITER = int_record("connection", "serial", "row", "number", "since", "has_begun")
+"""A RETRIEVE that waits for blocks on SSD."""
+
+ssd_tier_at = record_accessor(SSD_TIER)
+guess_at = record_accessor(GUESS)
+reader_at = record_accessor(READER)
+reading_at = record_accessor(READING)
+waiter_at = record_accessor(WAITER)

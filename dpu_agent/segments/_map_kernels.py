@@ -1,0 +1,101 @@
+"""Find a record in the ``SegmentMap`` without the log's lock, and without the GIL."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
+from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
+from kvlane.jit import kernel
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.rawmem import array_accessor, int_record, record_accessor
+
+MAP = int_record(
+    "submitters",  # lanes that have taken descriptors, and not yet given them to Linux
+    "gate",  # address of the lock that guards the rest, and all memory that the rows name
+    "rows",  # address of the MAPPED_SEGMENT records, in the order of their incarnations
+    "row_count",
+    "is_open",  # 0 = no segment is found
+)
+MAPPED_SEGMENT = int_record(
+    "incarnation",
+    "entries",  # address of the rows of its EntryList
+    "entry_count",
+    "ordinals",  # address of each row's ordinal; 0 = the list is whole
+    "descriptors",  # address of a file descriptor for each data column, or of -1
+    "columns",  # 1 without parity
+)
+NO_PAGE = -1
+_READ_FIELDS = ["page", "length", "checksum", "life"]
+_READABLE = (int(Life.LIVE), int(Life.MOVED))
+
+map_at = record_accessor(MAP)
+segment_at = record_accessor(MAPPED_SEGMENT)
+_entry_at = record_accessor(HELD_ENTRY[_READ_FIELDS])
+_place_at = record_accessor(PLACE[_READ_FIELDS])
+_ordinals_at = array_accessor(np.dtype(np.int32))
+
+
+@kernel
+def set_map(address: int, rows: int, row_count: int, is_open: int) -> None:
+    """Replace the rows. No lane looks at the former ones after this."""
+    segments = map_at(address, 0)
+    enter(segments.gate)
+    segments.rows, segments.row_count, segments.is_open = rows, row_count, is_open
+    leave(segments.gate)
+
+
+@kernel
+def row_of(segments: Any, location: int) -> int:
+    """Return the row of a location's segment, or -1. The caller holds the lock."""
+    incarnation, low, high = location >> ORDINAL_BITS, 0, segments.row_count
+    while low < high:
+        middle = (low + high) // 2
+        if segment_at(segments.rows, middle).incarnation < incarnation:
+            low = middle + 1
+        else:
+            high = middle
+    if segments.is_open == 0 or low == segments.row_count:
+        return -1
+    return low if segment_at(segments.rows, low).incarnation == incarnation else -1
+
+
+@kernel
+def _page_if_equal(entry: Any, length: int, checksum: int) -> int:
+    is_equal = np.int64(entry.length) == length and np.int64(entry.checksum) == checksum
+    return int(np.int64(entry.page)) if is_equal and np.int64(entry.life) in _READABLE else NO_PAGE
+
+
+@kernel
+def page_of(segment: Any, location: int, length: int, checksum: int) -> int:
+    """Return the first page of a live record with this length and checksum, or ``NO_PAGE``.
+
+    A compressed block's record has another length. The caller holds the lock.
+    """
+    ordinal, count = location & MAX_ORDINAL, segment.entry_count
+    if segment.ordinals == 0:
+        if ordinal >= count:
+            return NO_PAGE
+        return _page_if_equal(_entry_at(segment.entries, ordinal), length, checksum)
+    ordinals, low, high = _ordinals_at(segment.ordinals, count), 0, count
+    while low < high:
+        middle = (low + high) // 2
+        if ordinals[middle] < ordinal:
+            low = middle + 1
+        else:
+            high = middle
+    if low == count or ordinals[low] != ordinal:
+        return NO_PAGE
+    return _page_if_equal(_place_at(segment.entries, low), length, checksum)
+
+
+@kernel
+def is_mapped(address: int, location: int) -> bool:
+    """Return whether a location's segment is still in use, so that nothing has overwritten it."""
+    segments = map_at(address, 0)
+    enter(segments.gate)
+    row = row_of(segments, location)
+    leave(segments.gate)
+    return bool(row >= 0)

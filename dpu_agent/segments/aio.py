@@ -1,0 +1,102 @@
+"""Linux AIO: its structs from ``linux/aio_abi.h``, and a context that reads without a thread."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import platform
+from typing import NamedTuple
+
+import numpy as np
+
+from dpu_agent.segments.direct_file import aligned_buffer
+from dpu_agent.segments.layout import PAGE_BYTES
+from kvlane.native.rawmem import int_record
+
+IOCB = np.dtype(
+    [
+        ("aio_data", "i8"),
+        ("aio_key", "u4"),
+        ("aio_rw_flags", "u4"),
+        ("aio_lio_opcode", "u2"),
+        ("aio_reqprio", "i2"),
+        ("aio_fildes", "i4"),
+        ("aio_buf", "i8"),
+        ("aio_nbytes", "i8"),
+        ("aio_offset", "i8"),
+        ("aio_reserved2", "i8"),
+        ("aio_flags", "u4"),
+        ("aio_resfd", "i4"),
+    ]
+)
+IO_EVENT = int_record("data", "obj", "res", "res2")
+IOVEC = int_record("iov_base", "iov_len")
+_IOCB_CMD_PREADV, _IOCB_FLAG_RESFD, _RWF_NOWAIT = 7, 1, 8
+_BEYOND_ANY_FILE = 1 << 50
+
+
+class SystemCalls(NamedTuple):
+    """The numbers of the calls, for which the C library has no functions."""
+
+    io_setup: int
+    io_destroy: int
+    io_submit: int
+    io_getevents: int
+    preadv2: int
+
+
+_CALLS = {
+    "x86_64": SystemCalls(206, 207, 209, 208, 327),
+    "aarch64": SystemCalls(0, 1, 2, 4, 286),
+}
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.syscall.restype = ctypes.c_long
+
+
+def system_calls() -> SystemCalls:
+    """Return this machine's numbers, or raise ``OSError``."""
+    if platform.machine() not in _CALLS:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    return _CALLS[platform.machine()]
+
+
+def _call(number: int, *arguments: int) -> None:
+    if _libc.syscall(*map(ctypes.c_long, (number, *arguments))) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def refusal_of(fd: int) -> str:
+    """Return why a read of this file could block the thread that submits it, or ""."""
+    if not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT:
+        return "the files are open without O_DIRECT"
+    page = np.frombuffer(aligned_buffer(PAGE_BYTES), np.uint8)
+    vector = np.array([(page.ctypes.data, PAGE_BYTES)], IOVEC)
+    try:  # Linux checks the flag before it finds that there is nothing to read
+        _call(system_calls().preadv2, fd, vector.ctypes.data, 1, _BEYOND_ANY_FILE, 0, _RWF_NOWAIT)
+    except OSError as error:
+        if error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
+            return "the file system has no reads with RWF_NOWAIT"
+    return ""
+
+
+class AioContext:
+    """Takes up to ``depth`` vectored reads. Each signals ``event_fd`` when it ends.
+
+    A read that would block its submitter, for a lock or a full device queue, fails instead.
+    """
+
+    def __init__(self, depth: int, event_fd: int) -> None:
+        """Raise ``OSError`` if Linux has no AIO, or fs.aio-max-nr is used up."""
+        self.calls, handle = system_calls(), ctypes.c_long(0)
+        _call(self.calls.io_setup, depth, ctypes.addressof(handle))
+        self.handle = handle.value
+        self.blank = np.zeros((), IOCB)
+        """A request that lacks only its file, its offset and its buffers."""
+        self.blank["aio_lio_opcode"], self.blank["aio_rw_flags"] = _IOCB_CMD_PREADV, _RWF_NOWAIT
+        self.blank["aio_flags"], self.blank["aio_resfd"] = _IOCB_FLAG_RESFD, event_fd
+
+    def close(self) -> None:
+        """Wait for the reads in flight, and free the context."""
+        _call(self.calls.io_destroy, self.handle)
