@@ -129,13 +129,9 @@ class Appender:
             return False
         crowded = len(segment.entries) + layout.MAX_ENTRIES_PER_BATCH > MAX_ORDINAL
         placed = Placed(first, self._shadows(first))
-        room -= self._kept_for_summary(segment, placed.entry_count)
+        if self._may_open():  # see ``_take``
+            room -= reserved_bytes(self._log.config, len(segment.entries) + placed.entry_count)
         return crowded or batch_nbytes([placed]) > room
-
-    def _kept_for_summary(self, segment: Segment, more_entries: int) -> int:
-        """The last segment keeps nothing, so that no room is lacking where it is scarce."""
-        entries = len(segment.entries) + more_entries
-        return reserved_bytes(self._log.config, entries) if self._may_open() else 0
 
     def _must_wait(self, item: Pending) -> bool:
         """An append waits for an earlier append of its key, because it must shadow that record."""
@@ -153,6 +149,8 @@ class Appender:
             chain = log.chain_of(before) if before else []
         else:
             chain = []
+        if not chain:
+            return ()
         return tuple(place for place in self._with_older(chain) if log.table.is_needed(place))
 
     def _with_older(self, chain: list[int]) -> list[int]:
@@ -173,17 +171,21 @@ class Appender:
         """Dequeue the items of the next batch in order, skipping items that must wait."""
         placed: list[Placed] = []
         entries = payload = 0
+        nbytes = layout.header_nbytes(0)
         left: deque[Pending] = deque()
         segment = self.segment
         if segment is None or len(segment.entries) + layout.MAX_ENTRIES_PER_BATCH > MAX_ORDINAL:
             return placed
-        kept = self._kept_for_moves()
+        kept, config = self._kept_for_moves(), self._log.config
+        former_entries = len(segment.entries)
+        # The last segment keeps no room for a summary, so that none is lacking where it is scarce.
+        has_summary = self._may_open()
         while self.waiting:
             item = self.waiting.popleft()
             if self._must_wait(item):
                 left.append(item)
                 continue
-            verdict = self._verdict(item, room - layout.header_nbytes(entries) - payload, kept)
+            verdict = self._verdict(item, room - nbytes, kept)
             if verdict is not ItemStatus.OK:
                 self.waiting_bytes -= item.nbytes
                 item.finish(verdict)
@@ -193,7 +195,8 @@ class Appender:
             payload += item.nbytes
             crowded = placed and (payload > BATCH_BYTES or entries > layout.MAX_ENTRIES_PER_BATCH)
             nbytes = layout.header_nbytes(entries) + payload
-            if crowded or nbytes + self._kept_for_summary(segment, entries) > room:
+            summary_bytes = reserved_bytes(config, former_entries + entries) if has_summary else 0
+            if crowded or nbytes + summary_bytes > room:
                 self.waiting.appendleft(item)
                 break
             placed.append(each)
@@ -201,7 +204,7 @@ class Appender:
                 self._log.writing.add(item.record.key)
                 if item.ends:
                     # Note the copy now: a tombstone of its source in this batch must end it too.
-                    ordinal = len(segment.entries) + entries - each.entry_count
+                    ordinal = former_entries + entries - each.entry_count
                     self._log.copies[item.ends] = location_of(segment.incarnation, ordinal)
         self.waiting.extendleft(reversed(left))
         return placed
@@ -339,12 +342,12 @@ class Appender:
         at = write.place.first_ordinal
         good = status is ItemStatus.OK
         write.segment.has_gaps |= not good
+        rows = write.segment.entries.rows[at : at + write.entry_count]
+        rows["life"] = Life.DEAD.value
+        if not good:
+            rows["shadow"] = 0
         for each in write.placed:
             here = location_of(write.segment.incarnation, at)
-            for number in range(at, at + each.entry_count):
-                row = write.segment.entries.rows[number]
-                row["life"] = Life.DEAD
-                row["shadow"] = row["shadow"] if good else 0
             self._settle(each, here, good=good, durable=write.durable)
             at += each.entry_count
             length = 0 if each.item.record is None else each.item.record.length
@@ -363,10 +366,9 @@ class Appender:
             log.move_record(Move(item.ends, here, record.key))
             log.counters.compacted_bytes += item.nbytes
         else:
-            if former := log.table.index.get(record.key):
+            if former := log.table.index.put(record.key, here):
                 log.end_record(former)
             log.table.set_life(here, Life.LIVE)
-            log.table.index.put(record.key, here)
             log.counters.user_bytes += record.length
 
     def _may_open(self) -> bool:

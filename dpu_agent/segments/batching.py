@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,12 @@ from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.tickets import Ticket
 from kvlane.native.rawmem import copy
+
+_BLOCK, _TOMBSTONE, _MARK = (
+    int(layout.EntryKind.BLOCK),
+    int(layout.EntryKind.TOMBSTONE),
+    int(layout.EntryKind.MARK),
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -40,6 +46,11 @@ class Pending:
     """The key of a mark, which gives the record with that key and ``sequence`` what it has here."""
     flags: int = 0
     stamp: int = 0
+    nbytes: int = field(init=False)
+    """The payload's length, padded to whole pages."""
+
+    def __post_init__(self) -> None:
+        self.nbytes = 0 if self.record is None else padded(self.record.length)
 
     def finish(self, status: ItemStatus, location: int = NOWHERE, length: int = 0) -> None:
         """Report the item's result to its ticket, and release the held segment."""
@@ -47,23 +58,19 @@ class Pending:
             self.held.holders -= 1
         self.ticket.finish(self.index, status, location, length)
 
-    @property
-    def nbytes(self) -> int:
-        """The payload's length, padded to whole pages."""
-        return 0 if self.record is None else padded(self.record.length)
 
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Placed:
     """An item in a batch, with the locations that it ends. Each location needs one entry."""
 
     item: Pending
     shadows: tuple[int, ...]
+    entry_count: int = field(init=False)
+    """A block or mark has an entry even if it ends nothing."""
 
-    @property
-    def entry_count(self) -> int:
-        """A block or mark has an entry even if it ends nothing."""
-        return max(len(self.shadows), self.item.record is not None or bool(self.item.marks))
+    def __post_init__(self) -> None:
+        is_entry = self.item.record is not None or bool(self.item.marks)
+        self.entry_count = len(self.shadows) or int(is_entry)
 
 
 def batch_nbytes(placed: Sequence[Placed]) -> int:
@@ -74,26 +81,22 @@ def batch_nbytes(placed: Sequence[Placed]) -> int:
 
 def entries_of(placed: Sequence[Placed], next_sequence: int) -> Any:
     """Build the entry table of a batch, in the order of its items."""
-    entries = np.zeros(sum(each.entry_count for each in placed), layout.ENTRY)
-    at = 0
+    rows: list[tuple[Any, ...]] = []
     for each in placed:
-        record = each.item.record
+        item, record = each.item, each.item.record
         for number in range(each.entry_count):
-            row = entries[at]
-            row["shadow"] = each.shadows[number] if each.shadows else NOWHERE
-            row["sequence"] = each.item.sequence or next_sequence + at
-            row["kind"] = layout.EntryKind.TOMBSTONE
+            order = item.sequence or next_sequence + len(rows)
+            shadow = each.shadows[number] if each.shadows else NOWHERE
             if record is not None and number == 0:
-                row["kind"], row["key"] = layout.EntryKind.BLOCK, np.void(record.key)
-                row["tag"], row["length"] = np.void(record.tag), record.length
-                row["checksum"], row["encoding"] = record.checksum, record.encoding
-                row["tenant"], row["flags"] = record.tenant, record.flags
-                row["stamp"] = record.stamp
-            elif each.item.marks:
-                row["kind"], row["key"] = layout.EntryKind.MARK, np.void(each.item.marks)
-                row["flags"], row["stamp"] = each.item.flags, each.item.stamp
-            at += 1
-    return entries
+                head = record.key, record.tag, order, shadow, record.length, record.checksum
+                tail = record.flags, record.encoding, 0, record.tenant, record.stamp
+                rows.append((*head, _BLOCK, *tail))
+            elif item.marks:
+                tail = item.flags, 0, 0, 0, item.stamp
+                rows.append((item.marks, b"", order, shadow, 0, 0, _MARK, *tail))
+            else:
+                rows.append((b"", b"", order, shadow, 0, 0, _TOMBSTONE, 0, 0, 0, 0, 0))
+    return np.array(rows, layout.ENTRY)
 
 
 def pieces_of(placed: Sequence[Placed], header: bytes) -> list[memoryview]:

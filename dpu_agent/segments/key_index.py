@@ -77,18 +77,21 @@ class KeyIndex:
         row = shard.row_of(fingerprint)
         return shard.locations.item(row) if row >= 0 else shard.recent.get(fingerprint, NOWHERE)
 
-    def put(self, key: bytes, location: int) -> None:
-        """Give a key its location."""
+    def put(self, key: bytes, location: int) -> int:
+        """Give a key its location, and return its former one as ``get`` would."""
         number = self._shard_of(fingerprint := self._fingerprint_of(key))
         if (shard := self._shards.get(number)) is None:
             empty = np.zeros(0, np.uint64), np.zeros(0, np.uint32), np.zeros(0, np.int64)
             shard = self._shards[number] = _Shard(*empty)
         if (row := shard.row_of(fingerprint)) >= 0:
+            former: int = shard.locations.item(row)
             shard.locations[row] = location
-            return
+            return former
+        former = shard.recent.get(fingerprint, NOWHERE)
         shard.recent[fingerprint] = location
         if len(shard.recent) >= max(_LEAST_RECENT, len(shard.high) // _RECENT_PART):
             shard.merge(self._in_use)
+        return former
 
     def fingerprints_of(self, keys: Any) -> Any:
         """Return the array of ``FINGERPRINT`` for an array of keys."""

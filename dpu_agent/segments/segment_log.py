@@ -187,8 +187,11 @@ class SegmentLog:
         with self._log.lock:
             self._require_open()
             ticket = self._log.desk.open(len(records))
+            appender = self._choose_appender()
             for index, record in enumerate(records):
-                self._put(self._choose_appender(), Pending(ticket, index, durable, record))
+                self._put(appender, item := Pending(ticket, index, durable, record))
+                if appender is not None and appender.waiting_bytes % BATCH_BYTES < item.nbytes:
+                    appender = self._choose_appender()  # only a full batch changes the choice
             self._kick()
             return ticket.number
 

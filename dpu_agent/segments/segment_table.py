@@ -149,7 +149,7 @@ class SegmentTable:
     def location_of(self, key: bytes, *lives: Life) -> int:
         """Return the location of a key's newest record if it has one of these states."""
         location = self.index.get(key)
-        return location if self.life(location) in lives else NOWHERE
+        return location if location and self.life(location) in lives else NOWHERE
 
     def set_life(self, location: int, life: Life) -> None:
         """Set an entry's state, and update the totals."""
@@ -158,7 +158,7 @@ class SegmentTable:
             return
         segment, entry = found
         sign = (life is Life.LIVE) - (int(entry["life"]) == Life.LIVE)
-        entry["life"] = life
+        entry["life"] = life.value
         if sign:
             self._count(segment, sign, sign * padded(int(entry["length"])))
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -279,9 +278,11 @@ class ColdTier(LowerTier):
         slotless_bytes = int(rooms[self.store.free_slots :].sum())
         return max(int(rooms.sum()) - self.store.free_bytes, slotless_bytes)
 
-    def _publish(self, slot: int, location: int, checksum: int, now: int) -> None:
-        self.locations[slot] = location
-        self.store.publish(np.array([slot]), np.array([checksum], np.uint32), now)
+    def _publish(self, blocks: Sequence[tuple[int, int, int]], now: int) -> None:
+        """Publish each slot with its location and its checksum."""
+        slots, locations, checksums = np.array(blocks, np.int64).reshape(-1, 3).T.copy()
+        self.locations[slots] = locations
+        self.store.publish(slots, checksums.astype(np.uint32), now)
 
     def location(self, slot: int) -> int:
         """Return the location of a pinned block on the medium."""
@@ -291,11 +292,13 @@ class ColdTier(LowerTier):
         """Append blocks to the medium durably, with their tenants; return a ticket."""
         described, owners = [], self.store.owners(np.array(slots)).tolist()
         stamps = self.store.stamps.of(np.array(slots)).tolist()
+        tenants = {owner: self.tenants.id_of(owner) for owner in set(owners)}
         for record, slot, owner, stamp in zip(records, slots, owners, stamps, strict=True):
             was_promised = slot in self._former and self._former[slot].is_promised
             flags = record.flags | was_promised * _PERSISTENT
-            tenant = self.tenants.id_of(owner)
-            described.append(replace(record, tenant=tenant, flags=flags, stamp=stamp))
+            tenant = tenants[owner]
+            payload = record.key, record.address, record.length, record.checksum
+            described.append(Record(*payload, record.tag, record.encoding, tenant, flags, stamp))
         taken = np.array(slots, np.int64)
         self._set_promised(taken, is_promised=False)
         self._set_promised(taken[[bool(each.flags) for each in described]], is_promised=True)
@@ -310,20 +313,20 @@ class ColdTier(LowerTier):
         for slot, copy in self._former.items():
             self._former[slot] = copy._replace(location=self._moves.newest(copy.location))
         self._moves.end(self._turns.pop(done.ticket))
-        useless = []
+        useless, published = [], []
         for position, slot, checksum, was_deleted in blocks:
             was_written = done.statuses[position] is ItemStatus.OK
             former = self._former.pop(slot, None)
             if was_written and not was_deleted:
                 if former is not None:
                     self._trim(slot, done.lengths[position])
-                self._publish(slot, places[position], checksum, now)
+                published.append((slot, places[position], checksum))
             elif former is not None and not was_deleted:
                 # The write failed, and an unreadable copy is better than none.
                 self._set_promised(np.array([slot]), is_promised=former.is_promised)
                 self.unreadable[slot] = True
                 self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
-                self._publish(slot, former.location, former.checksum, now)
+                published.append((slot, former.location, former.checksum))
             else:
                 if former is not None:  # it has no slot, so ``remove`` missed it
                     self._forget([former.location])
@@ -331,6 +334,7 @@ class ColdTier(LowerTier):
                     useless.append(places[position])
                 self._set_promised(np.array([slot]), is_promised=False)
                 self.store.abort(np.array([slot]))
+        self._publish(published, now)
         self._forget(useless)
 
     def _trim(self, slot: int, length: int) -> None:

@@ -32,9 +32,9 @@ from dpu_agent.tiers.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
-_BATCH = 16
-"""The most victims that are chosen and written together."""
-_MOST_UNDER_WAY = 64
+_LEAST_BATCH, _MOST_BATCH, _BATCH_BYTES = 16, 128, 8 << 20
+"""The victims that are chosen and written together: as many usual blocks as have so many bytes."""
+_BATCHES_UNDER_WAY = 4
 _FULL_TIER_TIMEOUT_NS = 5_000_000_000
 """Refused writes fail after this long without progress. A slow device needs that long to compact a
 large segment, and hosts time out eventually."""
@@ -53,9 +53,10 @@ class _Copying:
     hopeless: SlotArray = field(default_factory=lambda: np.empty(0, np.int64))
     """The lower slots for which no room is made, so that a refusal of their write is final."""
 
-    @property
-    def keys(self) -> list[bytes]:
-        return key_names(keys_of(self.blocks))
+    keys: list[bytes] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.keys = key_names(keys_of(self.blocks))
 
 
 @dataclass(slots=True)
@@ -117,7 +118,11 @@ class Demotions:
         leaving = [each.blocks.lengths for each in self._tickets.values() if each.evicts]
         nbytes = int(self._upper.shape.rooms_of(np.concatenate(leaving)).sum()) if leaving else 0
         is_short = rules.victims_needed(self._wanted_bytes, self._upper.free_bytes, nbytes) > 0
-        return is_short and self.under_way < _MOST_UNDER_WAY
+        return is_short and self.under_way < _BATCHES_UNDER_WAY * self._batch_blocks
+
+    @property
+    def _batch_blocks(self) -> int:
+        return min(max(_BATCH_BYTES // self._upper.usual_bytes, _LEAST_BATCH), _MOST_BATCH)
 
     @property
     def _wanted_bytes(self) -> int:
@@ -131,7 +136,7 @@ class Demotions:
 
     def begin(self, now: int) -> bool:
         """Choose a batch of victims and start demoting; return False if all of them stay."""
-        victims = choose_victims(self._upper.arrays, _BATCH, self._wanted_bytes)
+        victims = choose_victims(self._upper.arrays, self._batch_blocks, self._wanted_bytes)
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))
@@ -141,7 +146,10 @@ class Demotions:
         fits = has_copy.copy()
         if not self._refused:
             fits[np.flatnonzero(~has_copy)[: self._lower.takes(victims.lengths[~has_copy])]] = True
-        fates = np.array([rules.victim_fate(has_copy[i], fits[i], True) for i in range(len(fits))])
+        cases = zip(has_copy.tolist(), fits.tolist(), strict=True)
+        fates = np.array(
+            [rules.victim_fate(is_copied, can_go, True) for is_copied, can_go in cases]
+        )
         self._pair.apply(victims, fates)
         crowded = self._lower.store.crowded_blocks
         if begun := self._copy(select(victims, fates == rules.DEMOTE), evicts=True):
@@ -284,10 +292,8 @@ class Demotions:
                 keeper.wait_for(rest)
             self._refused.append(rest)
             self._copying_of.update(dict.fromkeys(rest.keys, rest))
-        ended = [
-            WrittenBlock(at, int(slots[at]), int(blocks.checksums[at]), not exists[at])
-            for at in np.flatnonzero(~waits).tolist()
-        ]
+        columns = np.arange(len(slots)), slots, blocks.checksums, ~exists
+        ended = list(map(WrittenBlock, *(column[~waits].tolist() for column in columns)))
         self._lower.store.stamps.lift(slots, self._upper.stamps.of(blocks.slots))  # if they rose
         self._lower.end_write(done, ended, now)
         written = np.array([status is ItemStatus.OK for status in done.statuses])

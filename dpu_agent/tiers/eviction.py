@@ -147,6 +147,8 @@ class TierPair:
 
     def unpin(self, blocks: Victims, which: Mask, *, evict: bool) -> int:
         """Unpin blocks and return how many were evicted; a block with other pins stays."""
+        if not which.any():
+            return 0
         if evict and self.lower.store.extents is not None:  # a tier in memory, which may skip too
             is_spared = which & are_spared(self.upper.arrays.table[blocks.slots])
             spare_blocks(self.lower.store.arrays, blocks.keys[is_spared])
