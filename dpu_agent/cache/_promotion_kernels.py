@@ -20,7 +20,7 @@ from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import bytes_at, record_accessor
+from kvlane.native.rawmem import bytes_at, record_accessor, stack_words
 
 NO_ROOM, NOT_NEEDED = -1, -2
 """Results of ``reserve_copy`` other than a slot."""
@@ -48,19 +48,21 @@ def _is_unchanged(lower: StoreArrays, copy: Any) -> bool:
 
 
 @kernel
-def reserve_copy(upper: StoreArrays, lower: StoreArrays, key: KeyWords, copy: Any) -> int:
+def reserve_copy(
+    upper: StoreArrays, lower: StoreArrays, keys: KeyWords, row: int, copy: Any
+) -> int:
     """Reserve and pin free room for one lower block. The caller holds the upper store's lock."""
-    if find(upper.by_key, key, 0) >= 0:
+    if find(upper.by_key, keys, row) >= 0:
         return NOT_NEEDED
-    lengths = np.full(1, copy.length, np.int64)
-    slots, statuses, _ = batches.reserve(upper, key, lengths, copy.owner, batches.ANY_FREE)
-    if slots[0] < 0:
-        return NO_ROOM if statuses[0] == batches.NO_SPACE else NOT_NEEDED
+    slot = batches.reserve_free(upper, keys, row, copy.length, copy.owner)
+    if slot < 0:
+        return int(slot)
+    slot_table.add_pin(upper.table, upper.ledger, slot)
     if not _is_unchanged(lower, copy):
-        batches.abort(upper, slots)
+        batches.cancel(upper, slot)
+        drop_pin(upper, slot)
         return NOT_NEEDED
-    slot_table.add_pin(upper.table, upper.ledger, slots[0])
-    return int(slots[0])
+    return int(slot)
 
 
 @kernel
@@ -91,11 +93,12 @@ def copy_stamp(upper: StoreArrays, upper_stamps: int, lower_stamps: int, copy: A
 def end_copy(upper: StoreArrays, lower: StoreArrays, copy: Any, is_sound: bool, now: int) -> bool:
     """Publish a copy if it is sound and its block is unchanged, or else cancel it. Return whether
     it was published. The pin stays."""
+    slots, checksums = stack_words(1), stack_words(1)
+    slots[0], checksums[0] = copy.slot, copy.checksum
     enter(upper.gate)
     is_reserved = slot_table.state_of(upper.table, copy.slot) == _WRITING
     is_published = is_reserved and is_sound and _is_unchanged(lower, copy)
     if is_published:
-        slots, checksums = np.full(1, copy.slot, np.int64), np.full(1, copy.checksum, np.int64)
         batches.publish(upper, slots, checksums, now)
         if copy.is_guess:
             slot_table.mark_guessed(upper.table, upper.ledger, copy.slot)

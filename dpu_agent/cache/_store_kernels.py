@@ -304,6 +304,25 @@ def reserve(
 
 
 @kernel
+def reserve_free(arrays: StoreArrays, keys: KeyWords, row: int, length: int, owner: int) -> int:
+    """Reserve free room for one key that has no slot, in a store that refuses no block.
+
+    Return the slot, or -1 without room, or -2 if another writer has come during a gathering.
+    """
+    serve(arrays, owner)
+    room = slot_table.room_for(arrays.ledger[0], length)
+    if not rooms.is_free(arrays.ledger[0], room):
+        return -1
+    _admit(arrays, keys, row, room)
+    outcome = rooms.make_room(arrays, room, owner, False)
+    if outcome < rooms.HAS_ROOM:
+        return -1
+    if outcome == rooms.HAS_ROOM_AFTER_PAUSE and find(arrays.by_key, keys, row) >= 0:
+        return -2
+    return int(_begin_writing(arrays, keys, row, length, owner))
+
+
+@kernel
 def publish(
     arrays: StoreArrays, slots: base.SlotArray, checksums: NDArray[np.int64], now: int
 ) -> int:

@@ -77,7 +77,7 @@ class Lane:
     def add_offload(self, offload: Offload) -> None:
         """Give the lane an offload server, before its first session."""
         self.offload = offload.new_server(self._blocks, self._tier, self._call_or_die)
-        self.offload.charge = self._charge_offload
+        self.offload.charge, self.offload.wake_fd = self._charge_offload, self.worker.wake_fd
         self.server.offload_to(self.offload)
 
     def add_fairness(self, fairness: Fairness) -> None:

@@ -58,7 +58,7 @@ def executed_by(lane: Lane) -> dict[str, int]:
 
 def offload_counts(lanes: Sequence[Lane], own: Mapping[str, int]) -> Counter[str]:
     """The sums of the agent's and all lanes' counters of offload."""
-    copies = (Counter(dict(lane.offload.counts)) for lane in lanes if lane.offload)
+    copies = (lane.offload.counts for lane in lanes if lane.offload)
     return sum(copies, Counter(dict(own)))
 
 

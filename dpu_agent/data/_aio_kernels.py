@@ -129,7 +129,7 @@ def reap(reader: Any, now: int) -> bool:
     )
     for i in range(count):
         event = _event_at(reader.events, i)
-        pages, index = divmod(np.int64(event.data), READINGS)
+        pages, index = divmod(np.int64(event.aio_data), READINGS)
         _end_request(reader, index, event.res != pages * PAGE_BYTES)
         reader.in_flight -= 1
         reader.heard_at = now

@@ -22,6 +22,8 @@ from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._isolation_kernels import isolate
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
+from dpu_agent.data._task_queue_kernels import call_ciphers
+from dpu_agent.data.cipher_state import CipherCall
 from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
@@ -93,7 +95,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.CHECK_REGIONS.value:
         transfers.check_regions(connection, command)
     elif action == Action.MOVE.value:
-        event = _move(server, connection, command)
+        event = _move(serving, connection, command)
     elif action == Action.PUBLISH.value:
         transfers.publish(serving, connection, command, command.key_count, now)
     elif action == Action.UNPIN.value:
@@ -153,15 +155,19 @@ def _pin(
 
 
 @kernel
-def _move(server: Any, connection: Any, command: Any) -> int:
-    is_job = command.opcode == Opcode.OFFLOAD.value
+def _move(serving: Serving, connection: Any, command: Any) -> int:
+    server, is_job = server_at(serving.server, 0), command.opcode == Opcode.OFFLOAD.value
     if not is_job and not seek_key(command, 0):
         return Input.MOVED.value
     is_store = command.opcode == Opcode.STORE.value
-    if is_job or (connection.has_pipeline if is_store else command.has_frames):
-        command.wants_offload = connection.wants_offload = server.attention = 1
-    else:
+    if not (is_job or (connection.has_pipeline if is_store else command.has_frames)):
         enqueue(connection, command)
+        return NOTHING
+    may_take = not is_job and connection.keyring != 0
+    if not (
+        may_take and call_ciphers(serving, CipherCall.TAKE.value, connection.index, command.row)
+    ):
+        command.wants_offload = connection.wants_offload = server.attention = 1
     return NOTHING
 
 

@@ -55,6 +55,7 @@ class WorkKind(IntEnum):
     TRANSFER = 3  # a READ or WRITE
     OFFLOAD = 4  # a READ or WRITE of the offload server; the row is its workspace
     WANT = 5  # the SEND of a want
+    TASK = 6  # a READ or WRITE of a cipher task; the row is the task
 
 
 @kernel
@@ -133,7 +134,7 @@ def post_receives(serving: Serving, index: int, connection: Any) -> None:
 
 
 @kernel
-def _note_posted(connection: Any, requests: int, payload: int, row: int) -> Any:
+def note_posted(connection: Any, requests: int, payload: int, row: int) -> Any:
     entry = state.posted_at(connection.posted, connection.posted_tail % state.SEND_QUEUE_DEPTH)
     entry.requests, entry.payload, entry.row = requests, payload, row
     connection.posted_bytes += payload
@@ -207,7 +208,7 @@ def _form_chunk(serving: Serving, connection: Any, command: Any, limit: int) -> 
         if command.next_offset == length and not seek_key(command, key + 1):
             connection.outgoing_head += 1
     _send_wr_at(server.requests, count - 1).send_flags = _SIGNALED
-    entry = _note_posted(connection, count, allowed - left, command.row)
+    entry = note_posted(connection, count, allowed - left, command.row)
     entry.first_key, entry.first_offset = first_key, first_offset
     entry.end_key, entry.end_offset = command.next_key, command.next_offset
     return count
@@ -226,7 +227,7 @@ def _form_responses(server: Any, connection: Any) -> int:
         request.local_addr, request.lkey = command.response, connection.response_lkey
         request.length = command.response_bytes
         request.imm = request.remote_addr = request.rkey = request.sum_addr = 0
-        _note_posted(connection, 1, 0, command.row)
+        note_posted(connection, 1, 0, command.row)
         note_answer(server, index, command)
         connection.answered_head += 1
         count += 1
@@ -234,7 +235,7 @@ def _form_responses(server: Any, connection: Any) -> int:
 
 
 @kernel
-def _post(serving: Serving, connection: Any, count: int) -> None:
+def post(serving: Serving, connection: Any, count: int) -> None:
     server = server_at(serving.server, 0)
     if verbs.post_send(serving.calls, connection.qp, server.requests, count) != _POSTED:
         connection.trouble, server.attention = Trouble.REFUSED.value, 1
@@ -254,8 +255,8 @@ def _post_want(serving: Serving, connection: Any) -> None:
     request.local_addr, request.lkey = route.messages + row * WANT_BYTES, route.lkey
     request.length = want_at(route.wants, row).message_bytes
     request.imm = request.remote_addr = request.rkey = request.sum_addr = 0
-    _note_posted(connection, 1, 0, 0)
-    _post(serving, connection, 1)
+    note_posted(connection, 1, 0, 0)
+    post(serving, connection, 1)
 
 
 @kernel
@@ -275,7 +276,7 @@ def can_post_chunk(connection: Any) -> bool:
 def post_chunk(serving: Serving, connection: Any, limit: int) -> int:
     """Post up to ``limit`` bytes of the first queued transfer; return how many."""
     before = connection.posted_bytes
-    _post(serving, connection, _form_chunk(serving, connection, _first_outgoing(connection), limit))
+    post(serving, connection, _form_chunk(serving, connection, _first_outgoing(connection), limit))
     return int(connection.posted_bytes - before)
 
 
@@ -284,7 +285,7 @@ def post_outgoing(serving: Serving, connection: Any) -> None:
     """Post the queued responses and wants, then the transfers unless they have to take turns."""
     server = server_at(serving.server, 0)
     while connection.answered_head < connection.answered_tail and _takes_requests(connection):
-        _post(serving, connection, _form_responses(server, connection))
+        post(serving, connection, _form_responses(server, connection))
     # A want follows the responses, because one of them may free its row at the holder.
     while connection.has_due_wants and _takes_requests(connection):
         _post_want(serving, connection)

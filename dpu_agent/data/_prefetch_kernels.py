@@ -15,6 +15,7 @@ from dpu_agent.data.ssd_state import (
     GUESSES,
     PIECE_BLOCKS,
     PIECE_BYTES,
+    READINGS,
     WAITER,
     guess_at,
     ssd_tier_at,
@@ -62,7 +63,9 @@ def queue_guesses(address: int, keys: KeyWords, now: int) -> None:
 def _allowed_bytes(serving: Serving, reader: Any, tier: Any, now: int) -> int:
     """Return how much the lane may begin to prefetch. One block may exceed that."""
     book = serving.store.ledger[0]
-    if reader.waiter_count > 0 or book["waiting"] > 0 or words_at(tier.is_crowded, 1)[0] != 0:
+    open_readings = READINGS - reader.free_count - reader.ended_count
+    is_asked = reader.waiter_count > 0 or open_readings > reader.open_guesses
+    if is_asked or book["waiting"] > 0 or words_at(tier.is_crowded, 1)[0] != 0:
         return 0
     unused_bytes = book["guessed_bytes"] + reader.open_bytes
     allowed = min(

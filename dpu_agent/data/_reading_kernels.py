@@ -47,6 +47,13 @@ def command_of(serving: Serving, which: Any) -> Any:
 
 
 @kernel
+def resume_command(serving: Serving, which: Any) -> None:
+    """Have the loop give a waiter's or a reading's command the input TIERS_DONE, in this turn."""
+    connection, server = connection_at(serving.connections, which.connection), serving.server
+    command_of(serving, which).has_read = connection.has_moved = server_at(server, 0).has_moved = 1
+
+
+@kernel
 def _unused(reader: Any, position: int) -> Any:
     """Return one of the unused readings, counted from the top of their stack."""
     index = words_at(reader.free, READINGS)[reader.free_count - 1 - position]
@@ -101,9 +108,7 @@ def _reserve(serving: Serving, reader: Any, keys: KeyWords, outcomes: Any, most_
         reading = _unused(reader, i)
         if outcomes[i] != LEFT:
             continue
-        reading.slot = promotions.reserve_copy(
-            serving.store, serving.cold, keys[i : i + 1], reading
-        )
+        reading.slot = promotions.reserve_copy(serving.store, serving.cold, keys, i, reading)
         if reading.slot >= 0:
             outcomes[i], most_bytes = BEGUN, most_bytes - reading.length
         else:
@@ -118,7 +123,7 @@ def _queue(serving: Serving, reader: Any, index: int, waiter: Any, now: int) -> 
     reading, server = reading_at(reader.readings, index), server_at(serving.server, 0)
     reading.begun_at, reading.in_flight = max(now, 1), 1
     reading.address = server.pool_addr + slot_offset(serving.store, reading.slot)
-    reading.next_page = reading.has_failed = reading.summed_bytes = reading.sum = 0
+    reading.next_page = reading.has_failed = reading.summed_bytes = reading.crc = 0
     reading.connection, reading.serial = waiter.connection, waiter.serial
     reading.row, reading.number = waiter.row, waiter.number
     reading.is_guess = waiter.connection < 0
@@ -163,7 +168,7 @@ def begin(serving: Serving, keys: KeyWords, waiter: Any, most_bytes: int, now: i
 @kernel
 def _end(serving: Serving, reader: Any, reading: Any, now: int) -> None:
     tier, unreadable = ssd_tier_at(reader.tier, 0), server_at(serving.server, 0).unreadable
-    is_sound = not reading.has_failed and reading.sum == reading.checksum
+    is_sound = not reading.has_failed and reading.crc == reading.checksum
     is_sound = is_sound and maps.is_mapped(tier.map, reading.location)
     is_wanted = is_sound and bytes_at(unreadable + reading.source, 1)[0] == 0
     promotions.copy_stamp(serving.store, tier.top_stamps, tier.stamps, reading)
@@ -181,6 +186,8 @@ def _end(serving: Serving, reader: Any, reading: Any, now: int) -> None:
         command = command_of(serving, reading)
         command.open_readings -= 1
         command.needs_tier_thread |= not is_sound
+        if command.open_readings == 0:
+            resume_command(serving, reading)
 
 
 @kernel
@@ -193,7 +200,7 @@ def check_arrived(serving: Serving, reader: Any, now: int) -> bool:
         reading = reading_at(reader.readings, index)
         if not reading.has_failed:
             nbytes = min(left, reading.length - reading.summed_bytes)
-            reading.sum = crc32(reading.sum, reading.address + reading.summed_bytes, nbytes)
+            reading.crc = crc32(reading.crc, reading.address + reading.summed_bytes, nbytes)
             reading.summed_bytes += nbytes
             left -= nbytes
         if reading.has_failed or reading.summed_bytes == reading.length:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dpu_agent.data import state
-from dpu_agent.data._borrow_kernels import borrowed
+from dpu_agent.data._borrow_kernels import address_of, borrowed
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.data._command_kernels import advance
 from dpu_agent.data._counting_kernels import count_answers
@@ -23,15 +23,15 @@ from dpu_agent.data._posting_kernels import (
     unpack_work_id,
 )
 from dpu_agent.data._sharing_kernels import ACTIVE_NS, post_in_turns
+from dpu_agent.data._task_queue_kernels import call_ciphers
 from dpu_agent.data._terms_kernels import ask_quota
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
-from dpu_agent.data._waiter_kernels import attend_reads
 from dpu_agent.data._want_kernels import answers_want, has_rung
+from dpu_agent.data.cipher_state import CipherCall, ciphers_at
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
 from dpu_agent.data.ssd_state import reader_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
-from dpu_agent.data.wants import bell_at
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel
 from kvlane.limits import MAX_CAPSULE_BYTES
@@ -39,6 +39,7 @@ from kvlane.native._clock_kernels import monotonic_ns
 from kvlane.native._eventfd_kernels import silence
 from kvlane.native._scheduling_kernels import wait_a_turn
 from kvlane.native.atomics import load_acquire
+from kvlane.native.calls import call
 from kvlane.native.rawmem import keep, record_accessor, words_at
 from kvlane.verbs import _call_kernels as verbs
 from kvlane.verbs.calls import FAULT
@@ -104,13 +105,15 @@ def _execute_arrived(serving: Serving, connection: Any, now: int) -> None:
 
 @kernel
 def _take_posted(serving: Serving, connection: Any, kind: int, now: int) -> None:
-    """Handle the completion of a response, a want, or a chunk of READs or WRITEs."""
+    """Handle the completion of a response, a want, or some READs or WRITEs."""
     entry = state.posted_at(connection.posted, connection.posted_head % state.SEND_QUEUE_DEPTH)
     connection.posted_head += 1
     connection.moved_at = now
     connection.room += entry.requests
     connection.posted_bytes -= entry.payload
-    if kind == WorkKind.WANT.value:
+    if kind == WorkKind.TASK.value:
+        call_ciphers(serving, CipherCall.END_TRANSFERS.value, entry.row, 0)
+    if kind in (WorkKind.WANT.value, WorkKind.TASK.value):
         return
     command, event = command_at(connection.commands, entry.row), CommandInput.DELIVERED.value
     if kind == WorkKind.TRANSFER.value:
@@ -216,7 +219,7 @@ def _post_due(serving: Serving, now: int) -> None:
 
 @kernel
 def _take_moved(serving: Serving, now: int) -> None:
-    """Input MOVED to the commands that the offload server has finished."""
+    """Go on with the commands whose cipher tasks, offload work or reads from SSD have ended."""
     for index in range(serving.connection_count):
         connection = connection_at(serving.connections, index)
         if connection.in_use and connection.has_moved:
@@ -226,6 +229,9 @@ def _take_moved(serving: Serving, now: int) -> None:
                 if command.has_moved:
                     command.has_moved = 0
                     advance(serving, connection, command, CommandInput.MOVED.value, 0, now)
+                if command.has_read:
+                    command.has_read = 0
+                    advance(serving, connection, command, CommandInput.TIERS_DONE.value, 0, now)
 
 
 @kernel
@@ -258,12 +264,17 @@ def serve(serving: Serving, now: int) -> int:
         _take_completion(serving, _wc_at(server.completions, i), now)
     if server.board != 0 and count != FAULT and _attend_wants(serving, now):
         count += 1
-    if server.has_moved:
-        _take_moved(serving, now)
+    if server.ciphers != 0 and count != FAULT:
+        ciphers = ciphers_at(server.ciphers, 0)
+        if ciphers.busy_tasks or ciphers.has_waiting:
+            count += call_ciphers(serving, CipherCall.ATTEND.value, 0, 0)
     if server.reader != 0 and count != FAULT:
         if count > 0:  # memory hits need not wait for this turn's reads and checksums
-            _post_touched(serving)
-        count += attend_reads(serving, now)
+            _post_due(serving, now)
+        count += call(reader_at(server.reader, 0).attend, address_of(serving), now, 0, 0)
+    if server.has_moved:
+        _take_moved(serving, now)
+        count += count == 0  # a command may have begun another wait, which the next turn serves
     if count > 0 or server.has_moved or 0 < server.retry_at <= now:
         server.has_moved = 0
         _post_due(serving, now)
@@ -291,6 +302,9 @@ def _must_return(serving: Serving) -> bool:
 @kernel
 def _is_room_wanted(serving: Serving) -> bool:
     """Return whether any session has work that waits for room in its send queue."""
+    server = server_at(serving.server, 0)
+    if server.ciphers != 0 and ciphers_at(server.ciphers, 0).busy_tasks > 0:
+        return True
     for index in range(serving.connection_count):
         connection = connection_at(serving.connections, index)
         if connection.in_use != 0 and has_queued_work(connection):
@@ -308,10 +322,8 @@ def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
         limit_ns = min(limit_ns, reader_at(server.reader, 0).look_at - now)
     is_patient = server.retry_at == 0 and not _is_room_wanted(serving)
     result = verbs.sleep(serving.calls, limit_ns, wake_fd, is_patient)
-    if server.board != 0:  # a bell and an interruption both leave a flag that the loop sees next
-        silence(bell_at(server.bell, 0).fd, server.clock)
-    elif server.reader != 0:  # so does a read
-        silence(reader_at(server.reader, 0).wake_fd, server.clock)
+    if server.board != 0 or server.reader != 0 or server.ciphers != 0:
+        silence(wake_fd, server.clock)  # whatever has rung it leaves a sign that the loop sees next
     return result
 
 

@@ -237,7 +237,7 @@ def join_waiters(server: Any, connection: Any, command: Any, now: int) -> bool:
     waiter = waiter_at(reader.waiters, reader.waiter_count)
     waiter.connection, waiter.serial = connection.index, connection.serial
     waiter.row, waiter.number = command.row, command.number
-    waiter.since, waiter.has_begun = now, 0
+    waiter.since = now
     reader.waiter_count += 1
     reader.has_news = 1
     return True

@@ -18,8 +18,10 @@ from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._region_kernels import is_inside
+from dpu_agent.data._task_queue_kernels import cancel_tasks
 from dpu_agent.data._want_kernels import answers_want, close_route, give_up_wants, note_blocks
 from dpu_agent.data.arena import SEEN
+from dpu_agent.data.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.fairness._quota_kernels import quota_at, settle
@@ -294,8 +296,10 @@ def mark_uncopied(command: Any, reported: int) -> None:
 
 @kernel
 def give_up_transfers(serving: Serving, connection: Any) -> None:
-    """Release the quotas, wants and slots of a session whose queue pair is closed."""
+    """Release the tasks, quotas, wants and slots of a session whose queue pair is closed."""
     server = server_at(serving.server, 0)
+    if server.ciphers != 0:
+        cancel_tasks(ciphers_at(server.ciphers, 0), connection.index)
     for row in range(connection.row_count):
         command = command_at(connection.commands, row)
         if command.want != 0:

@@ -11,14 +11,14 @@ from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.data import _aio_kernels as aio
 from dpu_agent.data import _reading_kernels as readings
 from dpu_agent.data import _tier_kernels as tiers
-from dpu_agent.data._command_kernels import advance
+from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._prefetch_kernels import prefetch
 from dpu_agent.data._transfer_kernels import keys_at, positions_with, watch_room
-from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.ssd_state import (
     OPEN_BYTES,
     PIECE_BLOCKS,
     PIECE_BYTES,
+    PIECE_PART,
     STALL_NS,
     WAITER,
     reader_at,
@@ -27,11 +27,12 @@ from dpu_agent.data.ssd_state import (
 )
 from dpu_agent.data.state import Serving, connection_at, server_at
 from kvlane.jit import kernel
+from kvlane.native.calls import exported
 from kvlane.native.rawmem import copy, words_at
 
-LOOK_AGAIN_NS = 100_000
+_LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""
-_WAITS, _GOES_ON, _NEEDS_TIER_THREAD = range(3)
+_WAITS, _READS, _GOES_ON, _NEEDS_TIER_THREAD = range(4)
 _FREE, _PUBLISHED = int(SlotState.FREE), int(SlotState.PUBLISHED)
 _WAITER_BYTES = WAITER.itemsize
 
@@ -74,67 +75,60 @@ def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
     states = states_of(serving.store, keys_at(command, awaited))
     readings.keep_room(serving)
     keys, unused = keys_at(command, _first_absent(awaited, states)), reader.free_count
-    outcomes = readings.begin(serving, keys, waiter, PIECE_BYTES, now)
+    most_bytes = min(PIECE_BYTES, serving.store.ledger[0]["capacity_bytes"] // PIECE_PART)
+    outcomes = readings.begin(serving, keys, waiter, most_bytes, now)
     if reader.free_count < unused:
-        command.open_readings, waiter.has_begun = unused - reader.free_count, 1
+        command.open_readings = unused - reader.free_count
         readings.keep_room(serving)
         watch_room(serving)
-        return _WAITS
+        return _READS
     if _has_any(states, _PUBLISHED) or _has_any(outcomes, readings.GONE):
         return _GOES_ON
     if _has_any(outcomes, readings.NO_ROOM):  # the lane's own reads may have all of it
         return _WAITS if reader.open_bytes > 0 else _NEEDS_TIER_THREAD
     if _has_any(outcomes, readings.UNREADABLE) or now - waiter.since > STALL_NS:
         return _NEEDS_TIER_THREAD
-    reader.look_at = now + LOOK_AGAIN_NS
+    reader.look_at = now + _LOOK_AGAIN_NS
     return _WAITS
 
 
 @kernel
-def _look_at_waiters(serving: Serving, reader: Any, begins: bool, now: int) -> bool:
-    """Resume the commands whose piece has ended, or with ``begins`` start the pieces of the others.
-    Return whether any command has left the list. It may have joined again at the end."""
+def _serve_waiters(serving: Serving, reader: Any, now: int) -> bool:
+    """Begin the pieces that can begin; return whether any command has left the list."""
     server, count, kept = server_at(serving.server, 0), reader.waiter_count, 0
     for i in range(count):
-        waiter, verdict = waiter_at(reader.waiters, i), _WAITS
+        waiter = waiter_at(reader.waiters, i)
         if not readings.is_waiting(serving, waiter):
             continue
-        connection = connection_at(serving.connections, waiter.connection)
-        command = readings.command_of(serving, waiter)
-        if waiter.has_begun and command.open_readings == 0:
-            verdict = _GOES_ON
-        elif begins and not waiter.has_begun:
-            verdict = _begin_piece(serving, reader, waiter, now)
+        verdict = _begin_piece(serving, reader, waiter, now)
         if verdict == _GOES_ON:
-            advance(serving, connection, command, CommandInput.TIERS_DONE.value, 0, now)
-            connection.touched = 1
+            readings.resume_command(serving, waiter)
         elif verdict == _NEEDS_TIER_THREAD:
-            tiers.hand_over(server, connection, command)
-        else:
+            connection = connection_at(serving.connections, waiter.connection)
+            tiers.hand_over(server, connection, readings.command_of(serving, waiter))
+        elif verdict == _WAITS:
             source = reader.waiters + i * _WAITER_BYTES
             copy(reader.waiters + kept * _WAITER_BYTES, source, _WAITER_BYTES)
             kept += 1
-    joined_bytes = (reader.waiter_count - count) * _WAITER_BYTES
-    copy(
-        reader.waiters + kept * _WAITER_BYTES, reader.waiters + count * _WAITER_BYTES, joined_bytes
-    )
-    reader.waiter_count -= count - kept
+    reader.waiter_count = kept
     return bool(kept < count)
 
 
-@kernel
-def attend_reads(serving: Serving, now: int) -> bool:
-    """Do one turn's share of the reads from SSD; return whether anything has happened."""
-    reader = reader_at(server_at(serving.server, 0).reader, 0)
-    has_worked = aio.reap(reader, now)
-    has_worked |= readings.check_arrived(serving, reader, now)
+def _attend(serving_address: int, now: int, _third: int, _fourth: int) -> int:
+    """Do one turn's share of the reads from SSD; return 1 if anything has happened."""
+    serving = serving_at(serving_address)
+    reader, has_worked = reader_at(server_at(serving.server, 0).reader, 0), False
     if reader.has_news or 0 < reader.look_at <= now:
         reader.has_news = reader.look_at = reader.guess_at = 0
-        has_worked |= _look_at_waiters(serving, reader, False, now)
-        readings.release_ended(serving, reader)
-        has_worked |= _look_at_waiters(serving, reader, True, now)
+        readings.release_ended(serving, reader)  # their commands have pinned them in the last turn
+        has_worked = _serve_waiters(serving, reader, now)
         if reader.waiter_count > 0 and reader.look_at == 0:
             reader.look_at = now + STALL_NS
+    has_worked |= aio.reap(reader, now)
+    has_worked |= readings.check_arrived(serving, reader, now)
     has_worked |= prefetch(serving, reader, now)
     has_worked |= aio.submit(reader, now)
-    return bool(has_worked)
+    return 1 if has_worked else 0
+
+
+ATTEND = exported(_attend)

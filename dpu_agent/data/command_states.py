@@ -99,7 +99,7 @@ class CommandAction(IntEnum):
     PIN_ARRIVED = auto()  # Pin the blocks that have come, and want more. Returns the progress.
     PIN_SEARCHED = auto()  # Pin the awaited blocks as PIN does. Returns COMPLETE or NEEDS_TIERS.
     CHECK_REGIONS = auto()  # Mark the buffers of a job that lie in no region.
-    MOVE = auto()  # Queue READs or WRITEs, or call the offload server. May return MOVED.
+    MOVE = auto()  # Queue READs or WRITEs, cipher tasks or offload work. May return MOVED.
     PUBLISH = auto()  # Compare checksums if the host asked, and publish the blocks.
     UNPIN = auto()  # Unpin the blocks; a block whose slot was reused is ABORTED.
     PERSIST = auto()  # Decide whether to wait. Returns COMPLETE, NEEDS_TIERS or NEEDS_CLUSTER.

@@ -104,6 +104,7 @@ class Connection:
         record.returned_count = count
         record.outgoing = self._keep(np.zeros(count, np.int64))
         record.answered = self._keep(np.zeros(count, np.int64))
+        record.ciphering = self._keep(np.zeros(count, np.int64))
         record.held = self._keep(np.zeros(count, np.int64))
         record.room = SEND_QUEUE_DEPTH
         record.posted = self._keep(new_records(state.POSTED, SEND_QUEUE_DEPTH))
@@ -148,7 +149,12 @@ class Connection:
                 post=partial(self._post_offload, server, offload_work_id(serial, index)),
                 finish=partial(self._note_moved, server, commands[row]),
                 tenant=tenant,
+                use_ciphers=partial(self._use_ciphers, server),
             )
+
+    def _use_ciphers(self, server: Any, ciphers: int, keyring: int, sealing: int) -> None:
+        server["ciphers"] = ciphers
+        self._record["keyring"], self._record["sealing"] = keyring, sealing
 
     def _note_moved(self, server: Any, command: Any) -> None:
         command["has_moved"] = self._record["has_moved"] = server["has_moved"] = 1

@@ -36,6 +36,8 @@ class OffloadedCommand:
     finish: Callable[[], None]
     """Gives the command the input MOVED."""
     tenant: str = ""
+    use_ciphers: Callable[[int, int, int], None] = lambda _ciphers, _keyring, _sealing: None
+    """Gives the session's later commands to cipher threads; the arguments are those fields."""
 
 
 class Offloader(Protocol):

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.data import ssd_state
+from dpu_agent.data._waiter_kernels import ATTEND
 from dpu_agent.data.ssd_state import READINGS, SUBMITTED_AT_ONCE
 from dpu_agent.segments.aio import IO_EVENT, IOCB, IOVEC, AioContext
 
@@ -29,15 +30,16 @@ class SsdReader:
             "queued": np.zeros(READINGS, np.int64),
             "arrived": np.zeros(READINGS, np.int64),
             "ended": np.zeros(READINGS, np.int64),
-            "waiters": np.zeros(2 * commands, ssd_state.WAITER),  # each may join while it leaves
+            "waiters": np.zeros(commands, ssd_state.WAITER),
         }
         self._record = record = np.zeros(1, ssd_state.READER)
         for field, array in self._arrays.items():
             record[field] = array.ctypes.data
-        record["tier"], record["context"], record["wake_fd"] = tier_address, context.handle, wake_fd
+        record["tier"], record["context"] = tier_address, context.handle
+        record["attend"] = ATTEND.address
         record["io_submit"] = context.calls.io_submit
         record["io_getevents"] = context.calls.io_getevents
-        record["free_count"], record["waiter_size"] = READINGS, 2 * commands
+        record["free_count"], record["waiter_size"] = READINGS, commands
         self.address = int(record.ctypes.data)
 
     def count(self, name: str) -> int:

@@ -8,12 +8,13 @@ REQUEST_PAGES = 32
 """The pages of one request. Linux refuses RWF_NOWAIT for a request that it must split."""
 QUEUE_DEPTH = 64
 """A lane's requests in flight."""
-SUBMITTED_AT_ONCE = 16
-SUMMED_AT_ONCE_BYTES = 256 << 10
+SUBMITTED_AT_ONCE = 8
+SUMMED_AT_ONCE_BYTES = 128 << 10
 """This and the limit before it keep a turn of the loop short, for the commands that hit memory."""
 READINGS = 512
-PIECE_BLOCKS, PIECE_BYTES = 128, 8 << 20
-"""A command reads so much at a time, or one longer block, while it sends the piece before."""
+PIECE_BLOCKS, PIECE_BYTES, PIECE_PART = 128, 8 << 20, 8
+"""A command reads so much at a time, and at most this part of the top tier, or one longer block.
+Meanwhile it sends the piece before."""
 OPEN_BYTES = 32 << 20
 """No piece begins while a lane reads so much, or a quarter of the top tier."""
 GUESSES = 4096
@@ -42,11 +43,11 @@ SSD_TIER = int_record(
 GUESS = int_record("at", "key_0", "key_1", "key_2", "key_3")
 
 READER = int_record(
+    "attend",  # address of ``_waiter_kernels.ATTEND``
     "tier",  # address of the SSD_TIER
     "context",  # handle of the AIO context
     "io_submit",  # numbers of two system calls
     "io_getevents",
-    "wake_fd",
     "requests",  # address of SUBMITTED_AT_ONCE IOCB
     "request_addresses",
     "vectors",  # address of REQUEST_PAGES IOVEC for each of them
@@ -97,14 +98,14 @@ READING = int_record(
     "in_flight",  # requests, and 1 more while it is queued
     "has_failed",
     "summed_bytes",
-    "sum",
+    "crc",
     "is_guess",
     *("connection", "serial", "row", "number"),  # its command, unless it is a guess
 )
 """A block on its way from SSD into the top tier."""
 
-WAITER = int_record("connection", "serial", "row", "number", "since", "has_begun")
-"""A RETRIEVE that waits for blocks on SSD."""
+WAITER = int_record("connection", "serial", "row", "number", "since")
+"""A RETRIEVE whose next piece has not begun."""
 
 ssd_tier_at = record_accessor(SSD_TIER)
 guess_at = record_accessor(GUESS)

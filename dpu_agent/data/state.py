@@ -100,6 +100,7 @@ SERVER = int_record(
     "busy_ns",  # time in which the lane has worked, in this loop or in Python
     "left_at",  # time at which the loop last returned to Python
     "offloads",  # 1 = the lane has an offload server
+    "ciphers",  # address of the lane's CIPHERS; 0 = it has no cipher threads yet
     "has_moved",  # 1 = some connection has has_moved set
     "transferred",  # one bit for each offload workspace whose requests have completed
     "turns",  # address of the tree of TURN; 0 = the lane is not shared
@@ -152,11 +153,16 @@ CONNECTION = int_record(
     "region_starts",
     "region_sizes",
     "is_deregistering",  # 1 = a deregistration waits for transfers to end
-    "has_moved",  # 1 = some command has has_moved set
+    "has_moved",  # 1 = some command has has_moved or has_read set
     "has_pipeline",  # 1 = the offload server encodes the blocks of STOREs
     "frame_bytes",  # a frame has at most so many bytes,
     "frame_bytes_per_mib",  # and so many more for each MiB of its block
     "wants_offload",  # 1 = some command has wants_offload set
+    "keyring",  # address of the tenant's KEYRING; 0 = the offload server has all frames
+    "sealing",  # 1 + the row of the pipeline's sealing key in it
+    "ciphering",  # ring of command rows that have blocks for the cipher threads
+    "ciphering_head",
+    "ciphering_tail",
     "route",  # address of the ROUTE whose wants this connection carries, or 0
     "has_due_wants",  # 1 = the route may have wants to send
     "trouble",  # Trouble
@@ -196,11 +202,14 @@ COMMAND = int_record(
     "part_offset",  # start of the wanted part of each block, or WHOLE
     "next_key",  # first key whose READs or WRITEs are not all posted
     "next_offset",  # bytes of that key that are posted
-    "has_moved",  # 1 = the offload server has moved the bytes, and the input MOVED is due
+    "has_moved",  # 1 = cipher tasks or the offload server have ended, and the input MOVED is due
     "has_frames",  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     "wants_offload",  # 1 = the offload server is to move the bytes, and has not been told
+    "open_tasks",  # cipher tasks, and 1 more while the command is in the ring for them
+    "task_has_failed",
     "want",  # address of the first WANT that fetches this RETRIEVE's missing blocks, or 0
     "open_readings",  # blocks that the lane is reading from SSD for this RETRIEVE
+    "has_read",  # 1 = they have ended, and the input TIERS_DONE is due
     "needs_tier_thread",  # 1 = such a read has failed
     "is_heartbeat",
     "is_check",  # 1 = an EXIST whose keys do not count as lookups

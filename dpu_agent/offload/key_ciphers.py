@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 from cryptography.exceptions import InvalidTag
@@ -28,6 +28,7 @@ from dpu_agent.offload.frames import (
 )
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import derive_key
+from dpu_agent.offload.keyring import Keyring, label_of
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tenant_key_files import TenantKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
@@ -43,12 +44,13 @@ class _WorkingKey:
     origin: bytes
     """The data key's id and the salt."""
     gcm: AESGCM
+    secret: bytes = field(repr=False)
     nonces: int = 0
     nbytes: int = 0
 
 
 class TenantCipher:
-    """One tenant's keys in an agent. Each block checks them by a stat."""
+    """One tenant's keys in an agent. Each block or cipher task checks them by a stat."""
 
     def __init__(self, directory: KeyDirectory, tenant: str, needed: NeededKeys) -> None:
         self._needed = needed
@@ -58,11 +60,20 @@ class TenantCipher:
         self._stamp: tuple[int, ...] | None = None
         self._secrets: dict[bytes, bytes] = {}
         self._writing: dict[str, _WorkingKey] = {}
-        self._reading: dict[tuple[str, bytes], AESGCM] = {}
+        self._reading: dict[tuple[str, bytes], _WorkingKey] = {}
+        self.keyring = Keyring(self._file)
 
     def prepare(self, algorithm: str) -> None:
         """Create or unwrap the data key now, so that a failure refuses the session."""
         self._next_nonce(algorithm, 0)
+
+    def equip(self, algorithm: str) -> None:
+        """Give the cipher threads a working key of their own, unless they have a usable one."""
+        with self._lock:
+            if not self.keyring.can_seal(algorithm):
+                working = self._new_working_key(algorithm)
+                label = label_of(algorithm, working.origin)
+                self.keyring.seal_with(algorithm, label, working.secret, WORKING_KEY_LIMIT_BYTES)
 
     def encrypt(self, algorithm: str, key: bytes, header: bytes, body: Bytes, out: Bytes) -> int:
         """Write the completed header, the encrypted body and the tag; return their length."""
@@ -80,7 +91,9 @@ class TenantCipher:
         with self._lock:
             if stamp != self._stamp:
                 self._reload()
-            gcm = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
+            working = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
+            self.keyring.add(label_of(algorithm, origin), working.secret)
+        gcm = working.gcm
         try:
             gcm.decrypt_into(header[NONCE_AT:], frame.data[BODY_AT:], header + key, body.data)
         except InvalidTag:
@@ -108,15 +121,15 @@ class TenantCipher:
             self._reload()
         self._directory.sync()
         origin = next(reversed(self._keys.wrapped)) + secrets.token_bytes(SALT_BYTES)
-        return _WorkingKey(origin, self._derive(algorithm, origin))
+        return self._derive(algorithm, origin)
 
-    def _derive(self, algorithm: str, origin: bytes) -> AESGCM:
-        secret = self._data_key(origin[:KEY_ID_BYTES])
+    def _derive(self, algorithm: str, origin: bytes) -> _WorkingKey:
+        data_key = self._data_key(origin[:KEY_ID_BYTES])
         if len(self._reading) >= _CACHED_WORKING_KEYS:
             del self._reading[next(iter(self._reading))]
-        gcm = AESGCM(derive_key(secret, algorithm.encode() + origin, KEY_BYTES[algorithm]))
-        self._reading[algorithm, origin] = gcm
-        return gcm
+        secret = derive_key(data_key, algorithm.encode() + origin, KEY_BYTES[algorithm])
+        working = self._reading[algorithm, origin] = _WorkingKey(origin, AESGCM(secret), secret)
+        return working
 
     def _data_key(self, key_id: bytes) -> bytes:
         if key_id in self._keys.destroyed:
@@ -144,6 +157,7 @@ class TenantCipher:
         self._secrets = {at: key for at, key in self._secrets.items() if at in keys.wrapped}
         self._writing.clear()
         self._reading.clear()
+        self.keyring.clear(stamp)
         self._stamp = stamp or None
 
 

@@ -128,6 +128,8 @@ class Pipeline:
         self.note_use: Callable[[bytes], None] = lambda _key: None
         """Is told the key of each block that a calibrated step encodes or decodes."""
         self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
+        self.sole_cipher = recipe.encrypt if self.algorithms == (recipe.encrypt,) else ""
+        """The algorithm of a pipeline that only encrypts, which cipher threads can run."""
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
 

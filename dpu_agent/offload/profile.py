@@ -62,7 +62,7 @@ class Accelerators:
             for undo, rate in ((False, rates.forward), (True, rates.undo))
             if rate
         }
-        self._model_rates = model_rates
+        self.model_rates = model_rates
         self._free_at_s: dict[Way, float] = defaultdict(float)
         self._lock = threading.Lock()
 
@@ -82,7 +82,7 @@ class Accelerators:
 
     def occupy(self, ways: Iterable[Way], nbytes: int, begun_s: float) -> float:
         """Book the modelled accelerators one after the other; return the seconds left to wait."""
-        if not self._model_rates:
+        if not self.model_rates:
             return 0.0
         with self._lock:
             for way in filter(self.bytes_per_s.__contains__, ways):

@@ -10,7 +10,7 @@ import itertools
 import logging
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -28,6 +28,8 @@ from dpu_agent.offload.batches import (
     OffloadBatch,
     item_batches,
 )
+from dpu_agent.offload.cipher_threads import CipherThreads, libcrypto
+from dpu_agent.offload.keyring import CIPHERS
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.errors import KvlaneError
@@ -72,7 +74,10 @@ class OffloadServer:
         lane_number: int,
     ) -> None:
         self._device, self._means, self._in_lane = device, means, in_lane
-        self.counts = means.counts
+        self._thread_count = threads
+        self._ciphers: CipherThreads | None = None
+        self.wake_fd = -1
+        """The eventfd that wakes the lane. Without one, it gets no cipher threads."""
         self.pipelines: dict[int, Pipeline] = {}
         """Each open session's pipeline."""
         self.charge: Callable[[str, int], None] = lambda _tenant, _spent_ns: None
@@ -86,9 +91,31 @@ class OffloadServer:
         )
         self._closing = threading.Event()
 
+    @property
+    def counts(self) -> Counter[str]:
+        """The counters, with those of the cipher threads. Any thread may ask."""
+        counts = Counter(dict(self._means.counts))
+        if self._ciphers is not None:
+            counts.update(self._ciphers.counts())
+        return counts
+
+    def _use_ciphers(self, command: OffloadedCommand, pipeline: Pipeline) -> None:
+        """Leave an encrypting session's later commands to cipher threads, which start at need."""
+        is_possible = self._means.slots.are_seen and not self._means.accelerators.model_rates
+        if not (pipeline.cipher and pipeline.sole_cipher and is_possible and self.wake_fd >= 0):
+            return
+        if self._ciphers is None and (library := libcrypto()):
+            sizes = self._thread_count, self._means.max_block_bytes
+            with suppress(OSError, KvlaneError):  # the batch that follows reports a lack of memory
+                self._ciphers = CipherThreads(library, self._device, *sizes, self.wake_fd)
+        if self._ciphers is not None:
+            sealing = 1 + CIPHERS.index(pipeline.sole_cipher)
+            command.use_ciphers(self._ciphers.address, pipeline.cipher.keyring.address, sealing)
+
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
-        work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
+        self._use_ciphers(command, pipeline := self.pipelines[command.session_id])
+        work = WORK_OF[command.opcode](command, pipeline, self._means)
         batches = item_batches(work)
         work.open_batches = len(batches)
         if batches:
@@ -122,6 +149,8 @@ class OffloadServer:
         self._threads.shutdown(cancel_futures=True)
         for space in self._workspaces:
             space.close()
+        if self._ciphers is not None:
+            self._ciphers.close()
 
     def _start_waiting(self) -> None:
         for space in self._workspaces:

@@ -27,6 +27,11 @@ class SlotBytes:
         self._copy = None if self._arena.copier == SEEN else PROTOTYPE(self._arena.copier)
         self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
 
+    @property
+    def are_seen(self) -> bool:
+        """Whether the processor can address the slots."""
+        return self._copy is None
+
     def is_published(self, slot: int) -> bool:
         """Return False for a pinned block that was deleted, whose key may have a new block."""
         return bool(states(self._store.arrays.table[slot : slot + 1])[0] == SlotState.PUBLISHED)

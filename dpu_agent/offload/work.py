@@ -181,6 +181,8 @@ class StoreWork(Work):
                 key, source, out, BlockPast(token - 1 if token else None)
             )
             item.checksum = crc32_of(out[: item.length].data)
+            if (cipher := self.pipeline.cipher) and self.pipeline.sole_cipher:
+                cipher.equip(self.pipeline.sole_cipher)
         except OutputTooSmallError:  # only the store's limit makes a slot too short
             item.status, item.length = KeyStatus.BAD_LENGTH, item.room
         except CodecError:

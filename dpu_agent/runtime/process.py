@@ -46,6 +46,7 @@ from kvlane.verbs.backends import open_device, open_ports
 from kvlane.verbs.protocols import Device
 from kvlane.warm_ups import (
     CODEC,
+    ENCRYPTION,
     EVENTS,
     OFFLOAD,
     PSP,
@@ -168,6 +169,7 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
         *([PSP] if config.security.tls_directory and config.device.verbs == "emulator" else []),
         *([TENANTS] if config.tenant_table().shares else []),
         *([CODEC] if config.offload.tables_directory else []),
+        *([ENCRYPTION] if config.offload.key_directory else []),
         *([EVENTS] if events else []),
     ]
 

@@ -31,25 +31,26 @@ IOCB = np.dtype(
         ("aio_resfd", "i4"),
     ]
 )
-IO_EVENT = int_record("data", "obj", "res", "res2")
+IO_EVENT = int_record("aio_data", "obj", "res", "res2")
 IOVEC = int_record("iov_base", "iov_len")
 _IOCB_CMD_PREADV, _IOCB_FLAG_RESFD, _RWF_NOWAIT = 7, 1, 8
 _BEYOND_ANY_FILE = 1 << 50
 
 
 class SystemCalls(NamedTuple):
-    """The numbers of the calls, for which the C library has no functions."""
+    """The numbers of the calls for which not every C library has a function."""
 
     io_setup: int
     io_destroy: int
     io_submit: int
     io_getevents: int
     preadv2: int
+    statx: int
 
 
 _CALLS = {
-    "x86_64": SystemCalls(206, 207, 209, 208, 327),
-    "aarch64": SystemCalls(0, 1, 2, 4, 286),
+    "x86_64": SystemCalls(206, 207, 209, 208, 327, 332),
+    "aarch64": SystemCalls(0, 1, 2, 4, 286, 291),
 }
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.restype = ctypes.c_long

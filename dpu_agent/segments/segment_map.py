@@ -19,7 +19,6 @@ from dpu_agent.segments.aio import refusal_of
 from dpu_agent.segments.direct_file import DescriptorFile
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.striped_file import StripedFile
-from kvlane.native._sleep_kernels import load_word
 from kvlane.native._ticket_kernels import GATE_WORDS
 
 _SUBMIT_PAUSE_S = 0.0002
@@ -75,7 +74,7 @@ class SegmentMap:
         """Wait until no lane has a descriptor in hand. A closed one could name another file."""
         with self._lock:
             set_map(self.address, self._rows.ctypes.data, len(self._rows), 0)
-            while load_word(self.address) != 0:
+            while self._record["submitters"][0] != 0:
                 time.sleep(_SUBMIT_PAUSE_S)
             self._publish(self._rows)
 

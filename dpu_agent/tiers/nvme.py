@@ -306,7 +306,7 @@ class NvmeTier:
         figures |= self.parity_figures() | self.wear_figures()
         if (lanes := self.lane_reads) is not None:
             figures["lane_reads"] = lanes.count("promoted")
-            figures["lane_reads_failed"] = lanes.count("failed")
+            figures["lane_reads_repeated"] = lanes.count("failed")
             figures["lane_reads_off"] = not lanes.are_open
         return {f"nvme_{name}": int(value) for name, value in figures.items()}
 

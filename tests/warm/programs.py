@@ -19,6 +19,7 @@ from kvlane_tools.nvme_host import NvmeHost
 from tests.support import clusters, codec_tables
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import chain, payload
+from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
 BLOCK_BYTES, BLOCKS = 65536, 16
@@ -141,6 +142,12 @@ def nvmeof() -> None:
         assert agent.end()[0] == 0
 
 
+def encryption() -> None:
+    """Store and retrieve encrypted blocks, which starts a lane's cipher threads."""
+    with TemporaryDirectory() as folder:
+        serve("pcie", *KeyPlace(Path(folder)).agent_options, f"--set=offload.pipeline={AES}")
+
+
 def psp() -> None:
     """Make a PSP layer, and load the kernels of both C libraries."""
     assert all(each.address for each in (EVP_OPEN, EVP_SEAL, GCRYPT))
@@ -157,6 +164,6 @@ def policy(name: str) -> None:
 if __name__ == "__main__":
     programs = {
         each.__name__: each
-        for each in (serve, restart, idle, cluster, offload, codec, nvmeof, psp, policy)
+        for each in (serve, restart, idle, cluster, offload, codec, nvmeof, encryption, psp, policy)
     }
     programs[sys.argv[1]](*sys.argv[2:])

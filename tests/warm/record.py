@@ -97,6 +97,7 @@ RECIPES = {
     warm_ups.OFFLOAD: Recipe(("tests.warm.programs offload",)),
     warm_ups.CODEC: Recipe(("tests.warm.programs codec",)),
     warm_ups.NVME_RDMA: Recipe(("tests.warm.programs nvmeof",), without=_START),
+    warm_ups.ENCRYPTION: Recipe(("tests.warm.programs encryption",), without=_START),
     warm_ups.PSP: Recipe(("tests.warm.programs psp",)),
     warm_ups.PLAN: Recipe(
         (f"{_KVLANE} plan {_TRACE} --policies=all --capacities=9",), without=_POLICY_SETS

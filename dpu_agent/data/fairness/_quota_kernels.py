@@ -15,12 +15,13 @@ from kvlane.native.rawmem import record_accessor
 
 QUOTA = record_type(
     i8="gate max_wait_ns tally most_stored in_flight most_in_flight bytes_paid_at offload_paid_at "
-    "offload_ns billed_ns claim_arrival claim_ends_at waited refused",
+    "offload_ns cipher_ns billed_ns claim_arrival claim_ends_at waited refused",
     f8="ns_per_byte ns_per_offload_ns",
 )
-"""``gate`` and ``tally`` are addresses. Offload threads raise ``offload_ns``, of which
-``billed_ns`` are in ``offload_paid_at``. The oldest waiting command claims the next start, so that
-no session or lane starves. A claim lapses unless it is renewed, because its session may end."""
+"""``gate`` and ``tally`` are addresses. Offload threads raise ``offload_ns``, and lanes
+``cipher_ns``. Of their sum, ``billed_ns`` are in ``offload_paid_at``. The oldest waiting command
+claims the next start, so that no session or lane starves. A claim lapses unless it is renewed,
+because its session may end."""
 quota_at = record_accessor(QUOTA)
 
 START, WAIT, REFUSE = range(3)
@@ -31,7 +32,7 @@ _CLAIM_NS = 5_000_000
 
 @kernel
 def _bill_offload(quota: Any, now: int) -> None:
-    unbilled = quota.offload_ns - quota.billed_ns
+    unbilled = quota.offload_ns + quota.cipher_ns - quota.billed_ns
     if unbilled > 0:
         quota.billed_ns += unbilled
         begun = max(quota.offload_paid_at, now - unbilled - BURST_NS)
@@ -70,6 +71,14 @@ def ask(quota: Any, command: Any, offloads: bool, has_room: bool, now: int) -> i
     quota.refused += verdict == REFUSE
     leave(quota.gate)
     return verdict
+
+
+@kernel
+def charge_cipher(quota: Any, spent_ns: int) -> None:
+    """Count the time that a cipher thread has worked for the tenant."""
+    enter(quota.gate)
+    quota.cipher_ns += spent_ns
+    leave(quota.gate)
 
 
 @kernel

@@ -149,7 +149,9 @@ class NvmeConfig:
         minimum=0,
     )
     policy: str = setting("lru", "Eviction policy of the nvme tier.", choices=POLICY_NAMES)
-    read_depth: int = setting(16, "Reads in flight per directory.", minimum=1)
+    read_depth: int = setting(
+        16, "Reads in flight per directory, beside those of the lanes.", minimum=1
+    )
     write_depth: int = setting(8, "Writes in flight per directory.", minimum=1)
     prefetch: str = setting(
         "match",
