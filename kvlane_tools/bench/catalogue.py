@@ -32,6 +32,7 @@ from kvlane_tools.bench import (
     recovery,
     scale,
     security,
+    ssd,
     trace,
 )
 from kvlane_tools.bench.ceiling import study as ceiling
@@ -64,6 +65,7 @@ BENCHES: Mapping[str, Run] = {
     perftest.NAME: _of_its_own_link(perftest.run),
     policy.NAME: _of_its_own_link(policy.run),
     nvme.NAME: _of_its_own_link(nvme.run),
+    ssd.NAME: _of_its_own_link(ssd.run),
     nvmeof.NAME: _of_its_own_link(nvmeof.run),
     recovery.NAME: _of_its_own_link(recovery.run),
     durability.NAME: _of_its_own_link(durability.run),

@@ -7,6 +7,7 @@ It then prints its rate. It ends with its standard input.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import subprocess
 import sys
 import time
@@ -19,6 +20,7 @@ from numpy.typing import NDArray
 import host_driver
 from kvlane.errors import KvlaneError
 from kvlane.jit.folder import child_environment
+from kvlane.limits import KEY_BYTES
 from kvlane.namespace import Namespace
 from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench.workload import MIB, bench_keys, driver_config, require_moved
@@ -31,9 +33,17 @@ _STOP_TIMEOUT_S = 10
 class Flooder:
     """The benchmark's end of such a process."""
 
-    def __init__(self, control: str, link: str, first_key: int) -> None:
+    def __init__(self, control: str, link: str, first_key: int, blocks: int = CALL_BLOCKS) -> None:
+        """The calls pass through so many blocks, again and again."""
         self._process = subprocess.Popen(
-            [sys.executable, *module_arguments(__name__), control, link, str(first_key)],
+            [
+                sys.executable,
+                *module_arguments(__name__),
+                control,
+                link,
+                str(first_key),
+                str(blocks),
+            ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
@@ -70,12 +80,13 @@ def _say(rate_gbps: float) -> None:
 
 async def _flood(dpu: host_driver.Dpu, keys: NDArray[np.uint8], buffers: NDArray[np.uint8]) -> None:
     stop = asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
+    calls = itertools.cycle(keys)
     start_s, moved, rate_gbps = time.perf_counter(), 0, 0.0
 
     async def call(rows: NDArray[np.uint8]) -> None:
         nonlocal moved, rate_gbps
         while True:
-            require_moved((await dpu.retrieve(keys, rows)).statuses)
+            require_moved((await dpu.retrieve(next(calls), rows)).statuses)
             if stop.done():
                 return  # calls that end after the stop have had no rival
             if not moved:
@@ -91,13 +102,14 @@ async def _flood(dpu: host_driver.Dpu, keys: NDArray[np.uint8], buffers: NDArray
     _say(rate_gbps)
 
 
-async def _serve(control: str, link: str, first_key: str) -> None:
+async def _serve(control: str, link: str, first_key: str, blocks: str) -> None:
     config = replace(driver_config(link, MAX_CALLERS), service_class="batch", spin_us=0)
     namespace = Namespace(name=f"flooder-{first_key}")
     async with await host_driver.connect(control, namespace=namespace, config=config) as dpu:
-        keys = bench_keys(int(first_key), CALL_BLOCKS)
+        keys = bench_keys(int(first_key), int(blocks)).reshape(-1, CALL_BLOCKS, KEY_BYTES)
         buffers = dpu.alloc(MAX_CALLERS * CALL_BLOCKS * MIB).reshape(-1, CALL_BLOCKS, MIB)
-        require_moved((await dpu.store(keys, buffers[0])).statuses)
+        for some in keys:
+            require_moved((await dpu.store(some, buffers[0])).statuses)
         while line := await asyncio.to_thread(sys.stdin.readline):
             await _flood(dpu, keys, buffers[: int(line)])
 

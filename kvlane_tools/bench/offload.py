@@ -45,6 +45,8 @@ from kvlane_tools.bench.workload import (
 NAME = "offload"
 GOAL_OPENSSL, GOAL_LIBRARY, GOAL_MEMCPY = Goal(0.9), Goal(0.85), Goal(0.25)
 GOAL_HOST, GOAL_RETRIEVE = Goal(0.1, Better.LOWER), Goal(0.85)
+GOAL_SMALL, _SMALL_PART = Goal(0.6), 16
+"""Small blocks have this part of the usual length, and their calls as many bytes."""
 _AES = "aes-256-gcm"
 _UNDOING = {ENCRYPT: "decrypt", COMPRESS: "decompress", QUANTISE: "dequantise", CHECKSUM: "verify"}
 _AGENT, _HOST, _PLAIN = "agent", "in the host", "plain RETRIEVE"
@@ -189,6 +191,15 @@ class OffloadBench:
             summarise(name, GBPS, values[OURS], _PLAIN, values[_PLAIN]),
         ]
 
+    def measure_small_retrieve(self) -> None:
+        """Measure RETRIEVE of encrypted blocks against OpenSSL on one core."""
+        step, name = _step_of(_AES, undo=True), f"{NAME}-retrieve-decrypt-small"
+        theirs = partial(openssl_gbps, step, self._size.block_bytes)
+        values = self._alternate({OURS: self._retrieving(_AES, 0, 1), OPENSSL: theirs})
+        if OPENSSL in values:
+            result = summarise(name, GBPS, values[OURS], OPENSSL, values[OPENSSL], GOAL_SMALL)
+            self.report.results.append(result)
+
     def _retrieving(self, pipeline: str, first_key: int, callers: int) -> Measure:
         """Return a measurement in which each caller has a connection and a thread."""
         size, threads = self._size, self._undo.enter_context(ThreadPoolExecutor(callers))
@@ -282,4 +293,9 @@ def run(rounds: int, progress: Progress, size: OffloadSize = SIZE) -> Report:
         progress("RETRIEVE with decryption")
         for callers in (1, 4):
             bench.measure_retrieve(callers)
+        counts = size.depth * _SMALL_PART, size.stored * _SMALL_PART
+        small = OffloadSize(size.block_bytes // _SMALL_PART, *counts, size.seconds)
+        small_bench = OffloadBench(rounds, small, undo)
+        small_bench.measure_small_retrieve()
+    bench.report.extend(small_bench.report)
     return bench.report

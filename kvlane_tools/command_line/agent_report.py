@@ -25,7 +25,7 @@ _MENDED = re.compile(
 """Counters of packet loss that the NIC repairs by retransmitting."""
 _TROUBLE = re.compile(
     r"_err(ors?)?$|_error$|fail|invalid|lost|overflow|dropped|damaged|unread|no_room|refused"
-    r"|aborted|policy_faults|full_|evicted_persistent|^link_psp_"
+    r"|aborted|policy_faults|full_|evicted_persistent|^link_psp_|reads_off"
     r"|^rx_(runt|icrc|bad|unknown|wrong|no_receive|too_long|uc_gap)"
 )
 """Error counters of the store, its tiers and the NIC."""

@@ -39,7 +39,16 @@ def library_path() -> Path:
 class _FeedState(ctypes.Structure):
     _fields_ = tuple(
         (name, c_int64)
-        for name in ("first_key", "key_span", "depth", "most", "fed", "answered", "failed")
+        for name in (
+            "first_key",
+            "key_span",
+            "depth",
+            "most",
+            "fed",
+            "answered",
+            "failed",
+            "matches",
+        )
     )
 
 

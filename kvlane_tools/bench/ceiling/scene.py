@@ -1,4 +1,4 @@
-"""One process of the benchmark: the real agent, one session, and the rounds of its two rows.
+"""One process of the benchmark: the real agent, one session, and the rounds of its rows.
 
 It reads a ``Scene`` as JSON from its argument, and prints a list of ``Row`` as JSON.
 """
@@ -26,7 +26,7 @@ from kvlane.limits import KEY_BYTES
 from kvlane.settings.config import load_mapping
 from kvlane_tools.bench.ceiling.instruments import Feed, Meters
 
-RETRIEVE, STORE = "RETRIEVE", "STORE"
+RETRIEVE, MATCHED, STORE = "RETRIEVE", "MATCH, RETRIEVE", "STORE"
 GIL = "GIL"
 _DEPTH = 8
 _SINGLE_THREADS = {
@@ -98,11 +98,17 @@ class _Runner:
         feed.begin(_DEPTH, 0, key_span=stored)
         retrieves = self._row(RETRIEVE, commands)
         retrieves.failed += unstored
+        rows = [retrieves]
+        if "nvme" in scene.settings:
+            feed.state.matches = True
+            feed.begin(_DEPTH, 0, key_span=stored)
+            rows.append(self._row(MATCHED, commands))
+            feed.state.matches = False
 
         dpu.store(self._keys, self._blocks)
         feed.begin(_DEPTH, stored)
         memory_bytes = scene.settings["store"]["capacity_bytes"]
-        return [retrieves, self._row(STORE, memory_bytes // self._command_bytes)]
+        return [*rows, self._row(STORE, memory_bytes // self._command_bytes)]
 
     def _row(self, command: str, warm_up: int) -> Row:
         self._feed.await_answers(warm_up)

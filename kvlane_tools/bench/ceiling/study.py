@@ -20,12 +20,12 @@ from kvlane.jit.folder import child_environment
 from kvlane.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench.ceiling import instruments
-from kvlane_tools.bench.ceiling.scene import GIL, RETRIEVE, STORE, Scene
+from kvlane_tools.bench.ceiling.scene import GIL, MATCHED, RETRIEVE, STORE, Scene
 from kvlane_tools.bench.report import FailedBench, markdown_table
 from kvlane_tools.bench.rounds import Progress
 
 NAME = "ceiling"
-MEMORY, SSD, ENCRYPTED = PATHS = "memory", "SSD", "encrypted"
+MEMORY, SSD, ENCRYPTED, BOTH = PATHS = "memory", "SSD", "encrypted", "encrypted SSD"
 COMMAND_BLOCKS = {64 << 10: 16, 2 << 20: 4}
 """The blocks of one command, by their size."""
 _MIB = 1 << 20
@@ -43,7 +43,7 @@ _HEADS = (
 _LEGEND = (
     "Each figure is for one command: how often the GIL is taken, the processor time, the time "
     "under the GIL, and the time in the limit, which is the slowest part that only one thread can "
-    "use. The encrypted rows use memory.",
+    "use.",
     "GB/s is the command's bytes divided by that time. The NIC moves no payload, so it is an upper "
     "bound for any number of these cores, and no measurement of a card.",
 )
@@ -125,10 +125,10 @@ def _scene(path: str, block_bytes: int, rounds: int, size: Size, folder: Path) -
         "store": {"capacity_bytes": memory_bytes},
     }
     retrieved_bytes = memory_bytes * 3 // 4
-    if path == SSD:
+    if path in (SSD, BOTH):
         settings["nvme"] = {"directories": str(folder), "capacity_bytes": 16 * memory_bytes}
         retrieved_bytes = 2 * memory_bytes
-    if path == ENCRYPTED:
+    if path in (ENCRYPTED, BOTH):
         settings["offload"] = {"pipeline": "aes-256-gcm", **_new_keys(folder)}
     blocks = COMMAND_BLOCKS[block_bytes]
     return Scene(settings, block_bytes, blocks, retrieved_bytes, rounds, size.round_ns)
@@ -177,14 +177,18 @@ def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
     """Measure RETRIEVE and STORE on one path, in a process of their own."""
     environment = child_environment()
     environment |= loader_variables([instruments.library_path()], environment)
-    names = {each: f"{path} {each} {_size_text(block_bytes)}" for each in (RETRIEVE, STORE)}
+    names = {
+        each: f"{path} {each} {_size_text(block_bytes)}" for each in (RETRIEVE, MATCHED, STORE)
+    }
     found = Ceilings()
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-ceiling-") as folder:
         try:
             scene = _scene(path, block_bytes, rounds, size, Path(folder))
             told = _output_of(Scene.__module__, [json.dumps(asdict(scene))], environment)
         except KvlaneError as error:
-            return Ceilings(failed=[FailedBench(name, str(error)) for name in names.values()])
+            return Ceilings(
+                failed=[FailedBench(name, str(error)) for name in (names[RETRIEVE], names[STORE])]
+            )
     for row in json.loads(told):
         if row["failed"]:
             found.failed.append(FailedBench(names[row["command"]], f"{row['failed']} commands"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from kvlane_tools.bench.peers.interface import PeerFailedError
 from kvlane_tools.bench.peers.processes import dying_with_us, find_program
@@ -28,13 +29,18 @@ class Fio:
 
     def write_gbps(self) -> float:
         """One turn of writes that are durable at its end."""
-        return self._run("write", f"--fdatasync={self._depth}", "--end_fsync=1")
+        return _gbps_of(self._run("write", f"--fdatasync={self._depth}", "--end_fsync=1"), "write")
 
     def read_gbps(self) -> float:
         """One turn of random reads, each block once."""
-        return self._run("randread")
+        return _gbps_of(self._run("randread"), "read")
 
-    def _run(self, pattern: str, *more: str) -> float:
+    def read_seconds_per_gb(self) -> float:
+        """The processor time of such a turn."""
+        job = self._run("randread")
+        return float(job["usr_cpu"] + job["sys_cpu"]) / 100 / _gbps_of(job, "read")
+
+    def _run(self, pattern: str, *more: str) -> Any:
         command = [
             *(self._program, "--name=kvlane", f"--filename={self._file}", "--output-format=json"),
             *(f"--rw={pattern}", "--direct=1", "--ioengine=libaio", "--overwrite=1"),
@@ -47,6 +53,9 @@ class Fio:
         if ran.returncode:
             raise PeerFailedError(FIO, " ".join(ran.stderr.split())[-300:])
         (job,) = json.loads(ran.stdout)["jobs"]
-        side = job["write" if pattern == "write" else "read"]
-        # Use the whole job's run time, because fio's own rate excludes the syncs.
-        return float(side["io_bytes"]) / (float(job["job_runtime"]) / 1e3) / 1e9
+        return job
+
+
+def _gbps_of(job: Any, side: str) -> float:
+    """Use the whole job's run time, because fio's own rate excludes the syncs."""
+    return float(job[side]["io_bytes"]) / (float(job["job_runtime"]) / 1e3) / 1e9

@@ -12,7 +12,8 @@
 
 enum { MOST_QPS = 256, CAPSULE_BYTES = 1 << 16, KEY_WORDS = 4 };
 /* Offsets in capsules, as in docs/internals/protocol.md. */
-enum { STATUS_AT = 6, ID_AT = 8, KEY_COUNT_AT = 14, RESULT_AT = 28, KEYS_AT = 64 };
+enum { OPCODE_AT = 5, STATUS_AT = 6, ID_AT = 8, KEY_COUNT_AT = 14, LENGTH_AT = 24 };
+enum { DESCRIPTOR_COUNT_AT = 28, RESULT_AT = 28, KEYS_AT = 64, MATCH = 0x81 };
 
 struct null_cq {
     struct ibv_cq public;
@@ -33,6 +34,7 @@ struct {
     int64_t first_key, key_span; /* the keys are numbered, and repeat after key_span */
     int64_t depth, most;         /* commands in flight, and in all */
     int64_t fed, answered, failed;
+    int64_t matches;             /* each command follows the response to a MATCH of its keys */
 } null_feed;
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -72,19 +74,33 @@ static uint64_t scrambled(uint64_t word)
     return word ^ word >> 29;
 }
 
+/* Deliver the command with this number, or the MATCH before it. */
+static int feed(uint32_t number, int is_match)
+{
+    static uint8_t capsule[CAPSULE_BYTES] __attribute__((aligned(8)));
+    uint16_t count = *(uint16_t *)(command + KEY_COUNT_AT);
+    uint64_t *words = (uint64_t *)(capsule + KEYS_AT);
+    uint32_t nbytes = is_match ? KEYS_AT + count * KEY_WORDS * sizeof *words : command_bytes;
+
+    memcpy(capsule, command, nbytes);
+    *(uint32_t *)(capsule + ID_AT) = number;
+    for (int key = 0; key < count; key++) {
+        uint64_t word = null_feed.first_key + ((int64_t)number * count + key) % null_feed.key_span;
+        for (int index = 0; index < KEY_WORDS; index++)
+            words[key * KEY_WORDS + index] = word = scrambled(word + 1);
+    }
+    if (is_match) {
+        capsule[OPCODE_AT] = MATCH;
+        *(uint32_t *)(capsule + LENGTH_AT) = nbytes;
+        *(uint16_t *)(capsule + DESCRIPTOR_COUNT_AT) = 0;
+    }
+    return deliver(qps[fed_qp], capsule, nbytes);
+}
+
 static void top_up(void)
 {
-    uint16_t count = *(uint16_t *)(command + KEY_COUNT_AT);
-    uint64_t *words = (uint64_t *)(command + KEYS_AT);
-
     while (null_feed.fed < null_feed.most && null_feed.fed - null_feed.answered < null_feed.depth) {
-        *(uint32_t *)(command + ID_AT) = null_feed.fed;
-        for (int key = 0; key < count; key++) {
-            uint64_t word = null_feed.first_key + (null_feed.fed * count + key) % null_feed.key_span;
-            for (int index = 0; index < KEY_WORDS; index++)
-                words[key * KEY_WORDS + index] = word = scrambled(word + 1);
-        }
-        if (!deliver(qps[fed_qp], command, command_bytes))
+        if (!feed(null_feed.fed, null_feed.matches))
             return;
         null_feed.fed++;
     }
@@ -105,6 +121,9 @@ static void take_response(const uint8_t *response)
 
     null_feed.failed += *(uint16_t *)(response + STATUS_AT) ||
                         sound_keys != *(uint16_t *)(command + KEY_COUNT_AT);
+    if (response[OPCODE_AT] == MATCH && feed(*(uint32_t *)(response + ID_AT), 0))
+        return;
+    null_feed.failed += response[OPCODE_AT] == MATCH;
     null_feed.answered++;
     top_up();
 }

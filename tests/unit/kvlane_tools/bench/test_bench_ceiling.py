@@ -26,7 +26,8 @@ def compiler():
 def rows_of(path):
     found = study.measure(path, KIB_64, 3, SMALL)
     assert found.failed == []
-    assert [row.command for row in found.rows] == ["RETRIEVE", "STORE"]
+    matched = ["MATCH, RETRIEVE"] * ("SSD" in path)
+    assert [row.command for row in found.rows] == ["RETRIEVE", *matched, "STORE"]
     return found.rows
 
 
@@ -37,12 +38,19 @@ def test_a_command_from_memory_takes_no_gil():
         assert row.gb_per_s == pytest.approx(16 * KIB_64 / max(row.serial_us.values()) / 1000)
 
 
+@pytest.mark.slow
+def test_an_encrypted_command_takes_no_gil():
+    for row in rows_of(study.ENCRYPTED):
+        assert round(row.takes) == 0, row
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("path", [study.SSD, study.ENCRYPTED])
-def test_control_the_meter_sees_the_gil_of_other_paths(path):
-    for row in rows_of(path):
-        assert row.takes >= 1
-        assert 0 < row.serial_us["GIL"] < row.processor_us
+@pytest.mark.parametrize("path", [study.SSD, study.BOTH])
+def test_an_ssd_hit_takes_no_gil_and_the_meter_sees_that_of_demotions(path):
+    *hits, store = rows_of(path)
+    assert [round(row.takes) for row in hits] == [0, 0], hits
+    assert store.takes >= 1
+    assert 0 < store.serial_us["GIL"] < store.processor_us
 
 
 @pytest.mark.slow
