@@ -244,6 +244,24 @@ def _is_to_wait(book: Any, room: int, urgency: int) -> bool:
 
 
 @kernel
+def _is_taken(arrays: StoreArrays, keys: KeyWords, row: int, urgency: int) -> bool:
+    """Return whether a key has a slot. A host's block goes before a lane's promotion, which fails
+    if the lower tier evicts its block."""
+    slot = find(arrays.by_key, keys, row)
+    if slot >= 0 and urgency != ANY_FREE and _is_promoted(arrays, slot):
+        cancel(arrays, slot)
+        return False
+    return bool(slot >= 0)
+
+
+@kernel
+def _is_promoted(arrays: StoreArrays, slot: int) -> bool:
+    """Return whether a lane is reading a lower tier's block into this slot."""
+    is_reserved = slot_table.state_of(arrays.table, slot) == _WRITING
+    return bool(is_reserved and slot_table.pins_of(arrays.table, slot) > 0)
+
+
+@kernel
 def _admit(arrays: StoreArrays, keys: KeyWords, row: int, room: int) -> bool:
     """Tell the policy of a new block, and return whether the block is to be stored."""
     rooms.tell_plan(arrays, room)
@@ -274,7 +292,7 @@ def reserve(
         room = slot_table.room_for(book, lengths[i])
         if not _fits(arrays, lengths[i]):
             statuses[i] = _BAD_LENGTH
-        elif existing[i] >= 0 or find(arrays.by_key, keys, i) >= 0:
+        elif existing[i] >= 0 or _is_taken(arrays, keys, i, urgency):
             statuses[i] = _EXISTS
             book["already_stored"] += 1
         elif _is_to_wait(book, room, urgency):
@@ -385,7 +403,7 @@ def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
         if slot < 0:
             continue
         if slot_table.state_of(arrays.table, slot) != _PUBLISHED:
-            if slot_table.pins_of(arrays.table, slot) > 0:
+            if _is_promoted(arrays, slot):
                 cancel(arrays, slot)
             continue
         statuses[i] = _OK

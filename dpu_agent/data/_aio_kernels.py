@@ -15,6 +15,7 @@ from dpu_agent.data.ssd_state import (
     QUEUE_DEPTH,
     READINGS,
     REQUEST_PAGES,
+    STALL_NS,
     SUBMITTED_AT_ONCE,
     reading_at,
     ssd_tier_at,
@@ -94,9 +95,22 @@ def _form_requests(reader: Any, segments: Any) -> int:
 
 
 @kernel
+def is_stalled(reader: Any, now: int) -> bool:
+    """Return whether none of the requests in flight has ended for a long time."""
+    return bool(reader.in_flight > 0 and now - reader.heard_at > STALL_NS)
+
+
+@kernel
 def submit(reader: Any, now: int) -> bool:
-    """Give Linux the next requests; return whether there were any to give."""
-    if reader.queued_head == reader.queued_tail or reader.in_flight == QUEUE_DEPTH:
+    """Give Linux the next requests; return whether any reading has got on."""
+    if reader.queued_head == reader.queued_tail:
+        return False
+    if is_stalled(reader, now):  # the queued readings may be of other SSDs
+        for number in range(reader.queued_head, reader.queued_tail):
+            _end_request(reader, words_at(reader.queued, READINGS)[number % READINGS], True)
+        reader.queued_head = reader.queued_tail
+        return True
+    if reader.in_flight == QUEUE_DEPTH:
         return False
     address = ssd_tier_at(reader.tier, 0).map
     segments = map_at(address, 0)

@@ -274,7 +274,6 @@ def serve(serving: Serving, now: int) -> int:
         count += call(reader_at(server.reader, 0).attend, address_of(serving), now, 0, 0)
     if server.has_moved:
         _take_moved(serving, now)
-        count += count == 0  # a command may have begun another wait, which the next turn serves
     if count > 0 or server.has_moved or 0 < server.retry_at <= now:
         server.has_moved = 0
         _post_due(serving, now)
@@ -313,6 +312,17 @@ def _is_room_wanted(serving: Serving) -> bool:
 
 
 @kernel
+def _has_unstarted(server: Any) -> bool:
+    """Return whether a command waits for reads or cipher tasks that the next turn would start."""
+    if server.reader != 0 and reader_at(server.reader, 0).has_news:
+        return True
+    if server.ciphers == 0:
+        return False
+    ciphers = ciphers_at(server.ciphers, 0)
+    return bool(ciphers.has_waiting and ciphers.busy_tasks < ciphers.task_count)
+
+
+@kernel
 def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
     """Sleep until a command arrives. Completed sends wake the loop only if it needs their room."""
     server = server_at(serving.server, 0)
@@ -345,7 +355,7 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
         count_answers(server, now)
         if _must_return(serving):
             break
-        if worked != 0 or served != 0:
+        if worked != 0 or served != 0 or _has_unstarted(server):
             idle_since, patience_ns = now, spin_ns
         elif now - idle_since < patience_ns:
             wait_a_turn(now - idle_since)

@@ -65,8 +65,8 @@ def _is_busy(serving: Serving, reader: Any) -> bool:
 @kernel
 def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
     """Start the reads of a command's next piece, or decide what else it does."""
-    is_stalled = reader.in_flight > 0 and now - reader.heard_at > STALL_NS
-    if is_stalled or words_at(ssd_tier_at(reader.tier, 0).is_crowded, 1)[0] != 0:
+    is_crowded = words_at(ssd_tier_at(reader.tier, 0).is_crowded, 1)[0] != 0
+    if is_crowded or aio.is_stalled(reader, now):
         return _NEEDS_TIER_THREAD
     if _is_busy(serving, reader):
         return _WAITS
@@ -120,13 +120,13 @@ def _attend(serving_address: int, now: int, _third: int, _fourth: int) -> int:
     reader, has_worked = reader_at(server_at(serving.server, 0).reader, 0), False
     if reader.has_news or 0 < reader.look_at <= now:
         reader.has_news = reader.look_at = reader.guess_at = 0
-        readings.release_ended(serving, reader)  # their commands have pinned them in the last turn
+        readings.release_ended(serving, reader)
         has_worked = _serve_waiters(serving, reader, now)
         if reader.waiter_count > 0 and reader.look_at == 0:
             reader.look_at = now + STALL_NS
     has_worked |= aio.reap(reader, now)
     has_worked |= readings.check_arrived(serving, reader, now)
-    has_worked |= prefetch(serving, reader, now)
+    has_worked |= not aio.is_stalled(reader, now) and prefetch(serving, reader, now)
     has_worked |= aio.submit(reader, now)
     return 1 if has_worked else 0
 

@@ -528,8 +528,9 @@ class ColdTier(LowerTier):
         slots, generations = victims.slots, victims.generations
         stays: Mask = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
         stays |= self._promised[slots] & spares
-        self._discard_evicted(slots[~stays])
+        # The index comes first, so that no lane counts on a copy whose record is gone.
         unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
+        self._discard_evicted(slots[~stays])
         unpin_held(self.store.arrays, slots[stays], generations[stays], False)
         return stays
 

@@ -223,6 +223,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         held = [member.run in self._entries[host, number].held for number in numbers]
         assert not mark
         assert all(itertools.compress(found, held)), "a check misses a block of its member"
+        if numbers[0] % 2:  # its prefetches then meet the RETRIEVE, and the calls after that
+            member.dpu(host).match(_keys(host, numbers))
         for number, block in zip(numbers, self._read(member, host, numbers), strict=True):
             if block is None and member in self._entries[host, number].kept:
                 self._require(host, number, [member])

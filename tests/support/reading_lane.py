@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import select
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 
@@ -67,7 +67,7 @@ class ReadingLane(ExitStack):
         self.reader = self.files.lane_reads.new_reader(self.server.most_commands, wake_fd)
         self.callback(self.reader.close)
         self.server.read_by(self.reader)
-        self.lengths = {}
+        self.lengths, self.later_ns = {}, 0
         self.host = self.attach(1)
 
     def attach(self, session):
@@ -103,10 +103,18 @@ class ReadingLane(ExitStack):
 
     def turn(self):
         self._fabric.progress()
-        self.server.poll(time.monotonic_ns())
+        self.server.poll(time.monotonic_ns() + self.later_ns)
 
     def turn_until(self, is_done):
         wait_until(lambda: self.turn() or is_done(), pause_s=0)
+
+    @contextmanager
+    def stalled(self):
+        """Hide all completions, by a system call that does not exist."""
+        record = self.reader._record
+        number, record["io_getevents"] = self.reader.count("io_getevents"), -1
+        yield
+        record["io_getevents"] = number
 
     def ask(self, numbers, host=None):
         """Send a RETRIEVE, whose blocks follow each other in the host's memory."""

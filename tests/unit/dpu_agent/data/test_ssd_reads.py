@@ -5,6 +5,7 @@ import os
 import numpy as np
 import pytest
 
+from dpu_agent.data.ssd_state import QUEUE_DEPTH, STALL_NS
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.volume import segment_files
 from kvlane.capsule import KeyStatus, Opcode
@@ -94,7 +95,7 @@ def test_prefetch_keeps_to_its_rate_and_to_an_eighth_of_memory(tmp_path):
 def test_a_delete_during_a_read_frees_the_key_at_once_and_publishes_nothing(lane):
     lane.begin_reads(SOME)
     lane.delete([2])
-    slots, statuses = lane.top.reserve(key_array(2), np.array([100]))
+    slots, statuses = lane.top.reserve(key_array(2), np.array([100]), evicts=False)
     assert statuses.tolist() == [KeyStatus.OK]
     lane.top.abort(slots)
     assert lane.found(SOME) == [1, 3, 4]
@@ -107,6 +108,31 @@ def test_a_block_that_is_stored_anew_during_a_read_keeps_its_new_bytes(lane):
     lane.put_on_ssd([1], 5000)
     assert lane.response().results["length"].tolist() == [5000]
     assert lane.top.stats().bytes == 5000
+
+
+def test_a_store_during_a_read_gets_the_key_because_the_ssd_may_evict_it(lane):
+    lane.begin_reads([1])
+    slots, statuses = lane.top.reserve(key_array(1), np.array([100]))
+    assert statuses.tolist() == [KeyStatus.OK]
+    lane.top.abort(slots)
+    assert lane.found([1]) == [1]
+
+
+def test_a_stall_sends_queued_and_new_reads_to_the_tier_thread(lane):
+    lane.put_on_ssd(stuck := list(range(100, 100 + QUEUE_DEPTH)), 100)
+    other = lane.attach(2)
+    with lane.stalled():
+        lane.ask(stuck)
+        lane.turn_until(lambda: lane.reader.count("in_flight") == QUEUE_DEPTH)
+        lane.ask([1], other)
+        lane.turn_until(lambda: lane.top.stats().writing > QUEUE_DEPTH)
+        lane.later_ns = 2 * STALL_NS
+        assert left_to_the_tier_thread(lane).keys.tolist() == key_array(1).tolist()
+        lane.ask([2], other)
+        assert left_to_the_tier_thread(lane).keys.tolist() == key_array(2).tolist()
+        assert lane.top.stats().writing == QUEUE_DEPTH
+    assert lane.found(stuck) == stuck
+    lane.server.close(other.session)
 
 
 def test_an_outdated_copy_is_not_published(lane):
