@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -43,6 +43,7 @@ from dpu_agent.data.deferred import Defer
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
@@ -60,6 +61,7 @@ from kvlane.seams import Clock
 from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device, QpEndpoint
 
+T = TypeVar("T")
 _QUIET_S = 0.05
 _PORTS_EVERY_S = 0.5
 _log = logging.getLogger(__name__)
@@ -143,7 +145,7 @@ class Agent:
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
         self._start_parts(ports, spin_us)
-        self._nvme_lane: Lane | None = None
+        self._nvme_lanes: list[Lane] = []
         self.nic_ports = NicPorts(self._lanes)
         self.conditions.sources.append(self.nic_ports.causes)
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
@@ -181,9 +183,10 @@ class Agent:
             lane.server.report_to(self.guard.note_command)
 
     def add_lane(self, device: Device, blocks: Blocks) -> Lane:
-        """Start the lane for NVMe hosts, before anything is set up in all lanes."""
+        """Start a lane for NVMe hosts, before anything is set up in all lanes."""
         pool = PayloadPool(device, blocks.pool.arena)
-        self._nvme_lane = lane = self._new_lane(replace(blocks, pool=pool), spin_us=0)
+        lane = self._new_lane(replace(blocks, pool=pool), spin_us=0)
+        self._nvme_lanes.append(lane)
         self._lanes.append(lane)
         self._equip(lane)
         return lane
@@ -244,11 +247,23 @@ class Agent:
 
     def _lanes_for(self, who: Applicant, gid: bytes) -> list[Lane]:
         if who.is_nvme_host:
-            assert self._nvme_lane is not None
-            return [self._nvme_lane]
+            return self._nvme_lanes[:1]
         if lanes := self.nic_ports.lanes_for(gid, self._clock()):
             return lanes
         raise CapacityError("the agent's NIC has failed; see its status, and restart it")
+
+    def _lanes_with(self, lane: Lane) -> list[Lane]:
+        """Return where a lane's sessions are open: an NVMe host's are in all NVMe lanes."""
+        return self._nvme_lanes if lane in self._nvme_lanes else [lane]
+
+    async def _run_with(self, lane: Lane, function: Callable[[Lane], T]) -> T:
+        """Run a function in those lanes, before any later one; return the first result."""
+        calls = [each.worker.call(partial(function, each)) for each in self._lanes_with(lane)]
+        return (await asyncio.gather(*map(asyncio.wrap_future, calls)))[0]
+
+    def _close_soon(self, lane: Lane, session_id: int) -> None:
+        for each in self._lanes_with(lane):
+            each.worker.call(partial(each.server.close, session_id))
 
     async def _open_in_first(
         self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], QpEndpoint]
@@ -258,13 +273,13 @@ class Agent:
         lane.sessions += 1
         self._lane_of[session_id], self._gid_of[session_id] = lane, gid
         try:
-            local = await lane.run(partial(open_in, lane))
+            local = await self._run_with(lane, open_in)
         except BaseException as error:
             is_wanted = session_id in self._lane_of  # else it was closed meanwhile
             if is_wanted:
                 self._leave_lane(session_id, has_failed=True)
             # After a cancellation the open may still run; this close runs after it.
-            lane.worker.call(lambda: lane.server.close(session_id))
+            self._close_soon(lane, session_id)
             if not (others and is_wanted and isinstance(error, VerbsError)):
                 raise
             _log.warning("sessions/%d tries another port: %s", session_id, error)
@@ -320,7 +335,8 @@ class Agent:
             except PermissionDeniedError as error:
                 await self._close_if_open(session_id, str(error))
                 continue
-            await lane.run(partial(lane.server.set_terms, session_id, terms))
+            for each in self._lanes_with(lane):
+                await each.run(partial(each.server.set_terms, session_id, terms))
 
     def watch_entries(self, config: AgentConfig) -> None:
         """Show the settings' tenants, and name those that no session has matched."""
@@ -333,7 +349,7 @@ class Agent:
         self._limits = config.sessions
         self.watch_entries(config)
         for lane in self._lanes:
-            lane.worker.spin_ns = config.data.spin_us * 1_000 * (lane is not self._nvme_lane)
+            lane.worker.spin_ns = config.data.spin_us * 1_000 * (lane not in self._nvme_lanes)
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
@@ -531,7 +547,7 @@ class Agent:
         self, session: HostSession, lane: Lane, gid: bytes, reason: str
     ) -> None:
         # A session that ends without any command may have had a path that drops all packets.
-        if not await lane.run(lambda: lane.server.close(session.session_id)):
+        if not await self._run_with(lane, lambda each: each.server.close(session.session_id)):
             self.nic_ports.avoid(gid, lane, self._clock())
         self.guard.note_end(session.session_id, reason)
         _log.info("sessions/%d closed: %s", session.session_id, reason)
@@ -560,7 +576,9 @@ class Agent:
     def _session_failed(self, session_id: int, reason: str) -> None:
         self._end_grace(session_id)
         if session_id in self._table:
-            self._leave_lane(session_id, has_failed=True)
+            if (lane := self._leave_lane(session_id, has_failed=True)) in self._nvme_lanes:
+                with suppress(WorkerDeadError):
+                    self._close_soon(lane, session_id)
             self.guard.note_end(session_id, reason)
             self._table.remove(session_id).tell(SessionNews.CLOSED, reason)
 

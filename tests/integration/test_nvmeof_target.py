@@ -33,7 +33,7 @@ PERSISTENT = "--set=nvmeof.namespaces={nvme: {hosts: any, persistent: true}}"
 
 @contextmanager
 def target(*options):
-    with AgentProcess("--workers=1", TCP, *options) as agent:
+    with AgentProcess("--workers=2", TCP, *options) as agent:
         yield agent
         if agent.process.poll() is None:
             status, _, log = agent.end()

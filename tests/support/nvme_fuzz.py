@@ -62,7 +62,9 @@ def fuzz_cores(seed):
         wires[number].feed(stream, rng.choice((7, 1000, 1 << 20)))
     assert witness.retrieve(WITNESS) == b"value"
     for each in (*wires, admin):
-        each.link.received(0)
-    subsystem.tasks.run()
+        each.leave()
     assert (subsystem.controllers, blocks.sessions) == ({}, 0)
+    assert list(subsystem.links.each.values()) == [witness.link]
+    assert controller.record.buffer_bytes == 0
     assert controller.allowance.left == limits.CONTROLLER_BUFFER_BYTES
+    rig.close_all()

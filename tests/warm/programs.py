@@ -132,9 +132,9 @@ def codec() -> None:
             assert dpu.retrieve(keys, blocks).ok.all()
 
 
-def nvmeof() -> None:
-    """Use an NVMe namespace over RDMA."""
-    options = ("--nvmeof=rdma://127.0.0.1:0", "--capacity=2MiB")
+def nvmeof(transport: str) -> None:
+    """Use an NVMe namespace."""
+    options = (f"--nvmeof={transport}://127.0.0.1:0", "--capacity=2MiB")
     with AgentProcess(*options, environment=os.environ) as agent:
         with NvmeHost(agent.nvmeof[0]) as host:
             host.store(b"key", b"value")

@@ -96,7 +96,10 @@ RECIPES = {
     warm_ups.EVENTS: Recipe((f"{_SERVE} pcie --set=events.endpoint=ipc://events",), without=_START),
     warm_ups.OFFLOAD: Recipe(("tests.warm.programs offload",)),
     warm_ups.CODEC: Recipe(("tests.warm.programs codec",)),
-    warm_ups.NVME_RDMA: Recipe(("tests.warm.programs nvmeof",), without=_START),
+    warm_ups.NVME: Recipe(("tests.warm.programs nvmeof tcp",), without=_START),
+    warm_ups.NVME_RDMA: Recipe(
+        ("tests.warm.programs nvmeof rdma",), without=(*_START, warm_ups.NVME)
+    ),
     warm_ups.ENCRYPTION: Recipe(("tests.warm.programs encryption",), without=_START),
     warm_ups.PSP: Recipe(("tests.warm.programs psp",)),
     warm_ups.PLAN: Recipe(

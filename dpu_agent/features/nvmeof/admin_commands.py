@@ -42,7 +42,7 @@ def set_property(controller: Controller, command: NvmeCommand) -> int:
     """Property Set (Base 6.6); only the configuration can be set."""
     if command.dword11 != Property.CONFIGURATION or command.dword10 & 7:
         raise NvmeStatusError(Status.INVALID_FIELD)
-    controller.configuration = command.dword12
+    controller.configure(command.dword12)
     if not command.dword12 & 1:
         controller.event_requests = 0
         controller.reset()
@@ -127,7 +127,7 @@ def _log_page(controller: Controller, command: NvmeCommand, port: PortAddress) -
 def _feature(controller: Controller, command: NvmeCommand) -> int:
     feature = command.dword10 & 0xFF
     if feature == _KV_CONFIGURATION:
-        return int(namespace_of(controller, command).config.id not in controller.forgiving)
+        return int(not controller.forgiving[namespace_of(controller, command).config.id])
     known = {
         _QUEUES: (controller.io_queues - 1) * 0x1_0001,
         _KEEP_ALIVE: controller.keep_alive_ms,
@@ -151,4 +151,4 @@ def _set_feature(controller: Controller, command: NvmeCommand) -> None:
     elif feature == _KEEP_ALIVE:
         controller.keep_alive_ms = value
     elif feature == _KV_CONFIGURATION:  # KV 4.1.3.1
-        (controller.forgiving.discard if value & 1 else controller.forgiving.add)(command.nsid)
+        controller.forgiving[command.nsid] = not value & 1

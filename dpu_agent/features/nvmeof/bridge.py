@@ -1,4 +1,4 @@
-"""The device of the target's lane. Its queue pairs lead to the target, not to a wire.
+"""The device of one of the target's lanes. Its queue pairs lead to the target, not to a wire.
 
 So NVMe commands pass the same state table as a host's capsules. A capsule is a receive completion,
 a READ or WRITE is a copy between a block and a buffer, and a SEND is the response.
@@ -6,43 +6,36 @@ a READ or WRITE is a copy between a block and a buffer, and a SEND is the respon
 
 from __future__ import annotations
 
-import ctypes
-import itertools
-import struct
-from collections import deque
+import os
+import platform
+import select
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base.interface import RemoteRegion
-from dpu_agent.data.arena import SEEN, Arena
-from dpu_agent.features.nvmeof.exchange import Buffer, QueueEndedError
-from dpu_agent.features.nvmeof.tasks import Allowance, Promise
-from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
-from kvlane.capsule import COMMAND_MAGIC, HEADER_BYTES, CommandStatus, Opcode
+from dpu_agent.config.nvmeof import CMX, NvmeofConfig
+from dpu_agent.data.arena import Arena
+from dpu_agent.features.nvmeof.data import _bridge_kernels as kernels
+from dpu_agent.features.nvmeof.data import libraries, records
+from dpu_agent.features.nvmeof.data._command_kernels import COMPLETION_WORDS
+from dpu_agent.features.nvmeof.data.records import OwnedRecord
+from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS
+from dpu_agent.features.nvmeof.values import AgentFacts
 from kvlane.errors import VerbsError
-from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
+from kvlane.native._ticket_kernels import GATE_WORDS
 from kvlane.native.calls import PROTOTYPE, Callbacks
 from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs.calls import VerbCalls
-from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpEndpoint, QpOptions
-from kvlane.verbs.pump import COMPLETION_ROW, RECEIVE_ROW, SEND_ROW
-from kvlane.verbs.records import RecordArray
+from kvlane.verbs.enums import AccessFlags, QpState
+from kvlane.verbs.protocols import Device, QpEndpoint, QpOptions
+from kvlane.verbs.records import RECV_WR, RecordArray
 
-ALL_BUFFERS = RemoteRegion(addr=0, length=1 << 63, rkey=1)
-"""Only the target writes descriptors, and they name its own buffers."""
-_HEADER = struct.Struct("<IBBHI2xHQIH34x")
-_DESCRIPTOR = struct.Struct("<QII8x")
-_RESPONSE = struct.Struct("<6xHI")
-"""The status and the command id."""
-_RESULT = struct.Struct("<B3xI")
-_RESPOND, _READ = int(WrOpcode.SEND), int(WrOpcode.RDMA_READ)
-_ARENA_KEY, _OTHER_KEY = 1, 2
-assert _HEADER.size == HEADER_BYTES
+_OTHER_KEY = kernels.ARENA_KEY + 1
+_EVENT_LAYOUT = (3, 1) if platform.machine() == "x86_64" else (4, 2)
+"""Linux packs ``struct epoll_event`` on x86-64 alone."""
 
 
 class _Region(NamedTuple):
@@ -56,141 +49,121 @@ class _Region(NamedTuple):
         """Do nothing."""
 
 
-class BridgeSession:
-    """One session: a queue pair for the lane, and a ``LaneSession`` for the target."""
+class Bridges:
+    """The bridges of all lanes, and what they share. The first one's lane runs the Python."""
+
+    def __init__(self, arena: Arena, count: int, config: NvmeofConfig, facts: AgentFacts) -> None:
+        self._owned, self.callbacks = OwnedRecord(records.TARGET), Callbacks()
+        self.record, self.address = self._owned.fields, self._owned.address
+        self.nic: Device | None = None
+        self.on_connect: Callable[[int, BridgeQueuePair], None] = lambda _token, _pair: None
+        """Gets each new queue pair, with the ``qp_num`` that its opener has given as the peer's."""
+        record = self.record
+        record.event_words, record.event_fd_at = _EVENT_LAYOUT
+        record.lane_count, record.control_fd = count, -1
+        record.turns = self._owned.words(2 * records.TURN_COUNT)
+        record.value_bytes, record.has_files = facts.value_bytes, facts.has_files
+        record.takes_delete = config.profile != CMX
+        record.aes, record.crc32c = libraries.aes_address(), libraries.crc32c_address()
+        record.links = self._owned.words(1 << records.LINK_BITS)
+        record.work = self._owned.words(records.WORK_BYTES // 8)
+        self.each = [NvmeBridge(self, arena) for _ in range(count)]
+        record.first = self.each[0].address
+        record.bridges = self._owned.keep(np.array([bridge.address for bridge in self.each]))
+
+    def want_python(self) -> None:
+        """Have the first lane call Python in its next turn; only that lane's thread may ask."""
+        self.record.is_python_wanted = self.each[0].record.has_news = 1
+
+    def least_used(self) -> NvmeBridge:
+        """Return the bridge for a new queue. Of equal ones it is the last, which runs no Python."""
+        return min(reversed(self.each), key=lambda bridge: bridge.io_queues)
+
+    def close(self) -> None:
+        """Close the descriptors, after the lanes have stopped."""
+        for bridge in self.each:
+            bridge.close_descriptors()
+
+
+class BridgeQueuePair:
+    """A session's queue pair in one lane."""
 
     state = QpState.RTS
 
-    def __init__(self, bridge: NvmeBridge, handle: int) -> None:
-        self._bridge, self.handle = bridge, handle
-        self.endpoint = QpEndpoint(bytes(16), 0, handle, 0, 0)
-        self.receives: deque[tuple[int, ...]] = deque()
-        self.awaited: dict[int, Promise[bytes]] = {}
-        self.id, self._credits = 0, Allowance(0)
-        self._on_end: Callable[[], None] = lambda: None
-        self._numbers = itertools.cycle(range(1 << 16))
-        self._is_open = True
-
-    def begin(self, session_id: int, credits: int, on_end: Callable[[], None]) -> None:  # noqa: A002
-        """Take the agent's answer to the opening."""
-        self.id, self._credits, self._on_end = session_id, Allowance(credits), on_end
-
-    async def ask(self, opcode: Opcode, keys: list[bytes]) -> bytes:
-        """Send an EXIST or DELETE, and return each key's status."""
-        return (await self._call(opcode, 0, len(keys), b"".join(keys)))[: len(keys)]
-
-    async def move(
-        self, opcode: Opcode, key: bytes, buffer: Buffer, nbytes: int, flags: int = 0
-    ) -> tuple[int, int]:
-        """Send a STORE or RETRIEVE, and return the key's status and the block's length."""
-        body = key + _DESCRIPTOR.pack(buffer.address, ALL_BUFFERS.rkey, nbytes)
-        return _RESULT.unpack_from(await self._call(opcode, flags, 1, body))
-
-    async def _call(self, opcode: Opcode, flags: int, count: int, body: bytes) -> bytes:
-        await self._credits.take(1)
-        try:
-            if not self._is_open:
-                raise QueueEndedError
-            number, length = next(self._numbers), HEADER_BYTES + len(body)
-            while number in self.awaited:
-                number = next(self._numbers)
-            facts = flags, number, count, self.id, length, len(body) > count * KEY_BYTES
-            header = _HEADER.pack(COMMAND_MAGIC, CAPSULE_VERSION, opcode, *facts)
-            work_id, address, _, _ = self.receives.popleft()
-            ctypes.memmove(address, header + body, length)
-            self._bridge.complete(work_id, length)
-            response = await self.awaited.setdefault(number, Promise())
-        finally:
-            self._credits.give_back(1)
-        if status := _RESPONSE.unpack_from(response)[0]:
-            is_full = status == CommandStatus.OVER_QUOTA and opcode == Opcode.STORE
-            raise NvmeStatusError(Status.CAPACITY_EXCEEDED if is_full else Status.INTERNAL_ERROR)
-        return response[HEADER_BYTES:]
+    def __init__(self, bridge: NvmeBridge, room: int) -> None:
+        self.bridge, self._owned = bridge, OwnedRecord(records.SESSION)
+        self.record, self.handle = self._owned.fields, self._owned.address
+        self.endpoint = QpEndpoint(bytes(16), 0, 0, 0, 0)
+        self.on_close: Callable[[], None] = lambda: None
+        record = self.record
+        record.bridge, record.is_open, record.receive_room = bridge.address, 1, room
+        record.credits = self._owned.keep(np.arange(room))
+        record.awaited = self._owned.words(room)
+        record.receives = self._owned.keep(np.zeros(room, RECV_WR))
 
     def connect(self, remote: QpEndpoint) -> None:
-        """Do nothing."""
+        """Join the session that the target is opening."""
+        self.bridge.shared.on_connect(remote.qp_num, self)
 
     def rouse_peer(self) -> None:
         """Do nothing."""
 
     def post_recv(self, requests: RecordArray) -> None:
         """Take buffers for capsules."""
-        self.receives += requests.tolist()
+        self._post(self.bridge.calls.post_recv, requests)
 
     def post_send(self, requests: RecordArray) -> None:
         """Carry the requests out at once."""
-        self._bridge.post_send(0, self.handle, requests.ctypes.data, len(requests))
+        self._post(self.bridge.calls.post_send, requests)
+
+    def _post(self, verb: int, requests: RecordArray) -> None:
+        PROTOTYPE(verb)(self.bridge.address, self.handle, requests.ctypes.data, len(requests))
 
     def close(self) -> None:
-        """End the waits for responses."""
-        self._is_open = False
-        self._bridge.sessions.pop(self.handle, None)
-        while self.awaited:
-            self.awaited.popitem()[1].give(b"", QueueEndedError())
-        self._on_end()
+        """End the session's commands."""
+        if self.record.is_open:
+            kernels.end_session(self.handle)
+            self.on_close()
 
 
 class NvmeBridge:
-    """A ``Device`` and its only completion queue. ``step(now)`` does the target's pending work, and
-    ``sleep(timeout_ns, wake_fd)`` waits for more."""
+    """A ``Device`` and its only completion queue. ``poller`` has all that wakes its lane."""
 
     name, max_message_bytes, moves_alone, handle = "NVMe over Fabrics", 1 << 31, False, 1
 
-    def __init__(
-        self, arena: Arena, step: Callable[[int], bool], sleep: Callable[[int, int], None]
-    ) -> None:
-        self.sessions: dict[int, BridgeSession] = {}
-        self._arena, self._step, self._sleep = arena, step, sleep
-        self._copy_arena = PROTOTYPE(arena.copier) if arena.copier != SEEN else None
-        self._completions: deque[bytes] = deque()
-        self._handles = itertools.count(1)
-        self._callbacks, self._never_wanted = Callbacks(), np.zeros(1, np.int64)
-        verbs = self._progress, self._poll_cq, self.post_send, self._post_recv, self._doze
-        addresses = map(self._callbacks.add, verbs)
-        self.calls = VerbCalls._make([0, self._never_wanted.ctypes.data, *addresses, 0])
+    def __init__(self, shared: Bridges, arena: Arena) -> None:
+        self.shared, self._arena, self._owned = shared, arena, OwnedRecord(records.BRIDGE)
+        self.record, self.address = self._owned.fields, self._owned.address
+        self.io_queues = 0
+        """The number of its connections that are I/O queues, or may become such."""
+        self.poller = select.epoll()
+        self._verbs = [verb.address for verb in kernels.VERBS]
+        self._never_wanted = self._owned.words(1)
+        record = self.record
+        record.address, record.target, record.copier = self.address, shared.address, arena.copier
+        record.epoll_fd = self.poller.fileno()
+        record.bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        record.gate, record.queues = map(self._owned.words, (GATE_WORDS, MAX_CONNECTIONS))
+        record.stocks = self._owned.keep(np.zeros(2 * records.SIZE_COUNT, records.STOCK))
+        record.scratch = self._owned.words(records.SCRATCH_BYTES // 8)
+        self.poller.register(record.bell, select.EPOLLIN)
 
-    def complete(self, work_id: int, nbytes: int, status: int = 0) -> None:
-        """Queue a completion for the lane."""
-        self._completions.append(COMPLETION_ROW.pack(work_id, status, 0, nbytes, 0, 0, 0, 0))
+    @property
+    def _nic(self) -> Device | None:
+        """The RDMA port's device, if this bridge's lane drives it."""
+        return self.shared.nic if self is self.shared.each[0] else None
 
-    def _progress(self, _context: int, now: int, _second: int, _third: int) -> int:
-        # While the lane has completions, a step would only find its own work unfinished.
-        return bool(self._completions) or self._step(now)
+    @property
+    def calls(self) -> VerbCalls:
+        """The verbs for the lane's loop."""
+        wanted = self._nic.calls.wanted if self._nic else self._never_wanted
+        return VerbCalls._make([self.address, wanted, *self._verbs, 0])
 
-    def _doze(self, _context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
-        if not self._completions:
-            self._sleep(timeout_ns, wake_fd)
-        return 0
-
-    def _poll_cq(self, _context: int, _handle: int, out: int, most: int) -> int:
-        if count := min(most, len(self._completions)):
-            taken = b"".join([self._completions.popleft() for _ in range(count)])
-            ctypes.memmove(out, taken, len(taken))
-        return count
-
-    def _post_recv(self, _context: int, handle: int, requests: int, count: int) -> int:
-        rows = RECEIVE_ROW.iter_unpack(ctypes.string_at(requests, count * RECEIVE_ROW.size))
-        self.sessions[handle].receives += rows
-        return 0
-
-    def post_send(self, _context: int, handle: int, requests: int, count: int) -> int:
-        """Carry out the ``SEND_WR`` records at an address."""
-        rows = SEND_ROW.iter_unpack(ctypes.string_at(requests, count * SEND_ROW.size))
-        for work_id, opcode, is_signaled, _, local, nbytes, lkey, remote, _, _ in rows:
-            ends = (local, remote) if opcode == _READ else (remote, local)
-            if opcode == _RESPOND:
-                response = ctypes.string_at(local, nbytes)
-                self.sessions[handle].awaited.pop(_RESPONSE.unpack_from(response)[1]).give(response)
-            elif self._copy_arena is None or lkey != _ARENA_KEY:
-                ctypes.memmove(*ends, nbytes)
-            elif self._copy_arena(*ends, nbytes, 0) < 0:
-                self.complete(work_id, 0, WcStatus.LOC_PROT_ERR)
-                break
-            if is_signaled:
-                self.complete(work_id, nbytes)
-        return 0
-
-    # The rest of ``Device`` and ``CompletionQueue``
+    def hold(self) -> AbstractContextManager[Any]:
+        """Hold the NIC. The first lane has been in Python, which may have woken a task."""
+        if self is self.shared.each[0]:
+            self.shared.want_python()
+        return self._nic.hold() if self._nic else nullcontext()
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Page-aligned zeroed memory."""
@@ -198,21 +171,22 @@ class NvmeBridge:
 
     def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> _Region:  # noqa: ARG002
         """Return a region whose key tells whether the memory needs the arena's copier."""
-        key = _ARENA_KEY if buffer is self._arena.buffer else _OTHER_KEY
+        key = kernels.ARENA_KEY if buffer is self._arena.buffer else _OTHER_KEY
         return _Region(int(buffer.ctypes.data), buffer.nbytes, key, key, buffer)
 
-    def create_cq(self, depth: int) -> NvmeBridge:  # noqa: ARG002
+    def create_cq(self, depth: int) -> NvmeBridge:
         """Return the completion queue."""
+        self.record.completions = self._owned.words(depth * COMPLETION_WORDS)
+        self.record.completion_room = depth
         return self
 
-    def create_qp(self, cq: object, options: QpOptions) -> BridgeSession:  # noqa: ARG002
-        """Return a new session, which ``sessions`` has under its endpoint's number."""
-        handle = next(self._handles)
-        return self.sessions.setdefault(handle, BridgeSession(self, handle))
+    def create_qp(self, cq: object, options: QpOptions) -> BridgeQueuePair:  # noqa: ARG002
+        """Return a new session's queue pair."""
+        return BridgeQueuePair(self, options.max_recv_wr)
 
     def poll(self, out: RecordArray) -> int:
         """Move completions into ``out``."""
-        return self._poll_cq(0, 0, out.ctypes.data, len(out))
+        return int(PROTOTYPE(self.calls.poll_cq)(self.address, 0, out.ctypes.data, len(out)))
 
     def progress(self) -> bool:
         """Refuse: only the lane's compiled loop drives this device."""
@@ -220,19 +194,20 @@ class NvmeBridge:
 
     def wait(self, timeout_ms: float, wake_fd: int = -1) -> None:
         """Sleep until the target has work."""
-        self._doze(0, int(timeout_ms * 1e6), wake_fd, 0)
-
-    def hold(self) -> AbstractContextManager[None]:
-        """Hold nothing: one thread uses the device."""
-        return nullcontext()
+        PROTOTYPE(self.calls.sleep)(self.address, int(timeout_ms * 1e6), wake_fd, 0)
 
     def take_fault(self) -> BaseException | None:
         """Return and clear the error of a failed function in ``calls``."""
-        return self._callbacks.take_fault()
+        return self.shared.callbacks.take_fault() or (self._nic.take_fault() if self._nic else None)
 
     def counters(self) -> dict[str, int]:
         """Return no counters."""
         return {}
 
     def close(self) -> None:
-        """Do nothing."""
+        """Do nothing: the lane closes its completion queue while other lanes still run."""
+
+    def close_descriptors(self) -> None:
+        """Close the bell and the poller."""
+        os.close(self.record.bell)
+        self.poller.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Protocol
+from typing import Any, Protocol
 
 from dpu_agent.config.nvmeof import PortAddress
 from dpu_agent.features.nvmeof.limits import (
@@ -72,34 +72,66 @@ class QueueLink(Protocol):
     async def fetch(self, exchange: Exchange, buffer: Buffer, nbytes: int) -> None:
         """Bring the command's data from the host."""
 
-    async def answer(self, exchange: Exchange, completion: bytes) -> None:
+    async def answer(self, exchange: Exchange, status: int, result: int) -> None:
         """Send the data and the completion; return when the buffer is free."""
 
+    def hand_back(self, exchange: Exchange, session: object) -> None:
+        """Have the lane run a valid command, and the later ones of its namespace."""
+
+    def release(self, exchange: Exchange) -> None:
+        """End a command that Python has run."""
+
+    def join(self, controller: int, number: int, entries: int) -> None:
+        """Note a Connect; ``controller`` is the address of its record."""
+
+    def let_lane_run(self, *, is_ready: bool) -> None:
+        """Allow or forbid the lane to run commands that Python has not seen."""
+
     def close(self) -> None:
-        """End the connection; it uses no buffer afterwards."""
+        """End the connection."""
 
 
 class Exchange:
-    """One command, from its arrival to its answer."""
+    """One command that a lane has passed to Python, until its answer or until it is handed back."""
 
-    __slots__ = ("_allowance", "_buffers", "_link", "buffer", "command", "inline", "reply_bytes")
+    __slots__ = (
+        "_allowance",
+        "_buffers",
+        "_link",
+        "buffer",
+        "command",
+        "inline",
+        "reply_bytes",
+        "row",
+    )
 
     def __init__(
-        self, link: QueueLink, buffers: Buffers, command: NvmeCommand, inline: bytes
+        self, link: QueueLink, buffers: Buffers, command: NvmeCommand, inline: bytes, row: Any
     ) -> None:
         self.command, self.inline = command, inline
+        self.row = row
+        """The lane's record of the command, or None once the lane has it back."""
         self.buffer: Buffer | None = None
         self.reply_bytes = 0
         """The number of the buffer's bytes that go to the host."""
         self._link, self._buffers = link, buffers
         self._allowance: Allowance | None = None
 
+    def require_span(self, nbytes: int) -> None:
+        """Raise ``NvmeStatusError`` unless the host has a buffer of this length."""
+        if nbytes:
+            self._link.require_span(self, nbytes)
+
+    def hand_back(self, session: object) -> None:
+        """Have the lane run and answer the command."""
+        self._link.hand_back(self, session)
+        self.row = None
+
     async def room(self, nbytes: int, allowance: Allowance | None = None) -> Buffer:
         """Check that the host has a buffer of this length, and return one of the target."""
         if allowance is None and nbytes > MAX_ADMIN_DATA_BYTES:
             raise NvmeStatusError(Status.INVALID_FIELD)
-        if nbytes:
-            self._link.require_span(self, nbytes)
+        self.require_span(nbytes)
         size = buffer_bytes(nbytes)
         if allowance is not None:
             await allowance.take(size)
@@ -119,7 +151,9 @@ class Exchange:
         buffer.view[:nbytes], self.reply_bytes = data[:nbytes].ljust(nbytes, b"\0"), nbytes
 
     def release(self) -> None:
-        """Give the buffer back."""
+        """Give the row and the buffer back."""
+        if self.row is not None:
+            self._link.release(self)
         if self.buffer is not None:
             self._buffers.give_back(self.buffer)
             if self._allowance is not None:

@@ -11,11 +11,11 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import RDMA
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.nvmeof.counters import COUNTERS
-from kvlane.warm_ups import NVME_RDMA, device_sets
+from kvlane.warm_ups import NVME, NVME_RDMA, device_sets
 
 
 class Nvmeof(Feature):
-    """Serves NVMe hosts from a lane of its own."""
+    """Serves NVMe hosts from lanes of its own."""
 
     COUNTERS = COUNTERS
 
@@ -39,7 +39,7 @@ class Nvmeof(Feature):
     @staticmethod
     def kernel_sets(config: AgentConfig) -> Iterable[str]:
         has_rdma = any(port.transport == RDMA for port in config.nvmeof.ports())
-        return [*device_sets(config.device.verbs, {}), NVME_RDMA] if has_rdma else []
+        return [NVME, *device_sets(config.device.verbs, {}), NVME_RDMA] if has_rdma else [NVME]
 
     def __init__(self, parts: AgentParts) -> None:
         from dpu_agent.features.nvmeof.target import NvmeTarget

@@ -13,6 +13,7 @@ from dpu_agent.features.nvmeof.wire import (
     ONLY_IF_ABSENT,
     ONLY_IF_PRESENT,
     Kv,
+    NvmeCommand,
     NvmeStatusError,
     Status,
 )
@@ -22,45 +23,67 @@ _ALL_NAMESPACES = 0xFFFF_FFFF
 _COUNT_BYTES = _LEAST_ENTRY_BYTES = 4
 
 
-async def run_io(controller: Controller, exchange: Exchange) -> int:
-    """Run a command of an I/O queue, and return its completion's result."""
+async def run_io(controller: Controller, exchange: Exchange) -> int | None:
+    """Run a command of an I/O queue, and return its completion's result.
+
+    None means that the lane has it back. It has passed a common command only because the session
+    was not open yet.
+    """
     command, subsystem = exchange.command, controller.subsystem
-    opcode, nbytes, length = command.opcode, command.dword10, command.dword11 & 0xFF
+    opcode, length = command.opcode, command.dword11 & 0xFF
     if opcode not in subsystem.opcodes:
         raise NvmeStatusError(Status.INVALID_OPCODE)
     if opcode == Kv.FLUSH:  # the controller reports no write cache
         if command.nsid != _ALL_NAMESPACES:
             namespace_of(controller, command)
         return 0
-    values, session = namespace_of(controller, command), controller.session
-    if length > MAX_NVME_KEY_BYTES:
+    values = namespace_of(controller, command)
+    if length > MAX_NVME_KEY_BYTES or not (length or opcode == Kv.LIST):
         raise NvmeStatusError(Status.INVALID_KEY_SIZE)
     key = (command.key_low + command.key_high)[:length]
     if opcode == Kv.LIST:
-        await session(values)  # an agent that refuses sessions lists no key
+        await controller.session(values)  # an agent that refuses sessions lists no key
         await _list(controller, exchange, values, key)
-    elif not key:
-        raise NvmeStatusError(Status.INVALID_KEY_SIZE)
-    elif opcode == Kv.RETRIEVE:
-        nbytes = min(nbytes, MAX_VALUE_BYTES)
+        return 0
+    nbytes = _payload_bytes(command, subsystem.facts.value_bytes)
+    if values.is_shared:
+        return await _run_shared(controller, exchange, values, key, nbytes)
+    exchange.require_span(nbytes)
+    exchange.hand_back(await controller.session(values))
+    return None
+
+
+def _payload_bytes(command: NvmeCommand, value_bytes: int) -> int:
+    """Return the length of a Retrieve's buffer or of a valid Store's value, and else 0."""
+    if command.opcode != Kv.STORE:
+        return min(command.dword10, MAX_VALUE_BYTES) if command.opcode == Kv.RETRIEVE else 0
+    if command.dword11 & _BOTH_CONDITIONS == _BOTH_CONDITIONS:
+        raise NvmeStatusError(Status.INVALID_FIELD)
+    if command.dword10 > value_bytes:
+        raise NvmeStatusError(Status.INVALID_VALUE_SIZE)
+    return command.dword10
+
+
+async def _run_shared(
+    controller: Controller, exchange: Exchange, values: Values, key: bytes, nbytes: int
+) -> int:
+    """Run a command whose values a cluster orders."""
+    command, session = exchange.command, controller.session
+    if command.opcode == Kv.RETRIEVE:
         buffer = await exchange.room(nbytes, controller.allowance)
         length = await values.in_turn(key, session, values.retrieve, buffer, nbytes)
         exchange.reply_bytes = min(nbytes, length)
         return length
-    elif opcode == Kv.STORE:
-        if command.dword11 & _BOTH_CONDITIONS == _BOTH_CONDITIONS:
-            raise NvmeStatusError(Status.INVALID_FIELD)
-        if nbytes > subsystem.facts.value_bytes:
-            raise NvmeStatusError(Status.INVALID_VALUE_SIZE)
+    if command.opcode == Kv.STORE:
         # The whole value comes first, so a host that stalls holds no key and no room of the store.
         buffer = await exchange.receive(nbytes, controller.allowance)
         await values.in_turn(key, session, values.store, buffer, nbytes, command.dword11)
-    elif opcode == Kv.EXIST:
+    elif command.opcode == Kv.EXIST:
         if not await values.in_turn(key, session, values.exist):
             raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
     else:
         was_there = await values.in_turn(key, session, values.delete)
-        if not was_there and command.nsid not in controller.forgiving:
+        if not was_there and not controller.forgiving[command.nsid]:
             raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
     return 0
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from functools import cached_property
 from hashlib import blake2b
 from itertools import permutations
 
@@ -17,6 +18,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
 from dpu_agent.data.terms import tenant_digest
+from dpu_agent.features.nvmeof.data.libraries import write_schedule
+from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT
 from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
 from kvlane.capsule import KeyArray
 
@@ -40,13 +43,23 @@ class KeyMap:
     def __init__(self, namespace: str) -> None:
         self.namespace = namespace
         self._tenant = tenant_digest(namespace.partition("/")[0])[0]
-        self._ciphers, self._marks = {}, {}
+        self._ciphers, self._marks, self._secrets = {}, {}, {}
         for length in range(1, MAX_NVME_KEY_BYTES + 1):
             seed = blake2b(bytes([length]) + namespace.encode(), person=b"kvlane nvme key").digest()
+            self._secrets[length] = seed[:16]
             self._ciphers[length] = Cipher(algorithms.AES(seed[:16]), modes.ECB())
             self._marks[length] = struct.unpack_from(f"<{len(PLACES)}q", seed, 16)
         self._lengths = {mark: length for length, marks in self._marks.items() for mark in marks}
         self._spread = {length: each.encryptor().update for length, each in self._ciphers.items()}
+
+    @cached_property
+    def table(self) -> NDArray[np.int64]:
+        """What the lanes compute ``places_of`` from; see ``records.LENGTH_BYTES``."""
+        table = np.zeros((MAX_NVME_KEY_BYTES, LENGTH_BYTES // 8), np.int64)
+        for length, row in enumerate(table, 1):
+            write_schedule(self._secrets[length], row.ctypes.data)
+            row[MARKS_AT // 8 :] = (*self._marks[length], self._tenant)
+        return table
 
     def places_of(self, key: bytes) -> list[bytes]:
         """Return the block's key for each place; only one thread may call."""

@@ -13,12 +13,11 @@ from dpu_agent.features.nvmeof.authentication import Authentication
 from dpu_agent.features.nvmeof.exchange import Exchange, QueueEndedError, QueueLink
 from dpu_agent.features.nvmeof.io_commands import run_io
 from dpu_agent.features.nvmeof.subsystem import Controller, Subsystem
-from dpu_agent.features.nvmeof.wire import Fabrics, NvmeCommand, NvmeStatusError, Status
+from dpu_agent.features.nvmeof.wire import Fabrics, NvmeStatusError, Status
 
 _QUEUE_ID_AT, _SIZE_AT, _IN_DATA = 42, 44, 1 << 16
 _CONTROLLER_AT, _SUBSYSTEM_AT, _HOST_AT = _IN_DATA | 16, _IN_DATA | 256, _IN_DATA | 512
 """A refused Connect names the offset of its wrong field (Base 6.3)."""
-_FUSED_AND_POINTER_BITS = 0b1100_0011
 _KEEP_ALIVE_GRACE_MS = 1000
 _COMMAND = "any command but a fabrics command"
 _log = logging.getLogger(__name__)
@@ -53,7 +52,7 @@ class Queue:
         self.state, self._opened_at = QueueState.NEW, subsystem.now
         self._controller: Controller | None = None
         self._authentication: Authentication | None = None
-        self._number, self._entries, self._taken, self._open = 0, 1, 0, 0
+        self._number = 0
         self._has_told_failure = False
         self._fabrics: dict[int, Callable[[Exchange], Awaitable[int]]] = {
             Fabrics.CONNECT: self._connect,
@@ -63,18 +62,10 @@ class Queue:
             Fabrics.AUTHENTICATION_RECEIVE: self._authenticate,
         }
 
-    @property
-    def is_full(self) -> bool:
-        """Whether the host has overrun the queue. An answer counts until it is known to be sent."""
-        return self._open >= 2 * self._entries
-
-    def take(self, entry: bytes, inline: bytes = b"", *, is_damaged: bool = False) -> None:
-        """Begin with a command of 64 bytes and the data of its capsule."""
-        command = NvmeCommand._make(wire.COMMAND.unpack(entry))
-        self._open, self._taken = self._open + 1, self._taken + 1
+    def take(self, exchange: Exchange, *, is_damaged: bool = False) -> None:
+        """Begin with a command that the lane has passed."""
         if self._controller is not None and self.state is QueueState.READY:
-            self._controller.heard_at = self._subsystem.now
-        exchange = Exchange(self._link, self._subsystem.buffers, command, inline)
+            self._controller.record.heard_at = self._subsystem.now
         self._subsystem.tasks.ready.append(self._serve(exchange, is_damaged))
 
     def tick(self) -> None:
@@ -84,7 +75,7 @@ class Queue:
             self.close("the host has not connected and authenticated in time")
         elif self.state is QueueState.READY and controller and self._number == 0:
             allowed_ms = controller.keep_alive_ms or limits.DISCOVERY_IDLE_MS * controller.discovers
-            silent_ns = now - controller.heard_at
+            silent_ns = now - controller.record.heard_at
             if allowed_ms and silent_ns > (allowed_ms + _KEEP_ALIVE_GRACE_MS) * 1_000_000:
                 self.close("the host has missed its keep-alive")
 
@@ -92,7 +83,8 @@ class Queue:
         """End the connection, because of ``fault`` or in order. An admin queue ends all others."""
         if self.state is QueueState.CLOSED:
             return
-        self.state, controller = QueueState.CLOSED, self._controller
+        self._become(QueueState.CLOSED)
+        controller = self._controller
         if fault:
             self._subsystem.counts["nvmeof_failed_connections"] += 1
             host = f"queue {self._number} of {controller.host_nqn!r}" if controller else "a queue"
@@ -103,6 +95,17 @@ class Queue:
             if self._number == 0:
                 controller.close()
 
+    def leave(self) -> None:
+        """Note that the last command of the closed queue has ended."""
+        controller, self._controller = self._controller, None
+        if controller is not None:
+            controller.running -= 1
+            controller.settle()
+
+    def _become(self, state: QueueState) -> None:
+        self.state = state
+        self._link.let_lane_run(is_ready=state is QueueState.READY)
+
     async def _serve(self, exchange: Exchange, is_damaged: bool) -> None:
         try:
             try:
@@ -111,11 +114,8 @@ class Queue:
                 status, result = 0, await self._execute(exchange)
             except NvmeStatusError as error:
                 status, result = error.status, error.result
-                self._subsystem.counts["nvmeof_failed_commands"] += status in wire.MAY_PASS
-                status |= 0 if status in wire.MAY_PASS else wire.DO_NOT_RETRY
             if result is not None:
-                facts = self._taken % self._entries, self._number, exchange.command.id, status << 1
-                await self._link.answer(exchange, wire.COMPLETION.pack(result, *facts))
+                await self._link.answer(exchange, status, result)
             if self._has_told_failure:
                 self.close()
         except QueueEndedError:
@@ -124,7 +124,6 @@ class Queue:
             _log.exception("an NVMe command has failed")
             self.close("a fault of the agent")
         finally:
-            self._open -= 1
             exchange.release()
 
     async def _execute(self, exchange: Exchange) -> int | None:
@@ -135,7 +134,7 @@ class Queue:
             raise NvmeStatusError(Status.INVALID_OPCODE)
         if kind not in accepted:
             raise NvmeStatusError(refusal)
-        if command.flags & _FUSED_AND_POINTER_BITS != wire.USES_SGL:
+        if command.flags & wire.FUSED_AND_POINTER_BITS != wire.USES_SGL:
             raise NvmeStatusError(Status.INVALID_FIELD)
         if isinstance(kind, int):
             return await self._fabrics[kind](exchange)
@@ -143,12 +142,7 @@ class Queue:
             raise NvmeStatusError(Status.SEQUENCE_ERROR)
         if self._number == 0:
             return await run_admin(controller, exchange, self._link.port)
-        controller.running += 1
-        try:
-            return await run_io(controller, exchange)
-        finally:
-            controller.running -= 1
-            controller.settle()
+        return await run_io(controller, exchange)
 
     async def _property(self, exchange: Exchange) -> int:
         if self._number or self._controller is None:
@@ -185,11 +179,13 @@ class Queue:
             controller = Controller(
                 subsystem, host, command.dword12, discovers=nqn != subsystem.nqn
             )
-        self._controller, self._number, self._entries = controller, number, entries
+        self._controller, self._number = controller, number
+        self._link.join(controller.address, number, entries)
+        controller.running += 1
         if subsystem.keys and not controller.discovers:
             keys = subsystem.keys[host_nqn], nqn, subsystem.keys.get(nqn)
             self._authentication = Authentication(*keys, subsystem.agent.random_bytes)
-        self.state = QueueState.AUTHENTICATING if self._authentication else QueueState.READY
+        self._become(QueueState.AUTHENTICATING if self._authentication else QueueState.READY)
         controller.queues[number] = self
         return controller.id | wire.NEEDS_AUTHENTICATION * bool(self._authentication)
 
@@ -234,8 +230,9 @@ class Queue:
         if chap.failure and not had_failed:
             self._subsystem.refuse(controller.host_nqn, f"{chap.failure.name} in DH-HMAC-CHAP")
         if self.state is not QueueState.CLOSED:
-            self.state = QueueState.READY if chap.has_passed else QueueState.AUTHENTICATING
-            controller.heard_at = self._subsystem.now if chap.has_passed else controller.heard_at
+            self._become(QueueState.READY if chap.has_passed else QueueState.AUTHENTICATING)
+            if chap.has_passed:
+                controller.record.heard_at = self._subsystem.now
         return 0
 
 

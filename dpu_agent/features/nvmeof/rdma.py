@@ -2,94 +2,79 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import logging
 import struct
-from collections import deque
+
+import numpy as np
 
 from dpu_agent.config.nvmeof import PortAddress
 from dpu_agent.features.nvmeof import wire
-from dpu_agent.features.nvmeof.exchange import Buffer, Exchange, QueueEndedError
+from dpu_agent.features.nvmeof.data.records import (
+    LINK_BITS,
+    POSTED,
+    SEND_SLOT,
+    SLOT_BITS,
+    Cause,
+    Wanted,
+)
+from dpu_agent.features.nvmeof.exchange import Buffer, Exchange
 from dpu_agent.features.nvmeof.limits import MAX_QUEUE_ENTRIES, MAX_RDMA_CONNECTIONS, STALL_NS
-from dpu_agent.features.nvmeof.queues import Queue
-from dpu_agent.features.nvmeof.subsystem import Subsystem
-from dpu_agent.features.nvmeof.tasks import Allowance, Promise
-from dpu_agent.features.nvmeof.wire import COMMAND, COMPLETION, NvmeStatusError, Status
+from dpu_agent.features.nvmeof.link import ROWS_BYTES, Link, Links
+from dpu_agent.features.nvmeof.queues import QueueState
+from dpu_agent.features.nvmeof.wire import COMMAND, NvmeStatusError, Status
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.verbs.enums import AccessFlags, WcStatus
 from kvlane.verbs.listening import Listener, RdmaCaller
 from kvlane.verbs.protocols import QpOptions, register_payload
-from kvlane.verbs.pump import Pump
+from kvlane.verbs.records import RECV_WR, new_records
 
-_POSTED = 32
-"""The most transfers and answers that one queue has with the NIC; each takes two requests."""
 _MOST_READS = 16
-_SPIN_NS = 50_000
-"""The port waits so long for the NIC after it has posted, because a sleep costs more."""
-_SLOT_BITS = 16
-_SEND_SLOT = (1 << _SLOT_BITS) - 1
-"""A work id is a link's number and a receive buffer, or this."""
-_SIGNALED = int(SendFlags.SIGNALED)
+_LOOK_EVERY_NS = 5_000_000
+"""A listener without a descriptor is asked so often for new hosts while the NIC is busy."""
 _BAD_LENGTH, _BAD_FORMAT, _BAD_SEND_QUEUE, _NO_RESOURCES, _BAD_READS = 1, 2, 4, 6, 7
 """The statuses of a rejection (RDMA 3.3)."""
 _log = logging.getLogger(__name__)
 
 
-class RdmaLink:
-    """The queue pair of one queue."""
+class RdmaLink(Link):
+    """The queue pair of one queue. The first lane posts and takes its work requests."""
 
-    def __init__(self, port: RdmaPort, caller: RdmaCaller, number: int, entries: int) -> None:
-        self._port, self._caller, self._number, self.port = port, caller, number, port.address
-        self.queue, self._subsystem = Queue(port.subsystem, self), port.subsystem
-        self._room, self._answers = Allowance(_POSTED), itertools.cycle(range(_POSTED))
-        self._posted: deque[Promise[None]] = deque()
-        self._sends: list[tuple[int, ...]] = []
-        self._receives: list[tuple[int, ...]] = []
-        self._heard_at, self._answers_at = port.subsystem.now, entries * COMMAND.size
-        device = port.listener.device
-        memory = device.alloc(self._answers_at + _POSTED * COMPLETION.size)
-        self._view, self._region = memory.data, device.register(memory, AccessFlags.LOCAL_WRITE)
-        options = QpOptions(2 * _POSTED + 1, entries, min(caller.reads, _MOST_READS))
+    def __init__(self, port: RdmaPort, caller: RdmaCaller, entries: int) -> None:
+        self._port, self._caller, self._device = port, caller, port.listener.device
+        memory = self._device.alloc(ROWS_BYTES + entries * COMMAND.size)
+        super().__init__(port.links, port.address, memory)
+        self._region = self._device.register(memory, AccessFlags.LOCAL_WRITE)
+        options = QpOptions(2 * POSTED + 1, entries, min(caller.reads, _MOST_READS))
         try:
-            self._qp = device.create_qp(port.cq, options)
+            self._qp = self._device.create_qp(port.cq, options)
         except VerbsError:
             self._region.close()
             raise
+        record = self.record
+        record.is_rdma, record.qp, record.lkey = 1, self._qp.handle, self._region.lkey
+        record.inbox, record.work_id = record.commands + ROWS_BYTES, port.enter(self.address)
         caller.on_leave = self.queue.close
+        self.start()
 
     def accept(self, entries: int) -> None:
         """Post the receives, and accept the host."""
-        for slot in range(entries):
-            self._give_receive(slot)
-        self.flush()
+        receives, slots = new_records(RECV_WR, entries), np.arange(entries)
+        receives.wr_id = self.record.work_id - SEND_SLOT + slots
+        receives.local_addr = self.record.inbox + slots * COMMAND.size
+        receives.length, receives.lkey = COMMAND.size, self._region.lkey
+        self._qp.post_recv(receives)
         self._caller.accept(self._qp, wire.RDMA_REPLY.pack(0, entries))
-
-    def complete(self, slot: int, status: int, nbytes: int) -> None:
-        """Take in a completion."""
-        self._heard_at = self._subsystem.now
-        if status:
-            self.queue.close(f"a work request has ended with {WcStatus(status).name}")
-        elif slot == _SEND_SLOT:
-            self._posted.popleft().give(None)
-        elif nbytes != COMMAND.size or self.queue.is_full:
-            self.queue.close("the host has sent a short command, or overrun the queue")
-        else:
-            self.queue.take(bytes(self._view[slot * COMMAND.size :][: COMMAND.size]))
-            self._give_receive(slot)
-
-    def flush(self) -> None:
-        """Post the queued requests. Receives go first, because an answer lets the host send."""
-        receives, sends, self._receives, self._sends = self._receives, self._sends, [], []
-        self._port.pump.post(self._qp, receives, sends)
 
     def tick(self) -> None:
         """Check the deadlines. An empty WRITE finds out whether a silent host's NIC is there."""
         self.queue.tick()
-        if self._number in self._port.links and self._subsystem.now - self._heard_at > STALL_NS:
-            if self._posted:
-                self.queue.close("the host has stalled")
-            else:
-                self._post(WrOpcode.RDMA_WRITE, self._region.addr, self._region.lkey, 0)
+        is_silent = self._subsystem.now - self.record.moved_at > STALL_NS
+        if is_silent and self.record.posted:
+            self.queue.close("the host has stalled")
+        elif is_silent and self.queue.state is not QueueState.CLOSED:
+            self._want(Wanted.PROBE)
 
     def require_span(self, exchange: Exchange, nbytes: int) -> None:
         """Check the keyed SGL descriptor (RDMA 3.4)."""
@@ -98,101 +83,73 @@ class RdmaLink:
         if exchange.command.descriptor & 0xFF_FFFF < nbytes:
             raise NvmeStatusError(Status.SGL_LENGTH_INVALID)
 
-    async def fetch(self, exchange: Exchange, buffer: Buffer, nbytes: int) -> None:
-        """READ the data."""
-        await self._room.take(1)
-        try:
-            await self._transfer(WrOpcode.RDMA_READ, exchange, buffer, nbytes)
-        finally:
-            self._room.give_back(1)
-
-    async def answer(self, exchange: Exchange, completion: bytes) -> None:
-        """WRITE the data, and SEND the completion behind it."""
-        await self._room.take(1)
-        try:
-            if exchange.buffer is not None and exchange.reply_bytes:
-                self._transfer(WrOpcode.RDMA_WRITE, exchange, exchange.buffer, exchange.reply_bytes)
-            at = self._answers_at + next(self._answers) * COMPLETION.size
-            self._view[at : at + COMPLETION.size] = completion
-            region = self._region
-            await self._post(WrOpcode.SEND, region.addr + at, region.lkey, COMPLETION.size)
-        finally:
-            self._room.give_back(1)
+    def lkey_of(self, buffer: Buffer) -> int:
+        """Register a buffer at its first use."""
+        if buffer.region is None:
+            buffer.region = register_payload(self._device, buffer.memory, AccessFlags.LOCAL_WRITE)
+        return buffer.region.lkey
 
     def close(self) -> None:
-        """Destroy the queue pair, and only then end the waits, which frees their buffers."""
-        del self._port.links[self._number]
-        self._port.due.discard(self)
+        """Destroy the queue pair, and only then end the transfers, which frees their buffers."""
+        self._port.leave(self.record.work_id)
         self._qp.close()
         self._region.close()
         self._caller.close()
-        while self._posted:
-            self._posted.pop().give(None, QueueEndedError())
+        self._want(Wanted.DROP)
 
-    def _give_receive(self, slot: int) -> None:
-        work_id, address = (
-            self._number << _SLOT_BITS | slot,
-            self._region.addr + slot * COMMAND.size,
-        )
-        self._receives.append((work_id, address, COMMAND.size, self._region.lkey))
-        self._port.due.add(self)
+    def fault_of(self, cause: Cause, detail: int) -> str:
+        """Say why the lane has closed the connection."""
+        if cause is Cause.WORK_REQUEST:
+            return f"a work request has ended with {WcStatus(detail).name}"
+        if cause is Cause.OVERRUN:
+            return "the host has sent a short command, or overrun the queue"
+        return f"the NIC has refused its work ({self._device.take_fault() or 'the queue is full'})"
 
-    def _transfer(
-        self, opcode: WrOpcode, exchange: Exchange, buffer: Buffer, nbytes: int
-    ) -> Promise[None]:
-        if buffer.region is None:
-            device = self._port.listener.device
-            buffer.region = register_payload(device, buffer.memory, AccessFlags.LOCAL_WRITE)
-        address, descriptor = exchange.command.address, exchange.command.descriptor
-        remote = address - (address >> 63 << 64), descriptor >> 24 & 0xFFFF_FFFF
-        return self._post(opcode, buffer.address, buffer.region.lkey, nbytes, remote)
-
-    def _post(
-        self, opcode: int, address: int, lkey: int, nbytes: int, remote: tuple[int, int] = (0, 0)
-    ) -> Promise[None]:
-        if self._number not in self._port.links:
-            raise QueueEndedError
-        if not self._posted:
-            self._heard_at = self._subsystem.now
-        work_id = self._number << _SLOT_BITS | _SEND_SLOT
-        self._sends.append((work_id, opcode, _SIGNALED, 0, address, nbytes, lkey, *remote, 0))
-        self._port.due.add(self)
-        self._posted.append(Promise())
-        return self._posted[-1]
+    def free(self) -> None:
+        """Do nothing: ``close`` has freed all."""
 
 
 class RdmaPort:
     """The listener, and the completion queue of all its links."""
 
-    def __init__(self, subsystem: Subsystem, listener: Listener, address: PortAddress) -> None:
-        self.subsystem, self.listener, self.address = subsystem, listener, address
-        requests = MAX_QUEUE_ENTRIES + 2 * _POSTED + 1
+    def __init__(self, links: Links, listener: Listener, address: PortAddress) -> None:
+        self.links, self.listener, self.address = links, listener, address
+        requests = MAX_QUEUE_ENTRIES + 2 * POSTED + 1
         self.cq = listener.device.create_cq(MAX_RDMA_CONNECTIONS * requests)
-        self.links: dict[int, RdmaLink] = {}
-        self.due: set[RdmaLink] = set()
-        """The links that have requests to post."""
-        self.pump, self._has_posted = Pump(listener.device, self.cq), False
-        self._numbers = itertools.count(1)
+        self._serials = itertools.count(1)
+        bridges, calls = links.bridges, listener.device.calls
+        self._target = target = bridges.record
+        self._table = (ctypes.c_int64 * MAX_RDMA_CONNECTIONS).from_address(target.links)
+        bridges.nic, target.cq, target.nic = listener.device, self.cq.handle, calls.context
+        target.nic_progress, target.nic_poll_cq = calls.progress, calls.poll_cq
+        target.nic_post_send, target.nic_post_recv = calls.post_send, calls.post_recv
+        target.nic_sleep = calls.sleep if listener.fd >= 0 else bridges.callbacks.add(self._sleep)
 
-    def step(self, *, has_room: bool, may_spin: bool) -> bool:
-        """Drive the NIC, and take in completions and new hosts; return whether there was work."""
-        completions = self.pump.turn(_SPIN_NS * (may_spin and self._has_posted))
-        self._has_posted &= completions is not None or not may_spin
-        for work_id, status, _, nbytes, *_ in completions or ():
-            if (link := self.links.get(work_id >> _SLOT_BITS)) is not None:
-                link.complete(work_id & _SEND_SLOT, status, nbytes)
+    def step(self, now: int, *, has_room: bool) -> bool:
+        """Take in a new host; return whether there was one."""
         if (caller := self.listener.next_caller()) is not None:
             self._greet(caller, has_room)
-        return completions is not None or caller is not None
+            self.links.bridges.want_python()
+        if self.listener.fd < 0:
+            self._target.python_at = now + _LOOK_EVERY_NS
+        return caller is not None
 
-    def flush(self) -> None:
-        """Post the requests of all links."""
-        while self.due:
-            link, self._has_posted = self.due.pop(), True
-            try:
-                link.flush()
-            except VerbsError as error:
-                link.queue.close(str(error))
+    def enter(self, queue: int) -> int:
+        """Give a queue its place in the lane's table; return the work id of its sends."""
+        position = list(self._table).index(0)
+        self._table[position] = queue
+        self._target.link_count = max(self._target.link_count, position + 1)
+        return (next(self._serials) << LINK_BITS | position) << SLOT_BITS | SEND_SLOT
+
+    def leave(self, work_id: int) -> None:
+        """Take a queue out of that table."""
+        self._table[work_id >> SLOT_BITS & (1 << LINK_BITS) - 1] = 0
+
+    def _sleep(self, _context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
+        """A listener without a descriptor notices new hosts in its own wait."""
+        self.listener.wait(timeout_ns / 1e6, wake_fd)
+        self._target.is_python_wanted = 1
+        return 0
 
     def _greet(self, caller: RdmaCaller, has_room: bool) -> None:
         data = caller.private_data
@@ -202,16 +159,16 @@ class RdmaPort:
             _BAD_FORMAT: form == 0,
             _BAD_SEND_QUEUE: 0 < last < MAX_QUEUE_ENTRIES,
             _BAD_READS: caller.reads > 0,
-            _NO_RESOURCES: has_room and len(self.links) < MAX_RDMA_CONNECTIONS,
+            _NO_RESOURCES: has_room and 0 in self._table,
         }
-        link, number = None, next(self._numbers)
+        link = None
         if not (status := next((each for each, holds in checks.items() if not holds), 0)):
             try:
-                link = self.links[number] = RdmaLink(self, caller, number, last + 1)
+                link = RdmaLink(self, caller, last + 1)
                 link.accept(last + 1)
                 return
             except VerbsError as error:
                 _log.warning("an NVMe/RDMA connection cannot be accepted: %s", error)
-        self.subsystem.counts["nvmeof_failed_connections"] += 1
+        self.links.subsystem.counts["nvmeof_failed_connections"] += 1
         caller.reject(struct.pack("<HH", 0, status or _NO_RESOURCES))
         caller.close() if link is None else link.queue.close()

@@ -8,8 +8,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
-from dpu_agent.config.nvmeof import CMX, NvmeofConfig, PortAddress
+import numpy as np
+
+from dpu_agent.config.nvmeof import CMX, MAX_NAMESPACES, NvmeofConfig, PortAddress
 from dpu_agent.features.nvmeof.authentication import ChapKey
+from dpu_agent.features.nvmeof.data.records import CONTROLLER, OwnedRecord
 from dpu_agent.features.nvmeof.exchange import Buffers
 from dpu_agent.features.nvmeof.limits import CONTROLLER_BUFFER_BYTES, MAX_IO_QUEUES
 from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
@@ -22,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 class AgentSide(Protocol):
-    """The services of the agent, as the lane's thread calls them."""
+    """The services of the agent, as the first lane's thread calls them."""
 
     def is_draining(self) -> bool:
         """Return whether new hosts are refused."""
@@ -31,7 +34,7 @@ class AgentSide(Protocol):
         """Return bytes that no host can foresee."""
 
     async def open_session(
-        self, host: str, namespace: str, on_end: Callable[[], None]
+        self, host: str, values: Values, on_end: Callable[[], None]
     ) -> LaneSession:
         """Open a session, or raise ``KvlaneError``; ``on_end`` tells that the agent closed it."""
 
@@ -53,7 +56,7 @@ class EndingQueue(Protocol):
 
 
 class Subsystem:
-    """One for an agent. All but ``counts`` belongs to the lane's thread."""
+    """One for an agent. All but ``counts`` belongs to the first lane's thread."""
 
     def __init__(
         self,
@@ -64,9 +67,7 @@ class Subsystem:
     ) -> None:
         self.nqn, self.facts, self.keys, self.agent = config.nqn, facts, keys, agent
         self.opcodes = set(Kv) - ({Kv.DELETE, Kv.LIST} if config.profile == CMX else set())
-        self.namespaces = {
-            each.id: Values(name, each, facts) for name, each in config.served().items()
-        }
+        self.namespaces = {each.id: Values(name, each) for name, each in config.served().items()}
         self.ports: list[PortAddress] = []
         self.controllers: dict[int, Controller] = {}
         self.tasks, self.buffers = Tasks(), Buffers()
@@ -101,13 +102,17 @@ class Controller:
         self.id, self.host_nqn = subsystem.new_id(), host[0]
         self.namespaces = {} if discovers else subsystem.namespaces_of(self.host_nqn)
         self.queues: dict[int, EndingQueue] = {}
-        self.keep_alive_ms, self.heard_at = keep_alive_ms, subsystem.now
+        self.keep_alive_ms = keep_alive_ms
         self.configuration, self.io_queues, self.event_requests = 0, MAX_IO_QUEUES, 0
-        self.forgiving: set[int] = set()
-        """The namespaces in which the Delete of a missing key succeeds."""
+        self.forgiving = np.zeros(MAX_NAMESPACES + 1, np.bool_)
+        """For each namespace id, whether the Delete of a missing key succeeds."""
+        self._owned = OwnedRecord(CONTROLLER)
+        self.record, self.address = self._owned.fields, self._owned.address
+        self.record.heard_at, self.record.forgiving = subsystem.now, self.forgiving.ctypes.data
         self.allowance = Allowance(CONTROLLER_BUFFER_BYTES)
+        """For the commands that Python runs; the lanes count theirs in the record."""
         self.running = 0
-        """The number of commands that may still use a session."""
+        """The number of queues whose commands may still use a session or the record."""
         self._sessions: dict[str, LaneSession] = {}
         self._opening = Allowance(1)
         subsystem.controllers[self.id] = self
@@ -115,7 +120,11 @@ class Controller:
     @property
     def is_enabled(self) -> bool:
         """Whether the host has enabled the controller, and has not shut it down."""
-        return self.configuration & 0xC001 == 1
+        return bool(self.record.is_enabled)
+
+    def configure(self, configuration: int) -> None:
+        """Set the property CC."""
+        self.configuration, self.record.is_enabled = configuration, configuration & 0xC001 == 1
 
     async def session(self, values: Values) -> LaneSession:
         """Return the session for a namespace, which its first command opens."""
@@ -124,7 +133,7 @@ class Controller:
             try:
                 if values.name not in self._sessions:
                     opening = self.subsystem.agent.open_session
-                    session = await opening(self.host_nqn, values.name, self.close)
+                    session = await opening(self.host_nqn, values, self.close)
                     self._sessions[values.name] = session
             except KvlaneError as error:
                 _log.warning("the NVMe namespace %s is not ready: %s", values.name, error)

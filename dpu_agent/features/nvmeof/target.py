@@ -1,9 +1,10 @@
-"""The target as a part of an agent: its checks at the start, its lane and its sessions."""
+"""The target as a part of an agent: its checks at the start, its lanes and its sessions."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import select
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -15,22 +16,23 @@ from dpu_agent.config.nvmeof import CMX, NvmeofConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
-from dpu_agent.features.nvmeof.bridge import ALL_BUFFERS, BridgeSession, NvmeBridge
+from dpu_agent.features.nvmeof.bridge import Bridges
 from dpu_agent.features.nvmeof.limits import MAX_CMX_VALUE_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.link import Links
 from dpu_agent.features.nvmeof.listing import Listings
 from dpu_agent.features.nvmeof.ports import Ports
+from dpu_agent.features.nvmeof.sessions import ALL_BUFFERS, BridgeSession, Sessions
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
 from dpu_agent.security.guard import is_loopback
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
-from kvlane.errors import ConfigError, SessionNotFoundError
+from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 from kvlane.text.saved_files import UnreadableFileError, read_text
 from kvlane.verbs.protocols import QpEndpoint
 
 T = TypeVar("T")
-_NO_PEER = QpEndpoint(bytes(16), 0, 0, 0, 0)
 _log = logging.getLogger(__name__)
 
 
@@ -45,10 +47,10 @@ def read_chap_keys(config: NvmeofConfig) -> dict[str, ChapKey]:
 
 
 class NvmeTarget:
-    """Create, start and close it on the agent's loop. As an ``AgentSide`` the lane calls it."""
+    """Create, start and close it on the agent's loop. It is the first lane's ``AgentSide``."""
 
     def __init__(self, parts: AgentParts) -> None:
-        """Listen, and give the agent a lane; or raise ``ConfigError``."""
+        """Listen, and give the agent the lanes; or raise ``ConfigError``."""
         config, agent = parts.config(), parts.agent
         settings, top = config.nvmeof, parts.tiers.ports[0]
         self._random = parts.environment.random
@@ -68,10 +70,20 @@ class NvmeTarget:
             has_files=top.cold is not None,
         )
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
-        self._ports = Ports(self._subsystem, settings.ports(), config.device)
-        self._is_started = False
-        self._bridge = NvmeBridge(top.pool.arena, self._step, self._sleep)
-        self._lane = agent.add_lane(self._bridge, top)
+        # A cluster's commands run in Python, and so in the first lane.
+        lane_count = 1 if config.cluster.listen else len(parts.tiers.ports)
+        self._bridges = bridges = Bridges(top.pool.arena, lane_count, settings, facts)
+        self._sessions, self._is_started = Sessions(bridges), False
+        try:
+            self._ports = Ports(Links(self._subsystem, bridges), settings.ports(), config.device)
+        except BaseException:
+            bridges.close()
+            raise
+        bridges.record.step = bridges.callbacks.add(self._step)
+        lanes = [agent.add_lane(bridge, top) for bridge in bridges.each]
+        for bridge, lane in zip(bridges.each, lanes, strict=True):
+            bridge.poller.register(lane.worker.wake_fd, select.EPOLLIN)
+        self._lane = lanes[0]
         agent.nic_ports.add(self._ports.device)
         if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
             _log.warning("NVMe hosts need not prove their names; set nvmeof.keys_file")
@@ -82,23 +94,25 @@ class NvmeTarget:
             for values in self._subsystem.namespaces.values():
                 values.share(shared, self._on_loop)
         self._is_started = True
+        self._ports.start()
         return tuple(map(str, self._subsystem.ports))
 
     def close(self) -> None:
         """Close the ports, after the agent's stop."""
         self._ports.close()
+        self._bridges.close()
 
-    def _step(self, now: int) -> bool:
-        return self._is_started and self._ports.step(now)
-
-    def _sleep(self, timeout_ns: int, wake_fd: int) -> None:
-        self._ports.sleep(timeout_ns, wake_fd)
+    def _step(self, now: int, *_unused: int) -> int:
+        return int(self._is_started and self._ports.step(now))
 
     def figures(self) -> dict[str, int]:
         """Return gauges and counters; any thread may call."""
         gauges = {
             "nvmeof_controllers": len(self._subsystem.controllers),
             "nvmeof_connections": self._ports.connection_count,
+            "nvmeof_failed_commands": sum(
+                bridge.record.failed_commands for bridge in self._bridges.each
+            ),
             "nvmeof_authenticates": int(bool(self._subsystem.keys)),
         }
         return gauges | dict(self._subsystem.counts)
@@ -112,24 +126,27 @@ class NvmeTarget:
         return self._random.randbytes(count)
 
     async def open_session(
-        self, host: str, namespace: str, on_end: Callable[[], None]
+        self, host: str, values: Values, on_end: Callable[[], None]
     ) -> LaneSession:
-        """Open a session in the target's lane."""
-        opened = await self._on_loop(self._open(host, namespace))
-        if (session := self._bridge.sessions.get(opened.endpoint.qp_num)) is None:
-            raise SessionNotFoundError("the agent has closed the session; connect again")
-        session.begin(opened.session_id, opened.queue_depth, on_end)
+        """Open a session in the target's lanes."""
+        session = self._sessions.prepare()
+        try:
+            opened = await self._on_loop(self._open(host, values.name, session.peer))
+        finally:
+            self._sessions.end_opening(session)
+        self._sessions.watch(session, on_end)
+        session.begin(opened.session_id, opened.queue_depth, values)
         return session
 
-    async def _open(self, host: str, namespace: str) -> OpenedSession:
+    async def _open(self, host: str, namespace: str, peer: QpEndpoint) -> OpenedSession:
         agent, who = self._agent, Applicant(host, namespace, is_nvme_host=True)
-        facts = Namespace(name=namespace), _NO_PEER, [ALL_BUFFERS], agent.max_queue_depth
+        facts = Namespace(name=namespace), peer, [ALL_BUFFERS], agent.max_queue_depth
         return await agent.open_session(host, *facts, applicant=who)
 
     def close_session(self, session: LaneSession) -> None:
         """Close a session that has no capsule in flight."""
         assert isinstance(session, BridgeSession)
-        if session.handle in self._bridge.sessions:
+        if session.is_open:
             self._on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:

@@ -1,8 +1,8 @@
-"""The values of one NVMe namespace: each Key Value command as a few capsules.
+"""The values of one NVMe namespace, and a cluster's Key Value commands as a few capsules.
 
-Blocks cannot be overwritten, so a new value takes the key's other place, and then the old block is
-deleted. A crash between the two leaves both, and the first place counts. In a cluster, the block
-with the highest stamp counts, and the member ends the older ones.
+Blocks cannot be overwritten, so a new value takes another place of its key. In a cluster, the block
+with the highest stamp counts, and the member ends the older ones. The lanes of an agent that works
+alone need no Python; see ``data._value_kernels``.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from typing import Any, Protocol, TypeVar
 
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
 from dpu_agent.core.replicas import SharedValues, ValueKey
+from dpu_agent.features.nvmeof.data._value_kernels import RETRIEVE_STATUS, STORE_STATUS
 from dpu_agent.features.nvmeof.exchange import Buffer
-from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, PLACES, SECOND, KeyMap
+from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, PLACES, KeyMap
 from dpu_agent.features.nvmeof.tasks import Allowance
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, NvmeStatusError, Status
 from dpu_agent.tiers.lower_tier import key_rows
@@ -23,16 +24,7 @@ from kvlane.errors import KvlaneError
 
 T = TypeVar("T")
 _OK, _ABORTED = int(KeyStatus.OK), int(KeyStatus.ABORTED)
-_PERSISTENT, _PART = int(CommandFlags.PERSISTENT), int(CommandFlags.PART)
-_STORE_STATUS = {
-    KeyStatus.NO_SPACE.value: Status.CAPACITY_EXCEEDED,
-    KeyStatus.BAD_LENGTH.value: Status.INVALID_VALUE_SIZE,
-    KeyStatus.BAD_DATA.value: Status.INVALID_VALUE_SIZE,
-}
-_RETRIEVE_STATUS = {
-    KeyStatus.NOT_FOUND.value: Status.KEY_DOES_NOT_EXIST,
-    KeyStatus.BAD_DATA.value: Status.UNRECOVERED_ERROR,
-}
+_PART = int(CommandFlags.PART)
 _EMPTY_BLOCK_BYTES = 1
 _STORE_TRIES = _READ_TRIES = 4
 _CONDITIONS = {ONLY_IF_PRESENT: True, ONLY_IF_ABSENT: False}
@@ -63,13 +55,12 @@ class AgentFacts:
 
 
 class Values:
-    """The methods but ``in_turn`` take a key's places, and need its turn."""
+    """The commands need ``share``. They take a key's places, and need its turn: see ``in_turn``."""
 
-    def __init__(self, name: str, config: NvmeNamespaceConfig, facts: AgentFacts) -> None:
+    def __init__(self, name: str, config: NvmeNamespaceConfig) -> None:
         self.name, self.config, self.keys = name, config, KeyMap(name)
-        self._facts = facts
         self._turns: dict[bytes, Allowance] = {}
-        self._shared: SharedValues | None = None
+        self.is_shared = False
 
     async def in_turn(
         self,
@@ -90,7 +81,7 @@ class Values:
 
     def share(self, shared: SharedValues, on_loop: OnLoop[Any]) -> None:
         """Order the values with those of a cluster from now on."""
-        self._shared, self._on_loop = shared, on_loop
+        self._shared, self._on_loop, self.is_shared = shared, on_loop, True
 
     async def _find(
         self, session: LaneSession, places: list[bytes], *, fetches: bool = False
@@ -98,10 +89,7 @@ class Values:
         """Return the place of the value, without counting a lookup."""
         statuses = await session.ask(Opcode.EXIST, [HEARTBEAT_KEY, *places])
         taken = [place for place in PLACES if statuses[1 + place] == _OK]
-        if self._shared is None:
-            if len(taken) > 1:
-                await self._remove(session, [places[place] for place in taken[1:]])
-        elif not self._shared.is_settled(key := self._key_of(places), taken):
+        if not self._shared.is_settled(key := self._key_of(places), taken):
             return await self._ask_cluster(self._shared.locate(key, fetches=fetches))
         return taken[0] if taken else None
 
@@ -115,14 +103,6 @@ class Values:
             raise NvmeStatusError(Status.INTERNAL_ERROR) from None
         return result
 
-    async def _remove(self, session: LaneSession, blocks: list[bytes]) -> bool:
-        statuses = await session.ask(Opcode.DELETE, blocks)
-        if _ABORTED in statuses:
-            if self._shared is not None:
-                self._shared.refusal("a member or a disk has not confirmed its deletion")
-            raise NvmeStatusError(Status.INTERNAL_ERROR)
-        return _OK in statuses
-
     async def store(
         self, session: LaneSession, places: list[bytes], buffer: Buffer, nbytes: int, options: int
     ) -> None:
@@ -130,39 +110,11 @@ class Values:
         must_exist = _CONDITIONS.get(options & (ONLY_IF_PRESENT | ONLY_IF_ABSENT))
         if nbytes == 0:
             buffer.view[0] = 0
-        if self._shared is None:
-            status = await self._store_alone(session, places, buffer, nbytes, must_exist)
-        else:
-            status = await self._store_shared(session, places, buffer, nbytes, must_exist)
+        status = await self._store_shared(session, places, buffer, nbytes, must_exist)
         if status is None:
             raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST if must_exist else Status.KEY_EXISTS)
         if status != _OK:
-            raise NvmeStatusError(_STORE_STATUS.get(status, Status.INTERNAL_ERROR))
-
-    async def _store_alone(
-        self,
-        session: LaneSession,
-        places: list[bytes],
-        buffer: Buffer,
-        nbytes: int,
-        must_exist: bool | None,
-    ) -> int | None:
-        """Put the value into a free place, and delete the old one. None: the condition fails."""
-        old = await self._find(session, places)
-        if must_exist not in (None, old is not None):
-            return None
-        new = EMPTY if nbytes == 0 else SECOND if old == FIRST else FIRST
-        if self._facts.has_files:  # an evicted block may return after a crash
-            await self._remove(session, [places[place] for place in PLACES if place != old])
-        flags, nbytes = _PERSISTENT * self.config.persistent, max(nbytes, _EMPTY_BLOCK_BYTES)
-        status, _ = await session.move(Opcode.STORE, places[new], buffer, nbytes, flags)
-        if status == KeyStatus.NOT_PERSISTENT and new != old:
-            await self._remove(session, [places[new]])
-        if status != _OK and not (status == KeyStatus.EXISTS and new == old):
-            return status
-        if old is not None and old != new:
-            await self._remove(session, [places[old]])
-        return _OK
+            raise NvmeStatusError(Status(STORE_STATUS[status]))
 
     async def _store_shared(
         self,
@@ -173,7 +125,6 @@ class Values:
         must_exist: bool | None,
     ) -> int | None:
         """Put the value into the place that the cluster chooses. It does the rest."""
-        assert self._shared is not None
         status, key, is_empty = _ABORTED, self._key_of(places), nbytes == 0
         for _ in range(_STORE_TRIES):  # a read may bring the place's former block back
             beginning = self._shared.begin_store(key, must_exist, is_empty=is_empty)
@@ -196,7 +147,7 @@ class Values:
         place = await self._find(session, places, fetches=True)
         status, length = await self._read(session, _block_at(places, place), buffer, nbytes)
         for tries_left in reversed(range(_READ_TRIES)):
-            if status != KeyStatus.NOT_FOUND or place is None or self._shared is None:
+            if status != KeyStatus.NOT_FOUND or place is None:
                 break
             if not tries_left:
                 raise NvmeStatusError(Status.INTERNAL_ERROR)
@@ -204,7 +155,7 @@ class Values:
             place = await self._ask_cluster(self._shared.locate(self._key_of(places), fetches=True))
             status, length = await self._read(session, _block_at(places, place), buffer, nbytes)
         if status != _OK:
-            raise NvmeStatusError(_RETRIEVE_STATUS.get(status, Status.INTERNAL_ERROR))
+            raise NvmeStatusError(Status(RETRIEVE_STATUS[status]))
         return 0 if place == EMPTY else length
 
     async def _read(
@@ -219,12 +170,16 @@ class Values:
     async def exist(self, session: LaneSession, places: list[bytes]) -> bool:
         """Return whether the key has a value, and count that as one lookup."""
         place = await self._find(session, places)
-        is_found = _OK in await session.ask(Opcode.EXIST, [_block_at(places, place)])
-        return is_found if self._shared is None else place is not None
+        await session.ask(Opcode.EXIST, [_block_at(places, place)])
+        return place is not None
 
     async def delete(self, session: LaneSession, places: list[bytes]) -> bool:
         """Delete the value; return whether there was one."""
-        return await self._remove(session, places)
+        statuses = await session.ask(Opcode.DELETE, places)
+        if _ABORTED in statuses:
+            self._shared.refusal("a member or a disk has not confirmed its deletion")
+            raise NvmeStatusError(Status.INTERNAL_ERROR)
+        return _OK in statuses
 
 
 def _block_at(places: list[bytes], place: int | None) -> bytes:

@@ -14,7 +14,7 @@ COMPLETION = struct.Struct("<QHHHH")
 CONNECT_DATA = struct.Struct("<16sH238x256s256s256x")
 """Host id, controller id, the subsystem's NQN and the host's."""
 FABRICS = 0x7F
-USES_SGL = 0x40
+USES_SGL, FUSED_AND_POINTER_BITS = 0x40, 0b1100_0011
 NEW_CONTROLLER = 0xFFFF
 NEEDS_AUTHENTICATION = 1 << 17
 DO_NOT_RETRY = 1 << 14
@@ -153,6 +153,17 @@ class Pdu(IntEnum):
     HOST_DATA = 6
     DATA = 7
     READY_TO_TRANSFER = 9
+
+
+class Fatal(IntEnum):
+    """The fatal error statuses of a C2HTermReq (TCP 3.6.2.5)."""
+
+    INVALID_HEADER_FIELD = 1
+    SEQUENCE_ERROR = 2
+    HEADER_DIGEST_ERROR = 3
+    DATA_OUT_OF_RANGE = 4
+    DATA_LIMIT_EXCEEDED = 5
+    UNSUPPORTED_PARAMETER = 6
 
 
 PDU_HEADER = struct.Struct("<BBBBI")

@@ -10,10 +10,9 @@ from dpu_agent.config.nvmeof import NvmeNamespaceConfig
 from dpu_agent.core.replicas import SharedValues
 from dpu_agent.features.nvmeof.exchange import Buffer
 from dpu_agent.features.nvmeof.tasks import Promise, Tasks
-from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
+from dpu_agent.features.nvmeof.values import LaneSession, Values
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane_tools.world.agents.disk import CAPACITY_BYTES
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES, Session, SimulatedLane
 
 T = TypeVar("T")
@@ -25,9 +24,8 @@ class SimulatedTarget:
 
     def __init__(self, lane: SimulatedLane, session: Session, shared: SharedValues) -> None:
         self._lane, self._session, self._tasks = lane, session, Tasks()
-        facts = AgentFacts(CAPACITY_BYTES, BLOCK_BYTES, has_files=True)
         config = NvmeNamespaceConfig(id=1, hosts=("any",), persistent=True)
-        self._values = Values(NAMESPACE, config, facts)
+        self._values = Values(NAMESPACE, config)
         self._values.share(shared, self.on_loop)
 
     async def store(self, key: bytes, value: bytes, options: int) -> None:

@@ -1,6 +1,7 @@
 """DH-HMAC-CHAP at the controller. Linux judges the arithmetic in ``make interop``."""
 
 import subprocess
+from random import Random
 
 import pytest
 
@@ -35,7 +36,7 @@ def reply_to(challenge, key=HOST, own_challenge=b"", public=None):
 
 
 def challenged():
-    controller = chap.Authentication(HOST, DEFAULT_NQN, OWN, rig.Blocks().random_bytes)
+    controller = chap.Authentication(HOST, DEFAULT_NQN, OWN, Random(0).randbytes)
     controller.take(negotiation())
     return controller
 
@@ -111,8 +112,8 @@ def test_each_queue_must_authenticate_in_time():
     assert io.run(wire.NvmeCommand(wire.Kv.FLUSH, nsid=1))[0] == Status.AUTHENTICATION_REQUIRED
     subsystem.now += limits.SETUP_NS + 1
     for each in admin, io:
-        each.link.tick()
-    assert (admin.link.is_closed, io.link.is_closed) == (False, True)
+        each.tick()
+    assert (admin.is_closed, io.is_closed) == (False, True)
 
 
 @pytest.mark.parametrize(

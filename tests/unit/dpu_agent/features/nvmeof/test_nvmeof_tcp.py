@@ -61,7 +61,7 @@ def test_a_value_arrives_in_any_pieces(digests, piece):
 def test_a_wrong_pdu_ends_only_its_connection(stream, error):
     io = amid_a_store()
     assert rig.fatal_error(io.feed(stream)) == error
-    assert io.link.is_closed
+    assert io.is_closed
     assert rig.connected(io.subsystem)[1].retrieve(b"k") == b"old"
     assert io.subsystem.counts["nvmeof_failed_connections"] == 1
 
@@ -93,7 +93,8 @@ def test_data_has_the_alignment_that_the_host_asks_for():
     admin.run(*rig.connect())
     admin.run(rig.ENABLE)
     admin.feed(rig.capsule(NvmeCommand(Admin.IDENTIFY, dword10=1), nbytes=4096), reads=False)
-    assert admin.link.unsent()[0][3] == len(admin.link.unsent()[0]) == 64
+    said = admin.read()
+    assert (said[3], said[24:64], len(said)) == (64, bytes(40), 64 + 4096 + 24)
 
 
 @pytest.mark.parametrize("how", ["stalls", "leaves"])
@@ -103,31 +104,34 @@ def test_a_host_that_stops_in_a_value_holds_up_nobody(how):
     _, other = rig.connected(subsystem := io.subsystem)
     assert other.retrieve(b"k") == b"old"
     subsystem.now += limits.STALL_NS
-    assert not io.link.tick()
+    assert not io.tick()
     subsystem.now += 1
-    io.link.tick() if how == "stalls" else io.link.received(0)
-    subsystem.tasks.run()
-    assert (io.link.is_closed, other.link.tick(), other.retrieve(b"k")) == (True, False, b"old")
-    assert subsystem.controllers[1].allowance.left == limits.CONTROLLER_BUFFER_BYTES
+    io.tick() if how == "stalls" else io.leave()
+    assert (io.is_closed, other.tick(), other.retrieve(b"k")) == (True, False, b"old")
+    assert subsystem.controllers[1].record.buffer_bytes == 0
 
 
 def test_a_host_that_takes_no_answers_gets_a_limited_number_of_buffers():
     _, io = rig.connected(subsystem := rig.subsystem_of())
+    io.run(kv_command(Kv.STORE, b"k", 1), b"v")
+    [key] = subsystem.blocks.blocks
+    subsystem.blocks.blocks[key] = bytes(16 << 20)
     io.feed(rig.capsule(kv_command(Kv.RETRIEVE, b"k", 16 << 20), nbytes=16 << 20) * 5, reads=False)
-    assert len(io.link.unsent()) == limits.CONTROLLER_BUFFER_BYTES // (16 << 20)
+    assert subsystem.controllers[1].record.buffer_bytes == limits.CONTROLLER_BUFFER_BYTES
     subsystem.now += limits.STALL_NS + 1
-    assert io.link.tick()
+    assert io.tick()
+    assert subsystem.controllers[1].record.buffer_bytes == 0
 
 
 def test_a_missed_keep_alive_ends_the_controller():
     admin, io = rig.connected(subsystem := rig.subsystem_of(), keep_alive_ms=5000)
     for queue, command in (admin, NvmeCommand(Admin.KEEP_ALIVE)), (io, kv_command(Kv.FLUSH, b"")):
         subsystem.now += 5 * 10**9
-        admin.link.tick()
+        admin.tick()
         assert queue.run(command)[0] == 0
     subsystem.now += 7 * 10**9
-    admin.link.tick()
-    assert (admin.link.is_closed, io.link.is_closed, subsystem.controllers) == (True, True, {})
+    admin.tick()
+    assert (admin.is_closed, io.is_closed, subsystem.controllers) == (True, True, {})
 
 
 def test_commands_before_connect_and_enabling_are_out_of_sequence():
@@ -168,7 +172,7 @@ def test_idle_discovery_controllers_keep_no_host_out():
     admin, _ = rig.connected(subsystem)
     subsystem.now += (limits.DISCOVERY_IDLE_MS + 2000) * 10**6
     for each in admin, *idle:
-        each.link.tick()
+        each.tick()
     assert [each.discovers for each in subsystem.controllers.values()] == [False]
 
 
@@ -189,12 +193,24 @@ def test_controllers_beyond_the_limit_are_refused():
         (kv_command(Kv.STORE, b"k", 4, 3 << 8), b"four", 0, Status.INVALID_FIELD),
         (kv_command(Kv.RETRIEVE, b"k", 4), b"four", 0, Status.SGL_TYPE_INVALID),
         (kv_command(Kv.RETRIEVE, b"k", 9), b"", 8, Status.SGL_LENGTH_INVALID),
+        (
+            kv_command(Kv.STORE, b"k", 4)._replace(address=1 << 63),
+            b"four",
+            0,
+            Status.SGL_OFFSET_INVALID,
+        ),
+        (kv_command(Kv.STORE, b"k", 2 << 20), b"", 2 << 20, Status.INVALID_VALUE_SIZE),
+        (kv_command(Kv.EXIST, b""), b"", 0, Status.INVALID_KEY_SIZE),
+        (kv_command(Kv.EXIST, bytes(17)), b"", 0, Status.INVALID_KEY_SIZE),
+        (kv_command(Kv.EXIST, b"k", nsid=0xFFFF_FFFF), b"", 0, Status.INVALID_NAMESPACE),
         (kv_command(Kv.LIST, b"k", 3), b"", 3, Status.INVALID_FIELD),
     ],
 )
-def test_a_wrong_command_gets_its_status(command, data, nbytes, status):
+@pytest.mark.parametrize("has_session", [False, True])
+def test_a_wrong_command_gets_its_status(command, data, nbytes, status, has_session):
     _, io = rig.connected(rig.subsystem_of())
-    assert (io.run(command, data, nbytes)[0], io.link.is_closed) == (status, False)
+    io.feed(EXIST * has_session)
+    assert (io.run(command, data, nbytes)[0], io.is_closed) == (status, False)
 
 
 def test_a_feature_lets_the_delete_of_a_missing_key_succeed():

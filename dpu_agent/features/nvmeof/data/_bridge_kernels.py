@@ -1,0 +1,350 @@
+"""The verbs of a bridge, which its lane calls, and the kernels by which Python reaches a bridge."""
+
+from __future__ import annotations
+
+import select
+from typing import Any
+
+import numpy as np
+from numba import types
+
+from dpu_agent.features.nvmeof.data import _queue_kernels as queues
+from dpu_agent.features.nvmeof.data import _rdma_kernels as rdma
+from dpu_agent.features.nvmeof.data import _tcp_kernels as tcp
+from dpu_agent.features.nvmeof.data._command_kernels import (
+    COMPLETION_WORDS,
+    advance,
+    complete,
+    next_receive,
+)
+from dpu_agent.features.nvmeof.data.records import (
+    GREETING,
+    SIZE_COUNT,
+    Cause,
+    State,
+    Wanted,
+    bridge_at,
+    command_at,
+    queue_at,
+    session_at,
+    stock_at,
+    target_at,
+)
+from kvlane.capsule import HEADER_BYTES
+from kvlane.jit import external, kernel
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._eventfd_kernels import silence
+from kvlane.native._scheduling_kernels import wait_a_turn
+from kvlane.native._sleep_kernels import poll_descriptors, watch
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import full_fence, load_acquire, store_release
+from kvlane.native.calls import call, exported
+from kvlane.native.rawmem import array_accessor, copy, keep, record_accessor, stack_words, words_at
+from kvlane.verbs.calls import FAULT
+from kvlane.verbs.enums import SendFlags, WcStatus, WrOpcode
+from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+
+ARENA_KEY = 1
+"""The lkey of memory that needs the arena's copier."""
+_MOST_EVENTS = 64
+_WRITABLE = select.EPOLLOUT
+_HUNG_UP = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
+_READABLE = select.EPOLLIN | _HUNG_UP
+_SPIN_NS = 50_000
+"""The first lane waits so long for the NIC after it has posted, because a sleep costs more."""
+_RETRY_NS = 1_000_000
+"""Waiting commands are looked at this often, because another lane may not have seen them wait."""
+_SIGNALED = int(SendFlags.SIGNALED)
+_RECEIVE_BYTES = RECV_WR.itemsize
+_completion_at, _request_at = record_accessor(WC), record_accessor(SEND_WR)
+_dwords_at = array_accessor(np.dtype(np.int32))
+_epoll_wait = external(
+    "epoll_wait", types.int32(types.int32, types.int64, types.int32, types.int32)
+)
+
+
+@kernel
+def _take_events(bridge: Any, target: Any) -> None:
+    most, at_once = np.int32(_MOST_EVENTS), np.int32(0)
+    for i in range(_epoll_wait(np.int32(bridge.epoll_fd), bridge.scratch, most, at_once)):
+        event = _dwords_at(bridge.scratch + 4 * i * target.event_words, target.event_words)
+        happened, fd = event[0], event[target.event_fd_at]
+        if fd == bridge.bell:
+            silence(fd, bridge.scratch + 4 * _MOST_EVENTS * target.event_words)
+        elif fd == target.control_fd:
+            queues.want_python(bridge.target)
+        for address in words_at(bridge.queues, bridge.queue_count):
+            queue = queue_at(address, 0)
+            if queue.fd == fd:
+                queue.is_readable |= happened & _READABLE != 0
+                queue.has_hung_up |= happened & _HUNG_UP != 0
+                queue.is_blocked &= happened & _WRITABLE == 0
+
+
+@kernel
+def _obey(bridge: Any, queue: Any) -> None:
+    """Do what Python has asked of a queue."""
+    wanted, queue.wanted = queue.wanted, Wanted.NOTHING.value
+    if wanted == Wanted.DROP.value:
+        queues.drop(queue, Cause.IN_ORDER.value)
+    elif wanted == Wanted.CLOSE.value:
+        queues.close(queue, Cause.IN_ORDER.value, 0)
+    elif queue.posted == 0 and queue.outgoing == 0:
+        probe = queues.row_of(queue, GREETING)
+        probe.payload, probe.lkey = probe.address, queue.lkey
+        queues.send_later(bridge, queue, probe)
+
+
+@kernel
+def _advance_all(bridge: Any, ends: int) -> bool:
+    words, has_moved = words_at(ends, 1), False
+    address, words[0] = words[0], 0
+    while address != 0:
+        command = command_at(address, 0)
+        address = command.next
+        has_moved |= advance(bridge, command)
+    return has_moved
+
+
+@kernel
+def _turn(bridge: Any, target: Any) -> bool:
+    """Receive, advance and send; return whether there was work."""
+    has_worked, addresses = False, words_at(bridge.queues, bridge.queue_count)
+    if bridge.responded == 0:  # else the sockets can wait until these commands have ended
+        _take_events(bridge, target)
+    for address in addresses:
+        queue = queue_at(address, 0)
+        if queue.wanted != Wanted.NOTHING.value:
+            _obey(bridge, queue)
+        has_worked |= tcp.receive(bridge, queue)
+    for ends in (queues.RESPONDED, queues.WAITING, queues.READY):
+        has_worked |= _advance_all(bridge, bridge.address + ends)
+    for address in addresses:
+        queue = queue_at(address, 0)
+        if not (queue.is_rdma or queue.is_dropped):
+            has_worked |= tcp.send(bridge, queue)
+    return bool(has_worked or bridge.ready != 0)
+
+
+def _progress(address: int, now: int, _second: int, _third: int) -> int:
+    bridge = bridge_at(address, 0)
+    target, worked = target_at(bridge.target, 0), 0
+    if bridge.completion_head < bridge.completion_tail:
+        return 1
+    store_release(address + queues.HAS_NEWS, 0)
+    full_fence()
+    is_first = address == target.first
+    if is_first and (
+        load_acquire(bridge.target + queues.IS_PYTHON_WANTED) or now >= target.python_at
+    ):
+        store_release(bridge.target + queues.IS_PYTHON_WANTED, 0)
+        full_fence()
+        worked = call(target.step, now, 0, 0, 0)
+    if is_first and target.cq != 0:
+        worked |= rdma.poll(target, now)
+    if worked == FAULT:
+        return FAULT
+    enter(bridge.gate)
+    bridge.now = now
+    has_worked = _turn(bridge, target)
+    leave(bridge.gate)
+    if is_first and target.cq != 0:
+        has_worked |= rdma.post_due(target, now)
+    return 1 if worked or has_worked else 0
+
+
+def _sleep(address: int, timeout_ns: int, _wake_fd: int, _patient: int) -> int:
+    """Sleep on the bridge's epoll, which has the lane's wake-up descriptor too."""
+    bridge, words = bridge_at(address, 0), stack_words(2)
+    target, now, result = target_at(bridge.target, 0), monotonic_ns(words.ctypes.data), 0
+    drives_nic = address == target.first and target.cq != 0
+    if bridge.completion_head < bridge.completion_tail or bridge.responded != 0:
+        return 0
+    if drives_nic and now - target.posted_at < _SPIN_NS:
+        wait_a_turn(now - target.posted_at)
+        return 0
+    if bridge.waiting != 0 and target.lane_count > 1:
+        timeout_ns = min(timeout_ns, _RETRY_NS)
+    store_release(address + queues.IS_ASLEEP, 1)
+    full_fence()
+    if load_acquire(address + queues.HAS_NEWS) == 0:
+        if drives_nic:
+            result = call(target.nic_sleep, target.nic, timeout_ns, bridge.epoll_fd, 0)
+        else:
+            watch(words, 0, bridge.epoll_fd)
+            watch(words, 1, -1)
+            poll_descriptors(words, timeout_ns)
+    store_release(address + queues.IS_ASLEEP, 0)
+    keep(words)
+    return int(result)
+
+
+def _poll_cq(address: int, _handle: int, out: int, most: int) -> int:
+    bridge = bridge_at(address, 0)
+    count = min(most, bridge.completion_tail - bridge.completion_head)
+    for i in range(count):
+        position = (bridge.completion_head + i) % bridge.completion_room
+        words = words_at(bridge.completions + position * 8 * COMPLETION_WORDS, COMPLETION_WORDS)
+        completion = _completion_at(out, i)
+        completion.wr_id, completion.byte_len, completion.status = words[0], words[1], words[2]
+    bridge.completion_head += count
+    if bridge.completion_head == bridge.completion_tail:  # so the ring stays in the cache
+        bridge.completion_head = bridge.completion_tail = 0
+    return int(count)
+
+
+def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
+    session = session_at(handle, 0)
+    for i in range(count):
+        position = session.receive_tail % session.receive_room
+        copy(
+            session.receives + position * _RECEIVE_BYTES,
+            requests + i * _RECEIVE_BYTES,
+            _RECEIVE_BYTES,
+        )
+        session.receive_tail += 1
+    return 0
+
+
+@kernel
+def _take_response(bridge: Any, session: Any, response: int) -> None:
+    header = words_at(response, HEADER_BYTES // 8 + 1)
+    awaited = words_at(session.awaited + 8 * (header[1] & 0xFFFFFFFF), 1)
+    command = command_at(awaited[0], 0)
+    awaited[0] = 0
+    command.capsule_status, command.reply = header[0] >> 48 & 0xFFFF, header[HEADER_BYTES // 8]
+    command.state = State.RESPONDED.value
+    queues.push(bridge.address + queues.RESPONDED, command)
+
+
+def _post_send(address: int, handle: int, requests: int, count: int) -> int:
+    """A SEND is a response. A READ or WRITE is a copy between a block and a buffer."""
+    bridge, session = bridge_at(address, 0), session_at(handle, 0)
+    for i in range(count):
+        request = _request_at(requests, i)
+        into, source = request.remote_addr, request.local_addr
+        if request.opcode == WrOpcode.RDMA_READ.value:
+            into, source = source, into
+        if request.opcode == WrOpcode.SEND.value and session.is_pythons:
+            if call(target_at(bridge.target, 0).respond, handle, source, request.length, 0):
+                return FAULT
+        elif request.opcode == WrOpcode.SEND.value:
+            _take_response(bridge, session, source)
+        elif bridge.copier == 0 or request.lkey != ARENA_KEY:
+            copy(into, source, request.length)
+        elif call(bridge.copier, into, source, request.length, 0) < 0:
+            complete(bridge, request.wr_id, 0, WcStatus.LOC_PROT_ERR.value)
+            break
+        if request.send_flags & _SIGNALED:
+            complete(bridge, request.wr_id, request.length, 0)
+    return 0
+
+
+VERBS = tuple(map(exported, (_progress, _poll_cq, _post_send, _post_recv, _sleep)))
+"""In the order of ``VerbCalls``."""
+
+
+# For Python in the lane's own thread
+
+
+@kernel
+def submit(handle: int, capsule: Any) -> None:
+    """Give the lane a capsule of Python's, which has a credit for it."""
+    session = session_at(handle, 0)
+    receive = next_receive(session)
+    copy(receive.local_addr, capsule.ctypes.data, len(capsule))
+    complete(bridge_at(session.bridge, 0), receive.wr_id, len(capsule), 0)
+
+
+@kernel
+def end_session(handle: int) -> None:
+    """Let the commands of a session end without an answer."""
+    session = session_at(handle, 0)
+    session.is_open = 0
+    for address in words_at(session.awaited, session.receive_room):
+        if address != 0:
+            queues.push(session.bridge + queues.RESPONDED, command_at(address, 0))
+
+
+# For Python in the first lane's thread
+
+
+@kernel
+def add_queue(address: int) -> None:
+    """Have a queue's bridge serve it."""
+    bridge = bridge_at(queue_at(address, 0).bridge, 0)
+    enter(bridge.gate)
+    bridge.queue_count += 1
+    words_at(bridge.queues, bridge.queue_count)[-1] = address
+    leave(bridge.gate)
+
+
+@kernel
+def remove_queue(address: int) -> None:
+    """Forget a queue that is dropped and idle."""
+    bridge = bridge_at(queue_at(address, 0).bridge, 0)
+    enter(bridge.gate)
+    addresses = words_at(bridge.queues, bridge.queue_count)
+    for i in range(len(addresses)):
+        if addresses[i] == address:
+            addresses[i] = addresses[-1]
+    bridge.queue_count -= 1
+    leave(bridge.gate)
+
+
+@kernel
+def want(address: int, wanted: int) -> None:
+    """Ask a queue's lane for a probe, or to close or drop it."""
+    queue = queue_at(address, 0)
+    enter(bridge_at(queue.bridge, 0).gate)
+    queue.wanted = max(queue.wanted, wanted)
+    leave(bridge_at(queue.bridge, 0).gate)
+    queues.rouse(queue.bridge)
+
+
+@kernel
+def take_passed(address: int) -> tuple[int, bool]:
+    """Return the first of the commands that wait for Python, which follow each other, or 0; and
+    whether a queue has gone on in its closing."""
+    bridge = bridge_at(address, 0)
+    enter(bridge.gate)
+    first, has_closings = bridge.passed, bridge.has_closings != 0
+    bridge.passed = bridge.has_closings = 0
+    leave(bridge.gate)
+    return int(first), bool(has_closings)
+
+
+@kernel
+def resume(address: int, state: int) -> None:
+    """Give a command back to its lane."""
+    command = command_at(address, 0)
+    bridge = bridge_at(queue_at(command.queue, 0).bridge, 0)
+    enter(bridge.gate)
+    command.state = state
+    queues.push(bridge.address + queues.READY, command)
+    leave(bridge.gate)
+    queues.rouse(bridge.address)
+
+
+@kernel
+def admit(address: int, nsid: int) -> None:
+    """Have the lane run a command, and give its session to the later ones of its namespace."""
+    command = command_at(address, 0)
+    store_release(queue_at(command.queue, 0).sessions + 8 * nsid, command.session)
+    resume(address, State.ADMITTED.value)
+
+
+@kernel
+def take_spare_buffers(address: int) -> int:
+    """Return the first buffer that lay idle since the last call, or 0. Each names the next."""
+    bridge, first = bridge_at(address, 0), 0
+    enter(bridge.gate)
+    for index in range(2 * SIZE_COUNT):
+        stock = stock_at(bridge.stocks, index)
+        for _ in range(stock.least):
+            buffer = queues.take_buffer(stock)
+            words_at(buffer, 1)[0] = first
+            first = buffer
+        stock.least = stock.idle
+    leave(bridge.gate)
+    return int(first)

@@ -1,0 +1,236 @@
+"""A queue's commands on their lists, their buffers, and the closing of a queue.
+
+All but ``rouse``, ``want_python`` and the lists' own functions need the lock of the queue's bridge.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.features.nvmeof.data import records
+from dpu_agent.features.nvmeof.data.records import (
+    BRIDGE,
+    COMMAND_BYTES,
+    COMMAND_COUNT,
+    ENTRY_AT,
+    QUEUE,
+    Cause,
+    Phase,
+    State,
+    bridge_at,
+    command_at,
+    offset_of,
+    stock_at,
+    target_at,
+)
+from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES
+from dpu_agent.features.nvmeof.wire import COMMAND, DO_NOT_RETRY, MAY_PASS
+from kvlane.jit import kernel
+from kvlane.native._eventfd_kernels import ring
+from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
+from kvlane.native.rawmem import copy, keep, stack_words, words_at
+
+RESPONDED, WAITING, READY, PASSED = (
+    offset_of(BRIDGE, name) for name in ("responded", "waiting", "ready", "passed")
+)
+FREE, OUTGOING, POSTED = (offset_of(QUEUE, name) for name in ("free", "outgoing", "posted"))
+HAS_NEWS, IS_ASLEEP = offset_of(BRIDGE, "has_news"), offset_of(BRIDGE, "is_asleep")
+IS_PYTHON_WANTED = offset_of(records.TARGET, "is_python_wanted")
+BUFFER_BYTES = offset_of(records.CONTROLLER, "buffer_bytes")
+ENTRY_BYTES = COMMAND.size
+_PHASE = offset_of(QUEUE, "phase")
+_MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
+
+
+@kernel
+def push(ends: int, command: Any) -> None:
+    """Append a command to the list at ``ends``."""
+    words = words_at(ends, 2)
+    command.next = 0
+    if words[0] == 0:
+        words[0] = command.address
+    else:
+        command_at(words[1], 0).next = command.address
+    words[1] = command.address
+
+
+@kernel
+def pop(ends: int) -> Any:
+    """Remove and return the first command of a list that has one."""
+    words = words_at(ends, 2)
+    command = command_at(words[0], 0)
+    words[0] = command.next
+    return command
+
+
+@kernel
+def rouse(bridge: int) -> None:
+    """Make a lane take another turn. Its sleep sets ``is_asleep`` and then reads ``has_news``."""
+    store_release(bridge + HAS_NEWS, 1)
+    full_fence()
+    if load_acquire(bridge + IS_ASLEEP) != 0:
+        word = stack_words(1)
+        ring(bridge_at(bridge, 0).bell, word.ctypes.data)
+        keep(word)
+
+
+@kernel
+def want_python(target: int) -> None:
+    """Have the first lane call Python."""
+    store_release(target + IS_PYTHON_WANTED, 1)
+    rouse(target_at(target, 0).first)
+
+
+@kernel
+def pass_to_python(bridge: Any, command: Any) -> None:
+    """Give a command to Python, until that resumes it."""
+    push(bridge.address + PASSED, command)
+    want_python(bridge.target)
+
+
+@kernel
+def entry_of(command: Any) -> Any:
+    """Return the submission queue entry as eight words."""
+    return words_at(command.address + ENTRY_AT, ENTRY_BYTES // 8)
+
+
+@kernel
+def row_of(queue: Any, index: int) -> Any:
+    """Return one of a queue's rows."""
+    return command_at(queue.commands + index * COMMAND_BYTES, 0)
+
+
+@kernel
+def is_full(queue: Any) -> bool:
+    """Whether the host has overrun the queue. An answer counts until it is known to be sent."""
+    return bool(queue.open >= 2 * queue.entries)
+
+
+@kernel
+def arrive(queue: Any, entry: int) -> Any:
+    """Begin a command of a queue that is not full."""
+    command = pop(queue.address + FREE)
+    copy(command.address + ENTRY_AT, entry, ENTRY_BYTES)
+    command.state = State.ARRIVED.value
+    command.is_pythons = command.is_damaged = command.inline_bytes = 0
+    command.payload_bytes = command.status = command.result = 0
+    queue.open += 1
+    queue.taken += 1
+    push(queue.bridge + READY, command)
+    return command
+
+
+@kernel
+def hand_on(queue: Any, command: Any, state: int) -> None:
+    """Give a command that the transport is done with to the one who runs it."""
+    command.state = state
+    if command.index >= COMMAND_COUNT:
+        return
+    if command.is_pythons:
+        pass_to_python(bridge_at(queue.bridge, 0), command)
+    else:
+        push(queue.bridge + READY, command)
+
+
+@kernel
+def send_later(bridge: Any, queue: Any, command: Any) -> None:
+    """Queue a command's answer, or its request for data."""
+    command.head_bytes = command.moved_bytes = 0
+    if queue.phase != Phase.OPEN.value:
+        hand_on(queue, command, State.CUT_OFF.value)
+        return
+    if command.state == State.ANSWERING.value and command.status != 0:
+        if command.status in _MAY_PASS:
+            bridge.failed_commands += 1
+        else:
+            command.status |= DO_NOT_RETRY
+    push(queue.address + OUTGOING, command)
+    if queue.is_rdma:
+        queue.is_due = 1
+        rouse(target_at(bridge.target, 0).first)
+
+
+@kernel
+def write_completion(queue: Any, command: Any, address: int) -> None:
+    """Write a command's completion queue entry (Base 3.3.3.2)."""
+    words, command_id = words_at(address, 2), entry_of(command)[0] >> 16 & 0xFFFF
+    words[0] = command.result
+    words[1] = queue.taken % queue.entries | queue.number << 16 | command_id << 32
+    words[1] |= command.status << 49
+
+
+@kernel
+def stock_of(bridge: Any, queue: Any, buffer_bytes: int) -> Any:
+    """Return the idle buffers of a size. Those for RDMA are registered."""
+    index = 0
+    while IN_CAPSULE_BYTES << index < buffer_bytes:
+        index += 1
+    return stock_at(bridge.stocks, 2 * index + queue.is_rdma)
+
+
+@kernel
+def take_buffer(stock: Any) -> int:
+    """Remove the buffer that was used last from a stock that has one."""
+    buffer = stock.first
+    stock.first = words_at(buffer, 1)[0]
+    stock.idle -= 1
+    stock.least = min(stock.least, stock.idle)
+    return int(buffer)
+
+
+@kernel
+def release(bridge: Any, queue: Any, command: Any) -> None:
+    """Free a command's row and its buffer."""
+    if command.buffer != 0:
+        stock, words = stock_of(bridge, queue, command.buffer_bytes), words_at(command.buffer, 2)
+        words[0], words[1] = stock.first, command.lkey
+        stock.first = command.buffer
+        stock.idle += 1
+    if command.buffer_bytes != 0:
+        fetch_add(queue.controller + BUFFER_BYTES, -command.buffer_bytes)
+    command.state = State.FREE.value
+    command.buffer = command.buffer_bytes = 0
+    command.next, queue.free = queue.free, command.address  # its memory is still in the cache
+    queue.open -= 1
+    _tell_closing(queue)
+
+
+@kernel
+def _tell_closing(queue: Any) -> None:
+    if queue.phase != Phase.OPEN.value:
+        bridge = bridge_at(queue.bridge, 0)
+        queue.phase = Phase.CLOSED.value if queue.open else Phase.IDLE.value
+        bridge.has_closings = 1
+        want_python(bridge.target)
+
+
+@kernel
+def _cut_off(queue: Any, ends: int) -> None:
+    while words_at(ends, 1)[0] != 0:
+        hand_on(queue, pop(ends), State.CUT_OFF.value)
+
+
+@kernel
+def close(queue: Any, cause: int, detail: int) -> None:
+    """Take no more commands. Answers are forgotten, unless a termination follows them."""
+    if queue.phase != Phase.OPEN.value:
+        return
+    queue.cause, queue.detail = cause, detail
+    store_release(queue.address + _PHASE, Phase.CLOSED.value)
+    queue.receiving = queue.filled = 0
+    if cause != Cause.FATAL_PDU.value:
+        _cut_off(queue, queue.address + OUTGOING)
+    for index in range(COMMAND_COUNT):
+        if row_of(queue, index).state == State.RECEIVING.value:
+            hand_on(queue, row_of(queue, index), State.CUT_OFF.value)
+    _tell_closing(queue)
+
+
+@kernel
+def drop(queue: Any, cause: int) -> None:
+    """Close a queue whose transport uses no buffer any more."""
+    close(queue, cause, 0)
+    _cut_off(queue, queue.address + OUTGOING)
+    _cut_off(queue, queue.address + POSTED)
+    queue.is_dropped = 1
+    _tell_closing(queue)

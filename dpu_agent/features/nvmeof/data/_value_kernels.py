@@ -1,0 +1,243 @@
+"""A Key Value command of an agent that works alone, as a sequence of capsules.
+
+Blocks cannot be overwritten, so a new value takes the key's other place, and then the old block is
+deleted. A crash between the two leaves both, and the first place counts.
+
+A command has five keys of blocks. ``asked``, ``old`` and ``new`` are sets of them, as bits.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, auto
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
+from dpu_agent.features.nvmeof.data.records import (
+    KEYS_AT,
+    LENGTH_BYTES,
+    MARKS_AT,
+    controller_at,
+    queue_at,
+)
+from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, Status
+from kvlane.capsule import (
+    COMMAND_MAGIC,
+    DESCRIPTOR,
+    HEADER_BYTES,
+    HEARTBEAT_KEY,
+    CommandFlags,
+    CommandStatus,
+    KeyStatus,
+    Opcode,
+)
+from kvlane.jit import kernel
+from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
+from kvlane.native.calls import call
+from kvlane.native.rawmem import bytes_at, copy, words_at
+
+
+class Step(IntEnum):
+    """The purpose of a capsule."""
+
+    DONE = 0
+    FIND = auto()
+    TIDY = auto()
+    """Delete the blocks that the first hides, so that no eviction uncovers them."""
+    COUNT = auto()
+    """Count an Exist as one lookup."""
+    READ = auto()
+    READ_PART = auto()
+    CLEAR = auto()
+    """Delete the free places, because an evicted block may return after a crash."""
+    WRITE = auto()
+    UNDO = auto()
+    REPLACE = auto()
+    DELETE = auto()
+
+
+_OPCODES = np.full(len(Step), Opcode.DELETE, np.int64)
+_OPCODES[[Step.FIND, Step.COUNT]] = Opcode.EXIST
+_OPCODES[[Step.READ, Step.READ_PART]] = Opcode.RETRIEVE
+_OPCODES[Step.WRITE] = Opcode.STORE
+
+_CHECK, _FIRST, _SECOND, _EMPTY, _NOWHERE = (1 << bit for bit in range(5))
+"""An EXIST with the first key counts no lookup. The last has no block, and counts a miss."""
+_KEY_COUNT, _PLACES = 5, _FIRST | _SECOND | _EMPTY
+_CHECK_KEY = np.frombuffer(HEARTBEAT_KEY, np.int64)
+_OK = int(KeyStatus.OK)
+_PERSISTENT, _PART = int(CommandFlags.PERSISTENT), int(CommandFlags.PART)
+_DESCRIPTOR_BYTES = DESCRIPTOR.itemsize
+_EMPTY_BLOCK_BYTES = 1
+BUFFERS_RKEY = 1
+
+STORE_STATUS, RETRIEVE_STATUS = np.full((2, 256), Status.INTERNAL_ERROR, np.int64).copy()
+"""The NVMe status for each status of a key."""
+STORE_STATUS[_OK] = RETRIEVE_STATUS[_OK] = Status.OK
+STORE_STATUS[KeyStatus.NO_SPACE] = Status.CAPACITY_EXCEEDED
+STORE_STATUS[[KeyStatus.BAD_LENGTH, KeyStatus.BAD_DATA]] = Status.INVALID_VALUE_SIZE
+RETRIEVE_STATUS[KeyStatus.NOT_FOUND] = Status.KEY_DOES_NOT_EXIST
+RETRIEVE_STATUS[KeyStatus.BAD_DATA] = Status.UNRECOVERED_ERROR
+
+
+@kernel
+def derive_keys(command: Any, table: int, aes: int) -> int:
+    """Compute the keys of the command's blocks as ``KeyMap`` does; return a hash of them."""
+    entry, address = entry_of(command), command.address + KEYS_AT
+    length, keys = entry[5] >> 32 & 0xFF, words_at(address, 4 * _KEY_COUNT)
+    keys[0], keys[1] = entry[1], entry[7]
+    for at in range(length, 16):
+        bytes_at(address, 16)[at] = 0
+    schedule = table + (length - 1) * LENGTH_BYTES
+    call(aes, address, address, schedule, 0)
+    low, high, marks = keys[0], keys[1], words_at(schedule + MARKS_AT, 4)
+    for place in range(4):
+        at = 4 + 4 * place
+        keys[place] = _CHECK_KEY[place]
+        keys[at], keys[at + 1], keys[at + 2] = low, high, low ^ marks[3]
+        keys[at + 3] = high ^ marks[place % 3]
+    keys[4 * _KEY_COUNT - 1] ^= 1 << 56
+    return int(low)
+
+
+@kernel
+def _ask(command: Any, step: int, keys: int) -> None:
+    command.step, command.asked = step, keys
+
+
+@kernel
+def _end(command: Any, status: int) -> None:
+    command.step, command.status = Step.DONE.value, status
+
+
+@kernel
+def _keys_with(command: Any, status: int) -> int:
+    """Return the keys of the last EXIST or DELETE that have a status."""
+    found, statuses = 0, command.reply
+    for bit in range(_KEY_COUNT):
+        if command.asked >> bit & 1:
+            found |= (1 << bit) if statuses & 0xFF == status else 0
+            statuses >>= 8
+    return found
+
+
+@kernel
+def begin(command: Any) -> None:
+    """Choose the first capsule."""
+    if entry_of(command)[0] & 0xFF == Kv.DELETE.value:
+        _ask(command, Step.DELETE.value, _PLACES)
+    else:
+        _ask(command, Step.FIND.value, _CHECK | _PLACES)
+
+
+@kernel
+def go_on(command: Any, has_files: int) -> None:
+    """Choose the next capsule after a response, or end with a status."""
+    step, status = command.step, command.reply & 0xFF
+    is_deletion = _OPCODES[step] == Opcode.DELETE.value
+    if command.capsule_status == CommandStatus.OVER_QUOTA.value and step == Step.WRITE.value:
+        _end(command, Status.CAPACITY_EXCEEDED.value)
+    elif command.capsule_status or (is_deletion and _keys_with(command, KeyStatus.ABORTED.value)):
+        _end(command, Status.INTERNAL_ERROR.value)
+    elif step in (Step.FIND.value, Step.TIDY.value):
+        _after_find(command, has_files)
+    elif step == Step.READ.value and status == KeyStatus.BAD_LENGTH.value:
+        command.result = command.reply >> 32 & 0xFFFFFFFF
+        _ask(command, Step.READ_PART.value, command.asked)
+    elif step in (Step.READ.value, Step.READ_PART.value):
+        length = command.reply >> 32 & 0xFFFFFFFF if step == Step.READ.value else command.result
+        command.result = 0 if command.old == _EMPTY else length
+        _end(command, RETRIEVE_STATUS[status])
+    elif step == Step.CLEAR.value:
+        _ask(command, Step.WRITE.value, command.new)
+    elif step == Step.WRITE.value:
+        _after_write(command, status)
+    elif step == Step.UNDO.value:
+        _end(command, Status.INTERNAL_ERROR.value)
+    elif step == Step.REPLACE.value or _keys_with(command, _OK) or _is_forgiven(command):
+        _end(command, Status.OK.value)
+    else:
+        _end(command, Status.KEY_DOES_NOT_EXIST.value)
+
+
+@kernel
+def _is_forgiven(command: Any) -> bool:
+    controller = controller_at(queue_at(command.queue, 0).controller, 0)
+    nsid = entry_of(command)[0] >> 32 & 0xFFFFFFFF
+    return bool(command.step == Step.DELETE.value and bytes_at(controller.forgiving + nsid, 1)[0])
+
+
+@kernel
+def _after_find(command: Any, has_files: int) -> None:
+    hidden = 0
+    if command.step == Step.FIND.value:
+        taken = _keys_with(command, _OK) & _PLACES
+        command.old = taken & -taken
+        hidden = taken ^ command.old
+    opcode, place = entry_of(command)[0] & 0xFF, command.old if command.old else _NOWHERE
+    if hidden:
+        _ask(command, Step.TIDY.value, hidden)
+    elif opcode == Kv.RETRIEVE.value:
+        _ask(command, Step.READ.value, place)
+    elif opcode == Kv.EXIST.value:
+        _ask(command, Step.COUNT.value, place)
+    else:
+        _begin_store(command, has_files)
+
+
+@kernel
+def _begin_store(command: Any, has_files: int) -> None:
+    """Check the conditions (KV 3.2.5), and choose a free place."""
+    options = entry_of(command)[5] >> 32
+    command.new = _SECOND if command.old == _FIRST else _FIRST
+    if command.payload_bytes == 0:
+        command.new = _EMPTY
+    if options & ONLY_IF_PRESENT and not command.old:
+        _end(command, Status.KEY_DOES_NOT_EXIST.value)
+    elif options & ONLY_IF_ABSENT and command.old:
+        _end(command, Status.KEY_EXISTS.value)
+    elif has_files:
+        _ask(command, Step.CLEAR.value, _PLACES ^ command.old)
+    else:
+        _ask(command, Step.WRITE.value, command.new)
+
+
+@kernel
+def _after_write(command: Any, status: int) -> None:
+    is_same = command.new == command.old
+    if status == KeyStatus.NOT_PERSISTENT.value and not is_same:
+        _ask(command, Step.UNDO.value, command.new)
+    elif status == _OK and command.old and not is_same:
+        _ask(command, Step.REPLACE.value, command.old)
+    elif status == KeyStatus.EXISTS.value and is_same:
+        _end(command, Status.OK.value)
+    else:
+        _end(command, STORE_STATUS[status])
+
+
+@kernel
+def write_capsule(command: Any, session: Any, capsule: int) -> int:
+    """Write the capsule of the command's step; return its length."""
+    opcode, end, count = _OPCODES[command.step], capsule + HEADER_BYTES, 0
+    for bit in range(_KEY_COUNT):
+        if command.asked >> bit & 1:
+            copy(end, command.address + KEYS_AT + bit * KEY_BYTES, KEY_BYTES)
+            end += KEY_BYTES
+            count += 1
+    descriptors = 1 if opcode in (Opcode.STORE.value, Opcode.RETRIEVE.value) else 0
+    if descriptors:
+        descriptor = words_at(end, 3)
+        descriptor[0], descriptor[2] = command.payload, 0
+        descriptor[1] = BUFFERS_RKEY | max(command.payload_bytes, _EMPTY_BLOCK_BYTES) << 32
+        end += _DESCRIPTOR_BYTES
+    flags = _PART if command.step == Step.READ_PART.value else 0
+    if command.step == Step.WRITE.value and session.is_persistent:
+        flags = _PERSISTENT
+    header = words_at(capsule, HEADER_BYTES // 8)
+    header[0] = COMMAND_MAGIC | CAPSULE_VERSION << 32 | opcode << 40 | flags << 48
+    header[1] = command.credit | count << 48
+    header[2] = session.id
+    header[3] = (end - capsule) | descriptors << 32
+    header[4] = header[5] = header[6] = header[7] = 0
+    return int(end - capsule)

@@ -1,0 +1,9 @@
+import pytest
+
+from tests.support import nvme_rig
+
+
+@pytest.fixture(autouse=True)
+def _close_targets():
+    yield
+    nvme_rig.close_all()
