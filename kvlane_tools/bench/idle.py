@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import host_driver
 from kvlane_tools.bench.report import Better, Goal, Report, summarise
@@ -20,9 +18,7 @@ GOAL = Goal(0.01, Better.LOWER)
 
 def cpu_seconds(pid: int) -> float:
     """Processor time of all threads of a process so far, user and system."""
-    # Fields 14 and 15 of proc(5). Skip the process name, which may contain spaces.
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return time.clock_gettime(~pid << 3 | 2)  # as clock_getcpuclockid(3) makes it
 
 
 def run(

@@ -21,6 +21,7 @@ from dpu_agent.segments.config import fitting_segment_bytes
 from host_driver.emulated import LaunchedAgent
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
+from kvlane_tools.bench.idle import cpu_seconds
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.bench.scale_walks import memory_bytes, walks
@@ -67,10 +68,6 @@ def _agent(folders: Sequence[Path], *settings: str) -> Iterator[LaunchedAgent]:
         agent.process.wait()  # ``close`` would kill an agent that stops slowly
 
 
-def _processor_s(agent: LaunchedAgent) -> float:
-    return time.clock_gettime(~agent.pid << 3 | 2)  # as clock_getcpuclockid(3) makes it
-
-
 def _require(is_true: bool, failure: str) -> None:
     if not is_true:
         raise KvlaneError(f"{failure}; check the room in the folder for temporary files")
@@ -80,7 +77,7 @@ def _start_cost(folder: Path, capacity_bytes: int, segments: int, *, kills: bool
     """With ``kills``, the agent ends so that the next start finds a crash."""
     with _agent([folder], f"nvme.capacity_bytes={capacity_bytes}") as agent:
         memory = memory_bytes(agent, "VmRSS"), memory_bytes(agent, "VmHWM")
-        cost = _StartCost(*memory, 1e6 * _processor_s(agent))
+        cost = _StartCost(*memory, 1e6 * cpu_seconds(agent.pid))
         with host_driver.connect_sync(agent.control, config=_DRIVER) as dpu:
             for number in {0, segments - 1} if segments else ():
                 found = dpu.retrieve(keys_of(number, 1), [bytearray(_BLOCK_BYTES)])
@@ -137,10 +134,10 @@ def _step_cost(root: Path, segments: int) -> _StepCost:
         ):
 
             def spent_ms(call: Callable[[], object], times: int) -> float:
-                began_s = _processor_s(agent)
+                began_s = cpu_seconds(agent.pid)
                 for _ in range(times):
                     call()
-                return 1000 * (_processor_s(agent) - began_s) / times
+                return 1000 * (cpu_seconds(agent.pid) - began_s) / times
 
             keys, block = iter(keys_of(segments, _CALLS)), bytes(log.block_bytes)
             return _StepCost(

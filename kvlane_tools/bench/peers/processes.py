@@ -85,6 +85,7 @@ class PeerProcess(Pausable):
         except BaseException:
             self._folder.cleanup()
             raise
+        self.pid = self._process.pid
 
     def connect(self, address: str | tuple[str, int]) -> socket.socket:
         """Wait until the server listens, and connect by TCP or Unix socket."""

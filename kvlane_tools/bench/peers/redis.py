@@ -39,7 +39,7 @@ class RedisStore(UnixServer):
     ) -> None:
         with reserved_port() if over_tcp else nullcontext(0) as port:
             super().__init__(name, program, partial(_arguments, port=port), port)
-        self._replies = RespReplies(self._reader)
+        self._replies, self.gets_ahead = RespReplies(self._reader), _GETS_AHEAD
 
     def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
         """Pipeline the SETs, using gathered writes instead of copies."""
@@ -56,8 +56,8 @@ class RedisStore(UnixServer):
         """Keep a few GETs in flight, and read each block straight into its row."""
         start = time.perf_counter()
         requests = [request(b"GET", key) for key in keys]
-        self._socket.sendall(b"".join(requests[:_GETS_AHEAD]))
-        for number, row in enumerate(rows[: len(keys)], _GETS_AHEAD):
+        self._socket.sendall(b"".join(requests[: self.gets_ahead]))
+        for number, row in enumerate(rows[: len(keys)], self.gets_ahead):
             if number < len(requests):
                 self._socket.sendall(requests[number])
             self._replies.block(row)

@@ -115,7 +115,7 @@ class UnixServer(Store):
         path = find_program(program, f"install {program} (make bench-peers)")
         with self._starting():
             server = PeerProcess(name, lambda folder: [path, *arguments(folder, folder / "socket")])
-            self._own(server)
+            self.pid = self._own(server).pid
             address = ("127.0.0.1", port) if port else str(server.folder / "socket")
             self._socket = self._undo.enter_context(server.connect(address))
         if port:  # Linux tunes the buffers of TCP by itself
