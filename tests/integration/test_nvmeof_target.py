@@ -1,10 +1,11 @@
 """A real agent as an NVMe over Fabrics target, and where that meets its other features."""
 
+import itertools
 import json
 import struct
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from random import Random
 
 import pytest
@@ -13,7 +14,7 @@ from click.testing import CliRunner
 import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
-from dpu_agent.features.nvmeof.wire import Admin
+from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
 from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main
@@ -126,6 +127,31 @@ def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
             ended += queue.completions()
         assert sorted(ended) == [(at, 0, 0) for at in range(100)]
     assert host.retrieve(b"\1\7")[0] == b"\7" * 4096
+
+
+def test_the_queues_of_all_lanes_share_one_session_and_keep_the_order_of_a_key():
+    with target(RDMA, "--set=sessions.max_sessions=2") as agent, ExitStack() as undo:
+        hosts = [undo.enter_context(NvmeHost(each, buffer_bytes=4096)) for each in agent.nvmeof]
+        queues = [host.open_queue(number, 30, 4096) for host in hosts for number in (2, 3)]
+
+        def race(queue):
+            for at in range(30):
+                queue.buffers[at] = queues.index(queue)
+                store = kv_command(Kv.STORE, bytes([at]), 4096, ONLY_IF_ABSENT, command_id=at)
+                queue.submit(store, 4096)
+            ended = []
+            while len(ended) < 30:
+                ended += queue.completions()
+            assert {each.status for each in ended} <= {0, Status.KEY_EXISTS}
+            return [(each.id, queues.index(queue)) for each in ended if not each.status]
+
+        with ThreadPoolExecutor(3) as threads:  # one thread drives the NIC of both RDMA queues
+            shares = queues[:1], queues[1:2], queues[2:]
+            raced = threads.map(lambda some: [won for each in some for won in race(each)], shares)
+            winners = sorted(itertools.chain(*raced))
+        assert [key for key, _ in winners] == list(range(30))
+        for key, winner in winners:
+            assert hosts[key % 2].retrieve(bytes([key]))[0] == bytes([winner]) * 4096
 
 
 def test_discovery_names_each_port(shared_agent):

@@ -6,11 +6,12 @@ a READ or WRITE is a copy between a block and a buffer, and a SEND is the respon
 
 from __future__ import annotations
 
+import mmap
 import os
 import platform
 import select
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,7 +28,6 @@ from dpu_agent.features.nvmeof.values import AgentFacts
 from kvlane.errors import VerbsError
 from kvlane.native._ticket_kernels import GATE_WORDS
 from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import AccessFlags, QpState
 from kvlane.verbs.protocols import Device, QpEndpoint, QpOptions
@@ -166,8 +166,11 @@ class NvmeBridge:
         return self._nic.hold() if self._nic else nullcontext()
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
-        """Page-aligned zeroed memory."""
-        return anonymous_memory(nbytes)
+        """Return zeroed memory in small pages, because a capsule touches little of its buffer."""
+        area = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE)
+        with suppress(OSError):  # Linux may lack huge pages
+            area.madvise(mmap.MADV_NOHUGEPAGE)
+        return np.frombuffer(area, np.uint8)
 
     def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> _Region:  # noqa: ARG002
         """Return a region whose key tells whether the memory needs the arena's copier."""
