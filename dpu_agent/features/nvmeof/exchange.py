@@ -94,17 +94,6 @@ class QueueLink(Protocol):
 class Exchange:
     """One command that a lane has passed to Python, until its answer or until it is handed back."""
 
-    __slots__ = (
-        "_allowance",
-        "_buffers",
-        "_link",
-        "buffer",
-        "command",
-        "inline",
-        "reply_bytes",
-        "row",
-    )
-
     def __init__(
         self, link: QueueLink, buffers: Buffers, command: NvmeCommand, inline: bytes, row: Any
     ) -> None:

@@ -70,10 +70,8 @@ class Links:
         for bridge in self.bridges.each if self._lent else ():
             address = kernels.take_spare_buffers(bridge.address)
             while address:
-                buffer, address = (
-                    self._lent.pop(address),
-                    ctypes.c_int64.from_address(address).value,
-                )
+                buffer = self._lent.pop(address)
+                address = ctypes.c_int64.from_address(address).value
                 self.subsystem.buffers.give_back(buffer)
 
 
@@ -98,9 +96,8 @@ class Link(ABC):
         )
         self._rows["index"], self._rows["queue"] = np.arange(records.ROW_COUNT), self.address
         self._rows["address"] = record.commands + records.COMMAND_BYTES * self._rows["index"]
-        self._rows["next"][: records.COMMAND_COUNT - 1] = self._rows["address"][
-            1 : records.COMMAND_COUNT
-        ]
+        commands = self._rows[: records.COMMAND_COUNT]
+        commands["next"][:-1] = commands["address"][1:]
 
     def start(self) -> None:
         """Have the lane serve the connection."""

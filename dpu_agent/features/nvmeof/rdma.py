@@ -123,7 +123,8 @@ class RdmaPort:
         bridges.nic, target.cq, target.nic = listener.device, self.cq.handle, calls.context
         target.nic_progress, target.nic_poll_cq = calls.progress, calls.poll_cq
         target.nic_post_send, target.nic_post_recv = calls.post_send, calls.post_recv
-        target.nic_sleep = calls.sleep if listener.fd >= 0 else bridges.callbacks.add(self._sleep)
+        target.nic_sleep = calls.sleep
+        target.nic_idle = calls.sleep if listener.fd >= 0 else bridges.callbacks.add(self._idle)
 
     def step(self, now: int, *, has_room: bool) -> bool:
         """Take in a new host; return whether there was one."""
@@ -145,7 +146,7 @@ class RdmaPort:
         """Take a queue out of that table."""
         self._table[work_id >> SLOT_BITS & (1 << LINK_BITS) - 1] = 0
 
-    def _sleep(self, _context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
+    def _idle(self, _context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
         """A listener without a descriptor notices new hosts in its own wait."""
         self.listener.wait(timeout_ns / 1e6, wake_fd)
         self._target.is_python_wanted = 1

@@ -52,6 +52,8 @@ _HUNG_UP = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 _READABLE = select.EPOLLIN | _HUNG_UP
 _SPIN_NS = 50_000
 """The first lane waits so long for the NIC after it has posted, because a sleep costs more."""
+_QUIET_NS = 2_000_000
+"""After so long without work for the NIC, the first lane waits as its listener does."""
 _RETRY_NS = 1_000_000
 """Waiting commands are looked at this often, because another lane may not have seen them wait."""
 _SIGNALED = int(SendFlags.SIGNALED)
@@ -134,10 +136,9 @@ def _progress(address: int, now: int, _second: int, _third: int) -> int:
     store_release(address + queues.HAS_NEWS, 0)
     full_fence()
     is_first = address == target.first
-    if is_first and (
-        load_acquire(bridge.target + queues.IS_PYTHON_WANTED) or now >= target.python_at
-    ):
-        store_release(bridge.target + queues.IS_PYTHON_WANTED, 0)
+    wanted = bridge.target + queues.IS_PYTHON_WANTED
+    if is_first and (load_acquire(wanted) or now >= target.python_at):
+        store_release(wanted, 0)
         full_fence()
         worked = call(target.step, now, 0, 0, 0)
     if is_first and target.cq != 0:
@@ -168,8 +169,11 @@ def _sleep(address: int, timeout_ns: int, _wake_fd: int, _patient: int) -> int:
     store_release(address + queues.IS_ASLEEP, 1)
     full_fence()
     if load_acquire(address + queues.HAS_NEWS) == 0:
-        if drives_nic:
+        if drives_nic and now - target.worked_at < _QUIET_NS:
+            timeout_ns = min(timeout_ns, _QUIET_NS)
             result = call(target.nic_sleep, target.nic, timeout_ns, bridge.epoll_fd, 0)
+        elif drives_nic:
+            result = call(target.nic_idle, target.nic, timeout_ns, bridge.epoll_fd, 0)
         else:
             watch(words, 0, bridge.epoll_fd)
             watch(words, 1, -1)
@@ -196,12 +200,8 @@ def _poll_cq(address: int, _handle: int, out: int, most: int) -> int:
 def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
     session = session_at(handle, 0)
     for i in range(count):
-        position = session.receive_tail % session.receive_room
-        copy(
-            session.receives + position * _RECEIVE_BYTES,
-            requests + i * _RECEIVE_BYTES,
-            _RECEIVE_BYTES,
-        )
+        place = session.receives + session.receive_tail % session.receive_room * _RECEIVE_BYTES
+        copy(place, requests + i * _RECEIVE_BYTES, _RECEIVE_BYTES)
         session.receive_tail += 1
     return 0
 

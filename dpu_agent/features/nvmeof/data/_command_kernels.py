@@ -204,9 +204,8 @@ def _run_in_turn(bridge: Any, command: Any) -> None:
     elif session.receive_head < session.receive_tail:
         receive = next_receive(session)
         words_at(session.awaited + 8 * command.credit, 1)[0] = command.address
-        complete(
-            bridge, receive.wr_id, values.write_capsule(command, session, receive.local_addr), 0
-        )
+        nbytes = values.write_capsule(command, session, receive.local_addr)
+        complete(bridge, receive.wr_id, nbytes, 0)
         command.state = State.IN_LANE.value
 
 

@@ -159,11 +159,8 @@ def _terminate(queue: Any, error: int, header_bytes: int) -> None:
     """End the connection with a C2HTermReq, which repeats the wrong header (TCP 3.5)."""
     row, total = queues.row_of(queue, FAREWELL), _SHORT_BYTES + header_bytes
     words = words_at(row.address + HEAD_AT, 3)
-    words[0], words[1], words[2] = (
-        Pdu.TERMINATION.value | _SHORT_BYTES << 16 | total << 32,
-        error,
-        0,
-    )
+    words[0] = Pdu.TERMINATION.value | _SHORT_BYTES << 16 | total << 32
+    words[1], words[2] = error, 0
     copy(row.address + HEAD_AT + _SHORT_BYTES, queue.header, header_bytes)
     _send_own(queue, row, total)
     kind = words_at(queue.header, 1)[0] & 0xFF

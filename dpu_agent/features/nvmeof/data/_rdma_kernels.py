@@ -83,7 +83,10 @@ def poll(target: Any, now: int) -> int:
             _take_completion(target, queue, completion)
         leave(bridge_at(queue.bridge, 0).gate)
         queues.rouse(queue.bridge)
-    return 1 if worked or count else 0
+    if not (worked or count):
+        return 0
+    target.worked_at = now
+    return 1
 
 
 @kernel

@@ -58,10 +58,8 @@ def _read(bridge: Any, queue: Any) -> None:
         command = command_at(queue.receiving, 0)
         is_direct = command.moved_bytes < queue.piece_end
         if is_direct:
-            space, room = (
-                command.payload + command.moved_bytes,
-                queue.piece_end - command.moved_bytes,
-            )
+            space = command.payload + command.moved_bytes
+            room = queue.piece_end - command.moved_bytes
     if queue.asked and not is_direct:
         room = _SHORT_READ_BYTES
     nbytes = _recv(np.int32(queue.fd), space, room, np.int32(0))

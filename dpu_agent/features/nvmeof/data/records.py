@@ -27,10 +27,11 @@ TARGET = int_record(
     *("value_bytes", "has_files", "takes_delete"),
     *("aes", "crc32c"),  # see ``libraries``
     *("nic", "nic_progress", "nic_poll_cq", "nic_post_send", "nic_post_recv", "nic_sleep"),
+    "nic_idle",  # like ``nic_sleep``, for a port that has been quiet for a while
     "cq",  # 0 without an RDMA port
     "links",  # the QUEUE of each RDMA connection, or 0
     "link_count",
-    "posted_at",
+    *("posted_at", "worked_at"),
     "work",  # WORK_BYTES for requests and completions
 )
 BRIDGE = int_record(
