@@ -1,5 +1,5 @@
-"""A lane's part in commands whose blocks are only encrypted: it cuts them into tasks for its cipher
-threads, and moves the plain bytes between the host and the tasks' workspaces.
+"""A lane's part in commands with lossless steps: it cuts them into tasks for its cipher threads,
+and moves the bytes between the host and the tasks' workspaces.
 
 A host gets a task's bytes only after all their tags are verified. If anything fails, the offload
 server does the whole command again, and it alone decides what an error means.
@@ -11,73 +11,40 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.data import _block_task_kernels as blocks
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._borrow_kernels import serving_at
-from dpu_agent.data._posting_kernels import WorkKind, note_posted, pack_work_id, post, seek_key
+from dpu_agent.data._posting_kernels import WorkKind, note_posted, pack_work_id, post
+from dpu_agent.data._recipe_kernels import compression_of
 from dpu_agent.data._task_queue_kernels import queue_task, state_address
-from dpu_agent.data._transfer_kernels import block_in
 from dpu_agent.data.cipher_state import (
-    HEAD_BYTES,
-    MISMATCH,
-    PLAIN_LENGTH_AT,
-    TAG_BYTES,
-    TASK_BLOCKS,
-    TASK_BYTES,
     CipherCall,
+    TaskKind,
     TaskState,
     ciphers_at,
     task_at,
     task_block_at,
 )
 from dpu_agent.data.fairness._quota_kernels import charge_cipher, quota_at
-from dpu_agent.data.frame_mark import MAGIC_HIGH, MAGIC_LOW
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
-from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
+from kvlane.capsule import Opcode
 from kvlane.jit import kernel
-from kvlane.limits import KEY_BYTES
 from kvlane.native.atomics import load_acquire
 from kvlane.native.calls import exported
 from kvlane.native.rawmem import record_accessor, words_at
 from kvlane.verbs.enums import SendFlags, WrOpcode
 from kvlane.verbs.records import SEND_WR
 
-_ADDED_BYTES, _LINE_BYTES = HEAD_BYTES + TAG_BYTES, 64
-_CHECKSUM, _SIGNALED = int(CommandFlags.CHECKSUM), int(SendFlags.SIGNALED)
+_SIGNALED = int(SendFlags.SIGNALED)
 _send_wr_at = record_accessor(SEND_WR)
 
 
 @kernel
-def _is_plain_frame(command: Any, position: int, address: int, length: int) -> bool:
-    """Return whether a block has the length of an encrypted frame, and the host's buffer suits."""
-    if length <= _ADDED_BYTES:
-        return False
-    head, key = words_at(address, 3), capsules.keys_of(command)[position]
-    plain, part = head[PLAIN_LENGTH_AT // 8] & 0xFFFFFFFF, command.part_offset
-    buffer = np.int64(capsules.descriptor_of(command, position).length)
-    fits = plain <= buffer if part == capsules.WHOLE else 0 < buffer <= plain - part
-    is_frame = head[0] == key[0] ^ MAGIC_LOW and head[1] == key[1] ^ MAGIC_HIGH
-    return bool(is_frame and fits and plain + _ADDED_BYTES == length)
-
-
-@kernel
 def _take(serving: Serving, connection: Any, command: Any) -> bool:
-    """Queue a STORE or RETRIEVE for the cipher threads; return False if it needs other steps."""
-    server, slots = server_at(serving.server, 0), capsules.slots_of(command)
-    is_store = command.opcode == Opcode.STORE.value
-    ciphers = ciphers_at(server.ciphers, 0)
-    for i in range(len(slots)):
-        if slots[i] < 0:
-            continue
-        address, length = block_in(server, serving.store, slots[i])
-        plain = length - _ADDED_BYTES
-        if is_store:
-            room, plain = plain, np.int64(capsules.descriptor_of(command, i).length)
-            suits = 0 < plain <= room
-        else:
-            suits = _is_plain_frame(command, i, address, length)
-        if not suits or plain > ciphers.longest_bytes:
-            return False
+    """Queue a command for the cipher threads; return False if they cannot run it."""
+    ciphers = ciphers_at(server_at(serving.server, 0).ciphers, 0)
+    if not blocks.suits_threads(serving, ciphers, connection, command):
+        return False
     ring = words_at(connection.ciphering, connection.row_count)
     ring[connection.ciphering_tail % len(ring)] = command.row
     connection.ciphering_tail += 1
@@ -101,29 +68,6 @@ def _next_connection(serving: Serving, ciphers: Any) -> int:
 
 
 @kernel
-def _fill(serving: Serving, command: Any, task: Any) -> None:
-    """Give a task the command's next blocks."""
-    server, slots, used = server_at(serving.server, 0), capsules.slots_of(command), 0
-    while command.next_key < command.key_count and task.block_count < TASK_BLOCKS:
-        position = command.next_key
-        descriptor = capsules.descriptor_of(command, position)
-        length = np.int64(serving.store.table[slots[position]]["length"]) - _ADDED_BYTES
-        length = np.int64(descriptor.length) if task.sealing else length
-        if used > 0 and used + length > TASK_BYTES:
-            return
-        if task.sealing:
-            store_kernels.trim(serving.store, slots[position], length + _ADDED_BYTES)
-        block = task_block_at(task.blocks, task.block_count)
-        block.position, block.key = position, command.capsule + HEADER_BYTES + position * KEY_BYTES
-        block.frame = block_in(server, serving.store, slots[position])[0]
-        block.plain, block.length = task.workspace + used, length
-        block.checksum = np.int64(descriptor.checksum)
-        task.block_count += 1
-        used += length + -length % _LINE_BYTES
-        seek_key(command, position + 1)
-
-
-@kernel
 def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
     """Fill a free task from the session whose turn it is; return False if none waits."""
     chosen = _next_connection(serving, ciphers)
@@ -134,19 +78,17 @@ def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
     ciphers.last_index, ciphers.last_tenant = chosen, connection.tenant
     ring = words_at(connection.ciphering, connection.row_count)
     command = command_at(connection.commands, ring[connection.ciphering_head % len(ring)])
-    task.connection, task.row, task.keyring = chosen, command.row, connection.keyring
-    task.sealing = connection.sealing if command.opcode == Opcode.STORE.value else 0
-    task.compares = command.command_flags & _CHECKSUM != 0
-    task.block_count = task.is_cancelled = task.spent_ns = 0
+    task.connection, task.row = chosen, command.row
+    task.block_count = task.is_cancelled = task.spent_ns = task.keyring = 0
     task.has_failed = command.task_has_failed
     ciphers.busy_tasks += 1
     if not task.has_failed:
-        _fill(serving, command, task)
+        blocks.fill(serving, connection, command, task)
     if task.has_failed or command.next_key == command.key_count:
         connection.ciphering_head += 1  # the task takes over the ring's count in open_tasks
     else:
         command.open_tasks += 1
-    if task.has_failed or task.sealing:
+    if task.has_failed or task.task_kind != TaskKind.OPEN.value:
         task.state = TaskState.DONE.value if task.has_failed else TaskState.TO_FETCH.value
     else:
         queue_task(server_at(serving.server, 0), ciphers, index)
@@ -161,41 +103,21 @@ def _post_transfers(serving: Serving, ciphers: Any, index: int) -> bool:
     if connection.room < task.block_count or connection.trouble != Trouble.NONE.value:
         return False
     command = command_at(connection.commands, task.row)
+    fetches = task.state == TaskState.TO_FETCH.value
     for i in range(task.block_count):
         block, request = task_block_at(task.blocks, i), _send_wr_at(server.requests, i)
         descriptor = capsules.descriptor_of(command, block.position)
-        is_whole = command.part_offset == capsules.WHOLE
         request.wr_id = pack_work_id(WorkKind.TASK.value, connection.serial, task.connection, index)
-        request.opcode = WrOpcode.RDMA_READ.value if task.sealing else WrOpcode.RDMA_WRITE.value
+        request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
         request.send_flags = _SIGNALED if i == task.block_count - 1 else 0
-        request.local_addr = block.plain + (0 if is_whole else command.part_offset)
-        request.length = block.length if is_whole else np.int64(descriptor.length)
+        request.local_addr = block.plain if fetches else block.output
+        request.length = block.length if fetches else block.output_bytes
         request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
         request.lkey, request.imm, request.sum_addr = ciphers.lkey, 0, 0
-    task.state = TaskState.FETCHING.value if task.sealing else TaskState.SENDING.value
+    task.state = TaskState.FETCHING.value if fetches else TaskState.SENDING.value
     note_posted(connection, task.block_count, 0, index)
     post(serving, connection, task.block_count)
     return True
-
-
-@kernel
-def _write_results(ciphers: Any, command: Any, task: Any) -> None:
-    for i in range(task.block_count):
-        block = task_block_at(task.blocks, i)
-        result = capsules.results_of(command)[block.position]
-        if block.checksum == MISMATCH:
-            result["status"] = KeyStatus.CHECKSUM_MISMATCH.value
-            continue
-        result["checksum"] = block.checksum
-        if task.sealing:
-            ciphers.encoded_blocks += 1
-            ciphers.plain_bytes += block.length
-            ciphers.encoded_bytes += block.length + _ADDED_BYTES
-        else:
-            ciphers.decoded_blocks += 1
-            is_whole = command.part_offset == capsules.WHOLE
-            wanted = np.int64(capsules.descriptor_of(command, block.position).length)
-            result["length"] = block.length if is_whole else wanted
 
 
 @kernel
@@ -211,13 +133,28 @@ def _end(serving: Serving, ciphers: Any, task: Any) -> None:
     if command.quota != 0:
         charge_cipher(quota_at(command.quota, 0), task.spent_ns)
     if not task.has_failed:
-        _write_results(ciphers, command, task)
+        blocks.write_results(command, task)
     command.task_has_failed |= task.has_failed
     command.open_tasks -= 1
     if command.open_tasks == 0 and command.task_has_failed:
+        if command.opcode == Opcode.RETRIEVE.value:
+            blocks.restore_checksums(serving, command)
         command.wants_offload = connection.wants_offload = server.attention = 1
     elif command.open_tasks == 0:
+        blocks.count_blocks(serving, ciphers, command)
         command.has_moved = connection.has_moved = server.has_moved = 1
+
+
+@kernel
+def _begin_sealing(serving: Serving, ciphers: Any, index: int) -> None:
+    """Go on with a STORE's task whose bodies are in its workspace."""
+    task = task_at(ciphers.tasks, index)
+    connection = connection_at(serving.connections, task.connection)
+    if blocks.place_frames(serving, connection, command_at(connection.commands, task.row), task):
+        queue_task(server_at(serving.server, 0), ciphers, index)
+    else:
+        task.has_failed = 1
+        _end(serving, ciphers, task)
 
 
 @kernel
@@ -225,10 +162,13 @@ def _end_transfers(serving: Serving, index: int) -> None:
     """Go on with a task whose READs or WRITEs have completed."""
     server = server_at(serving.server, 0)
     ciphers = ciphers_at(server.ciphers, 0)
-    if task_at(ciphers.tasks, index).sealing:
+    task = task_at(ciphers.tasks, index)
+    if task.state == TaskState.SENDING.value:
+        _end(serving, ciphers, task)
+    elif compression_of(task_block_at(task.blocks, 0).recipe):
         queue_task(server, ciphers, index)
     else:
-        _end(serving, ciphers, task_at(ciphers.tasks, index))
+        _begin_sealing(serving, ciphers, index)
 
 
 @kernel
@@ -237,9 +177,12 @@ def _attend(serving: Serving) -> bool:
     ciphers, has_worked = ciphers_at(server_at(serving.server, 0).ciphers, 0), False
     for index in range(ciphers.task_count):
         task, state = task_at(ciphers.tasks, index), load_acquire(state_address(ciphers, index))
-        is_over = task.is_cancelled or task.has_failed or task.sealing
+        is_over = task.is_cancelled or task.has_failed or task.task_kind == TaskKind.SEAL.value
         if state == TaskState.DONE.value and is_over:
             _end(serving, ciphers, task)
+            has_worked = True
+        elif state == TaskState.DONE.value and task.task_kind == TaskKind.SHRINK.value:
+            _begin_sealing(serving, ciphers, index)
             has_worked = True
         elif state in (TaskState.DONE.value, TaskState.TO_FETCH.value):
             has_worked |= _post_transfers(serving, ciphers, index)

@@ -1,4 +1,4 @@
-"""The records by which a lane and its cipher threads encrypt and decrypt blocks without the GIL."""
+"""The records by which a lane and its cipher threads run lossless steps without the GIL."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ TASK_BLOCKS, TASK_BYTES = 16, 1 << 20
 """A task has so much, which stays in the processor's cache, or one longer block."""
 WORKSPACE_BYTES = 8 << 20
 """Longer blocks pass the offload server, whose Python they outweigh."""
-HEAD_BYTES, TAG_BYTES = 76, 16
-"""The bytes before and behind the body of a frame that is only encrypted."""
-PLAIN_LENGTH_AT = 16
+LINE_BYTES = 64
 
 
 class TaskState(IntEnum):
@@ -22,10 +20,18 @@ class TaskState(IntEnum):
     TO_FETCH = auto()  # A STORE's READs wait for room in the send queue.
     FETCHING = auto()
     QUEUED = auto()
-    CHECKING = auto()  # A thread looks at the tenant's key file, and at nothing of the session.
-    RUNNING = auto()
+    TAKEN = auto()  # A thread has the task, and touches nothing of the session.
+    RUNNING = auto()  # It uses the session's slots, capsule or keys.
     DONE = auto()
     SENDING = auto()  # A RETRIEVE's WRITEs are posted.
+
+
+class TaskKind(IntEnum):
+    """The work of a thread on a task."""
+
+    OPEN = 0  # Decode frames from their slots into the workspace.
+    SHRINK = auto()  # Compress blocks within the workspace. The lane then trims their slots.
+    SEAL = auto()  # Make frames in the slots from the bodies in the workspace.
 
 
 class CipherCall(IntEnum):
@@ -49,6 +55,7 @@ CIPHERS = int_record(
     "busy_tasks",
     "lkey",  # of the workspaces
     "longest_bytes",  # of a block
+    "algorithms",  # one bit for each number of an algorithm that the threads have
     "has_waiting",  # 1 = some connection may have commands in its ring
     "last_index",  # the connection and the tenant that had the last task
     "last_tenant",
@@ -61,14 +68,14 @@ CIPHERS = int_record(
 
 TASK = int_record(
     "state",  # TaskState
+    "task_kind",  # TaskKind
     "workspace",  # address of WORKSPACE_BYTES
     "blocks",  # address of TASK_BLOCKS TASK_BLOCK
     "block_count",
     "connection",
     "row",
-    "keyring",  # as the connection's
-    "sealing",  # the same for a STORE; 0 for a RETRIEVE
-    "compares",  # 1 = the host has sent checksums
+    "keyring",  # as the connection's; 0 = this work needs no stored key
+    "compares",  # 1 = the host has sent checksums that are not compared yet
     "is_cancelled",
     "has_failed",  # 1 = the offload server must do the command again, and finds the cause
     "spent_ns",
@@ -79,9 +86,13 @@ TASK_BLOCK = int_record(
     "position",  # in the command
     "key",  # address
     "frame",  # address in the block's slot
+    "recipe",  # of that frame
+    "body_bytes",  # in that frame
     "plain",  # address in the workspace
     "length",  # of the plain block
-    "checksum",  # from the host for a STORE; then of the thread's output, or MISMATCH
+    "output",  # address of the bytes that go to the host
+    "output_bytes",
+    "checksum",  # of the thread's input; then of its output, or MISMATCH
 )
 MISMATCH = -1
 

@@ -152,9 +152,9 @@ class Connection:
                 use_ciphers=partial(self._use_ciphers, server),
             )
 
-    def _use_ciphers(self, server: Any, ciphers: int, keyring: int, sealing: int) -> None:
+    def _use_ciphers(self, server: Any, ciphers: int, keyring: int, recipe: int) -> None:
         server["ciphers"] = ciphers
-        self._record["keyring"], self._record["sealing"] = keyring, sealing
+        self._record["keyring"], self._record["recipe"] = keyring, recipe
 
     def _note_moved(self, server: Any, command: Any) -> None:
         command["has_moved"] = self._record["has_moved"] = server["has_moved"] = 1

@@ -36,7 +36,7 @@ class OffloadedCommand:
     finish: Callable[[], None]
     """Gives the command the input MOVED."""
     tenant: str = ""
-    use_ciphers: Callable[[int, int, int], None] = lambda _ciphers, _keyring, _sealing: None
+    use_ciphers: Callable[[int, int, int], None] = lambda _ciphers, _keyring, _recipe: None
     """Gives the session's later commands to cipher threads; the arguments are those fields."""
 
 

@@ -158,8 +158,8 @@ CONNECTION = int_record(
     "frame_bytes",  # a frame has at most so many bytes,
     "frame_bytes_per_mib",  # and so many more for each MiB of its block
     "wants_offload",  # 1 = some command has wants_offload set
-    "keyring",  # address of the tenant's KEYRING; 0 = the offload server has all frames
-    "sealing",  # 1 + the row of the pipeline's sealing key in it
+    "keyring",  # address of the tenant's KEYRING; 0 = the offload server decrypts all frames
+    "recipe",  # the pipeline as cipher threads take it; 0 = the offload server encodes all blocks
     "ciphering",  # ring of command rows that have blocks for the cipher threads
     "ciphering_head",
     "ciphering_tail",

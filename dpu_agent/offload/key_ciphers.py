@@ -28,7 +28,7 @@ from dpu_agent.offload.frames import (
 )
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import derive_key
-from dpu_agent.offload.keyring import Keyring, label_of
+from dpu_agent.offload.keyring import Keyring
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tenant_key_files import TenantKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
@@ -71,9 +71,8 @@ class TenantCipher:
         """Give the cipher threads a working key of their own, unless they have a usable one."""
         with self._lock:
             if not self.keyring.can_seal(algorithm):
-                working = self._new_working_key(algorithm)
-                label = label_of(algorithm, working.origin)
-                self.keyring.seal_with(algorithm, label, working.secret, WORKING_KEY_LIMIT_BYTES)
+                key = self._new_working_key(algorithm)
+                self.keyring.seal_with(algorithm, key.origin, key.secret, WORKING_KEY_LIMIT_BYTES)
 
     def encrypt(self, algorithm: str, key: bytes, header: bytes, body: Bytes, out: Bytes) -> int:
         """Write the completed header, the encrypted body and the tag; return their length."""
@@ -92,7 +91,7 @@ class TenantCipher:
             if stamp != self._stamp:
                 self._reload()
             working = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
-            self.keyring.add(label_of(algorithm, origin), working.secret)
+            self.keyring.add(origin, working.secret)
         gcm = working.gcm
         try:
             gcm.decrypt_into(header[NONCE_AT:], frame.data[BODY_AT:], header + key, body.data)

@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
-from dpu_agent.data import cipher_state
-from dpu_agent.offload import _gcm_kernels as gcm
-from dpu_agent.offload import frames
-from dpu_agent.offload._gcm_kernels import KEYRING, PATH_BYTES, WORKING_KEY, write_keyring
-from kvlane.codecs.steps import KEY_BYTES, TAG_BYTES
+from dpu_agent.offload._keyring_kernels import write_keyring
+from dpu_agent.offload.thread_state import KEYRING, PATH_BYTES, WORKING_KEY
+from kvlane.codecs.steps import KEY_BYTES
 from kvlane.native._ticket_kernels import GATE_WORDS
 
 CIPHERS = tuple(KEY_BYTES)
 _OPENING_KEYS = 1024
-
-assert (cipher_state.HEAD_BYTES, cipher_state.TAG_BYTES) == (frames.BODY_AT, TAG_BYTES)
-assert gcm.LABEL_AT + gcm.LABEL_BYTES == gcm.NONCE_AT == frames.NONCE_AT
-
-
-@lru_cache(maxsize=_OPENING_KEYS)
-def label_of(algorithm: str, origin: bytes) -> bytes:
-    """Return the label of the frames that a working key has encrypted, without other steps."""
-    return frames.Recipe(encrypt=algorithm).pack() + origin
 
 
 class Keyring:
@@ -40,8 +28,8 @@ class Keyring:
         self._record["gate"], self._record["path"] = self._gate.ctypes.data, self._path.ctypes.data
         self._record["keys"], self._record["key_count"] = self._keys.ctypes.data, len(CIPHERS)
         self.address = int(self._record.ctypes.data)
-        self._rows: dict[bytes, int] = {}
-        """The row of each opening key, the oldest first."""
+        self._rows: dict[tuple[bytes, int], int] = {}
+        """The row of each opening key by its origin and its length, the oldest first."""
 
     def clear(self, stamp: tuple[int, ...]) -> None:
         """Erase all keys. Later ones stem from the file with this inode, time and size."""
@@ -51,24 +39,24 @@ class Keyring:
         inode, modified_ns, file_bytes = stamp or (0, 0, 0)
         self._change(inode=inode, modified_ns=modified_ns, file_bytes=file_bytes)
 
-    def add(self, label: bytes, secret: bytes) -> None:
-        """Let the threads open the frames with this label. The oldest key makes room."""
-        if label in self._rows:
+    def add(self, origin: bytes, secret: bytes) -> None:
+        """Let the threads open the frames of this origin. The oldest key makes room."""
+        if (origin, len(secret)) in self._rows:
             return
         is_full = len(self._rows) == _OPENING_KEYS
         row = self._rows.pop(next(iter(self._rows))) if is_full else len(CIPHERS) + len(self._rows)
-        self._rows[label] = row
-        self._write(self._keys[row:], _key_of(label, secret, 0))
+        self._rows[origin, len(secret)] = row
+        self._write(self._keys[row:], _key_of(origin, secret, 0))
         self._change(key_count=len(CIPHERS) + len(self._rows))
 
     def can_seal(self, algorithm: str) -> bool:
         """Return whether the threads have a key that is not used up."""
         return bool(self._keys["left_bytes"][CIPHERS.index(algorithm)] > 0)
 
-    def seal_with(self, algorithm: str, label: bytes, secret: bytes, limit_bytes: int) -> None:
+    def seal_with(self, algorithm: str, origin: bytes, secret: bytes, limit_bytes: int) -> None:
         """Give the threads a new key. They count its nonces, so nothing else may seal with it."""
-        self.add(label, secret)
-        self._write(self._keys[CIPHERS.index(algorithm) :], _key_of(label, secret, limit_bytes))
+        self.add(origin, secret)
+        self._write(self._keys[CIPHERS.index(algorithm) :], _key_of(origin, secret, limit_bytes))
 
     def _change(self, **fields: int) -> None:
         changed = self._record.copy()
@@ -80,8 +68,8 @@ class Keyring:
         write_keyring(self._gate.ctypes.data, target.ctypes.data, rows.ctypes.data, rows.nbytes)
 
 
-def _key_of(label: bytes, secret: bytes, left_bytes: int) -> Any:
+def _key_of(origin: bytes, secret: bytes, left_bytes: int) -> Any:
     key = np.zeros(1, WORKING_KEY)
-    key["secret"][0, : len(secret)], key["label"] = list(secret), list(label)
+    key["secret"][0, : len(secret)], key["origin"] = list(secret), list(origin)
     key["secret_bytes"], key["left_bytes"] = len(secret), left_bytes
     return key

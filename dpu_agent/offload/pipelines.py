@@ -128,14 +128,18 @@ class Pipeline:
         self.note_use: Callable[[bytes], None] = lambda _key: None
         """Is told the key of each block that a calibrated step encodes or decodes."""
         self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
-        self.sole_cipher = recipe.encrypt if self.algorithms == (recipe.encrypt,) else ""
-        """The algorithm of a pipeline that only encrypts, which cipher threads can run."""
+        self.recipe = recipe
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
 
     def only_encrypting(self) -> Pipeline:
         """Return the pipeline without its other steps."""
         return Pipeline(Recipe(encrypt=self._steps.encrypt), self.cipher)
+
+    def equip_threads(self) -> None:
+        """Give the cipher threads a sealing key, if they can run this pipeline and need one."""
+        if self.cipher and self.recipe.encrypt and not self.recipe.quantise:
+            self.cipher.equip(self.recipe.encrypt)
 
     def bound(self, nbytes: int) -> int:
         """Return the size of the largest frame for a block of ``nbytes``."""

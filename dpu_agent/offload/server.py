@@ -28,8 +28,7 @@ from dpu_agent.offload.batches import (
     OffloadBatch,
     item_batches,
 )
-from dpu_agent.offload.cipher_threads import CipherThreads, libcrypto
-from dpu_agent.offload.keyring import CIPHERS
+from dpu_agent.offload.cipher_threads import CipherThreads, has_kernels, word_of
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.errors import KvlaneError
@@ -99,23 +98,24 @@ class OffloadServer:
             counts.update(self._ciphers.counts())
         return counts
 
-    def _use_ciphers(self, command: OffloadedCommand, pipeline: Pipeline) -> None:
-        """Leave an encrypting session's later commands to cipher threads, which start at need."""
+    def _use_ciphers(self, work: Work) -> None:
+        """Leave the session's later commands to cipher threads, which start at need."""
         is_possible = self._means.slots.are_seen and not self._means.accelerators.model_rates
-        if not (pipeline.cipher and pipeline.sole_cipher and is_possible and self.wake_fd >= 0):
+        if not (work.is_lossless and is_possible and self.wake_fd >= 0):
             return
-        if self._ciphers is None and (library := libcrypto()):
+        if self._ciphers is None and has_kernels():
             sizes = self._thread_count, self._means.max_block_bytes
             with suppress(OSError, KvlaneError):  # the batch that follows reports a lack of memory
-                self._ciphers = CipherThreads(library, self._device, *sizes, self.wake_fd)
+                self._ciphers = CipherThreads(self._device, *sizes, self.wake_fd)
         if self._ciphers is not None:
-            sealing = 1 + CIPHERS.index(pipeline.sole_cipher)
-            command.use_ciphers(self._ciphers.address, pipeline.cipher.keyring.address, sealing)
+            cipher = work.pipeline.cipher
+            keyring = cipher.keyring.address if cipher else 0
+            work.command.use_ciphers(self._ciphers.address, keyring, word_of(work.pipeline.recipe))
 
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
-        self._use_ciphers(command, pipeline := self.pipelines[command.session_id])
-        work = WORK_OF[command.opcode](command, pipeline, self._means)
+        work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
+        self._use_ciphers(work)
         batches = item_batches(work)
         work.open_batches = len(batches)
         if batches:

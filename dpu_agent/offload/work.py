@@ -93,6 +93,11 @@ class Work:
     def _ranges(self) -> list[HostRange]:
         return [HostRange(*each[:3]) for each in self.descriptors]
 
+    @property
+    def is_lossless(self) -> bool:
+        """Whether the steps are of the kinds that cipher threads run."""
+        return not self.pipeline.recipe.quantise
+
     def items(self) -> Iterator[WorkItem]:
         """List the items. One whose status is not OK is only concluded."""
         raise NotImplementedError
@@ -110,6 +115,8 @@ class Work:
 
 class JobWork(Work):
     """OFFLOAD: run the capsule's steps over each pair of source and target."""
+
+    is_lossless = False
 
     def items(self) -> Iterator[WorkItem]:
         """List the pairs, without those that only pad the capsule."""
@@ -181,8 +188,7 @@ class StoreWork(Work):
                 key, source, out, BlockPast(token - 1 if token else None)
             )
             item.checksum = crc32_of(out[: item.length].data)
-            if (cipher := self.pipeline.cipher) and self.pipeline.sole_cipher:
-                cipher.equip(self.pipeline.sole_cipher)
+            self.pipeline.equip_threads()
         except OutputTooSmallError:  # only the store's limit makes a slot too short
             item.status, item.length = KeyStatus.BAD_LENGTH, item.room
         except CodecError:

@@ -11,10 +11,11 @@ from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.frames import BODY_AT, HEADER
 from dpu_agent.segments.volume import segment_files
 from host_driver import DriverConfig, KeyStatus, Namespace
-from tests.support.backups import disks, keys_of, running
+from tests.support.backups import blocks_of, disks, keys_of, running
 from tests.support.pipelines import AES, KeyPlace, decoded
 from tests.support.waiting import wait_until
 
+ALL_KINDS = f"zstd,{AES},crc32c"
 LENGTHS = [1, 15, 16, 17, 4096, 65536, 200_001]
 BLOCKS = [np.random.default_rng(n).integers(1, 256, n, dtype=np.uint8) for n in LENGTHS]
 
@@ -66,9 +67,36 @@ def test_cryptography_reads_the_frames_of_the_threads_and_no_nonce_repeats(tmp_p
         assert [statuses_of(dpu, keys) for keys in batches * 2] == [{KeyStatus.OK}] * 6
 
 
-def test_a_destroyed_key_opens_and_seals_nothing_more(tmp_path):
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", ["lz4", "deflate,sha256", ALL_KINDS])
+def test_compressed_frames_outlast_demotion_deletes_and_a_restart(tmp_path, steps):
+    options = *KeyPlace(tmp_path).agent_options, *disks(tmp_path / "files")
+    keys, blocks = keys_of(range(400)), blocks_of(range(400))  # more than memory holds
+
+    def found(dpu):
+        buffers = np.zeros_like(blocks)
+        ok = np.concatenate(
+            [dpu.retrieve(keys[at : at + 40], buffers[at : at + 40]).ok for at in range(0, 400, 40)]
+        )
+        assert (buffers[ok] == blocks[ok]).all()
+        assert not buffers[~ok].any()
+        return ok.tolist()
+
+    with running(*options) as agent, host(agent, steps) as dpu:
+        for at in range(0, 400, 40):
+            assert dpu.store(keys[at : at + 40], blocks[at : at + 40], persistent=True).ok.all()
+        counters = dpu.stats().device_counters
+        assert counters["offload_encoded_bytes"] < counters["offload_plain_bytes"] == blocks.nbytes
+        assert all(found(dpu))
+        dpu.delete(keys[::2])
+    with running(*options) as agent, host(agent, "") as dpu:
+        assert found(dpu) == [False, True] * 200
+
+
+@pytest.mark.parametrize("steps", [AES, pytest.param(ALL_KINDS, marks=pytest.mark.slow)])
+def test_a_destroyed_key_opens_and_seals_nothing_more(tmp_path, steps):
     place = KeyPlace(tmp_path)
-    with running(*place.agent_options) as agent, host(agent) as dpu:
+    with running(*place.agent_options) as agent, host(agent, steps) as dpu:
         store(dpu, 0)
         assert statuses_of(dpu, before := store(dpu, 100)) == {KeyStatus.OK}
         place.run("destroy", "a", "--yes")
@@ -115,9 +143,10 @@ def test_parts_short_buffers_and_checksums_are_as_without_the_threads(tmp_path):
 
 
 @pytest.mark.slow
-def test_hosts_that_leave_amid_tasks_leak_nothing(tmp_path):
+@pytest.mark.parametrize("steps", [AES, ALL_KINDS])
+def test_hosts_that_leave_amid_tasks_leak_nothing(tmp_path, steps):
     def work_and_leave(agent, first):
-        with ThreadPoolExecutor(1) as thread, host(agent) as dpu:
+        with ThreadPoolExecutor(1) as thread, host(agent, steps) as dpu:
             keys = store(dpu, first)
 
             def work():

@@ -40,6 +40,11 @@ def compile_sets(
         return not pending or _compile(pending, say, import_path or sys.path)
 
 
+def is_compiled(name: str) -> bool:
+    """Return whether a set is shipped or cached, so that its entries load at once."""
+    return not _missing({name})
+
+
 def _compile(pending: list[str], say: Say, import_path: Iterable[str]) -> bool:
     total = sum(len(catalogue.sets()[name]) for name in pending)
     why = f" ({reason})" if (reason := shipped.misfit()) else ""

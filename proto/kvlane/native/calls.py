@@ -71,6 +71,13 @@ if JIT_ENABLED:
         """Call the function at an address with five integers."""
         return types.int64(*(types.int64,) * 6), _emit_call
 
+    @intrinsic  # type: ignore[untyped-decorator]
+    def call_seven(
+        _typing: Any, _address: Any, _a: Any, _b: Any, _c: Any, _d: Any, _e: Any, _f: Any, _g: Any
+    ) -> Any:
+        """Call the function at an address with seven integers. It may take fewer."""
+        return types.int64(*(types.int64,) * 8), _emit_call
+
 else:
 
     def call(address: int, first: int, second: int, third: int, fourth: int) -> int:
@@ -81,6 +88,10 @@ else:
     def call_five(address: int, *arguments: int) -> int:
         """Call the function at an address with five integers."""
         return int(ctypes.CFUNCTYPE(*[ctypes.c_int64] * 6)(int(address))(*map(int, arguments)))
+
+    def call_seven(address: int, *arguments: int) -> int:
+        """Call the function at an address with seven integers. It may take fewer."""
+        return int(ctypes.CFUNCTYPE(*[ctypes.c_int64] * 8)(int(address))(*map(int, arguments)))
 
 
 class Callbacks:

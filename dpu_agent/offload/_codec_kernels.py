@@ -1,0 +1,117 @@
+"""Compression and checksums for a cipher thread, with the bytes of ``kvlane.codecs``.
+
+A length below 0 is a failure, which is also how zstd and LZ4 report theirs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numba import types
+
+from dpu_agent.data._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
+from kvlane.jit import external, kernel
+from kvlane.native.calls import call, call_five, call_seven
+from kvlane.native.rawmem import bytes_at, stack_bytes, stack_words
+
+FAILED = -1
+_LZ4_VERSION = 100
+_CONTENT_SIZE, _LEVEL = 2, 4  # words of LZ4F_preferences_t
+_LOW_HALF = 0xFFFFFFFF
+_memcmp = external("memcmp", types.int32(types.int64, types.int64, types.int64))
+
+
+@kernel
+def are_equal(first: int, second: int, nbytes: int) -> bool:
+    return bool(_memcmp(first, second, nbytes) == 0)
+
+
+@kernel
+def compressed_bound(nbytes: int) -> int:
+    """Return the room in which each library compresses to the same bytes as in more."""
+    return nbytes + nbytes // 256 + 64
+
+
+@kernel
+def compress(thread: Any, algorithm: int, level: int, source: int, nbytes: int, out: int) -> int:
+    """Write one frame to ``out``, which has ``compressed_bound`` bytes; return its length."""
+    room = compressed_bound(nbytes)
+    if algorithm == ZSTD:
+        context = thread.zstd_compressor
+        return int(call_seven(thread.zstd_compress, context, out, room, source, nbytes, level, 0))
+    if algorithm == LZ4:
+        preferences = stack_words(7)
+        preferences[:] = 0
+        preferences[_CONTENT_SIZE], preferences[_LEVEL] = nbytes, level
+        address = np.int64(preferences.ctypes.data)
+        return int(call_five(thread.lz4_compress, out, room, source, nbytes, address))
+    context = call(thread.gzip_new_compressor, level, 0, 0, 0)  # each has one level
+    if context == 0:
+        return FAILED
+    length = call_five(thread.gzip_compress, context, source, nbytes, out, room)
+    call(thread.gzip_free_compressor, context, 0, 0, 0)
+    return int(length) if length > 0 else FAILED
+
+
+@kernel
+def _decompress_lz4(thread: Any, source: int, nbytes: int, out: int, room: int) -> int:
+    words = stack_words(3)  # the context, the bytes taken and the bytes given
+    at = np.int64(words.ctypes.data)
+    if call(thread.lz4_new_decompressor, at, _LZ4_VERSION, 0, 0) != 0:
+        return FAILED
+    read, written, wanted = 0, 0, 0
+    while read < nbytes and wanted == 0:
+        words[1], words[2] = nbytes - read, room - written
+        to, origin = out + written, source + read
+        wanted = call_seven(thread.lz4_decompress, words[0], to, at + 16, origin, at + 8, 0, 0)
+        read, written = read + words[1], written + words[2]
+    call(thread.lz4_free_decompressor, words[0], 0, 0, 0)
+    return written if wanted == 0 else FAILED
+
+
+@kernel
+def _decompress_gzip(thread: Any, source: int, nbytes: int, out: int, room: int) -> int:
+    words = stack_words(2)  # the bytes taken and the bytes given
+    at, context = np.int64(words.ctypes.data), thread.gzip_decompressor
+    written = 0
+    while nbytes > 0:
+        to, left = out + written, room - written
+        error = call_seven(thread.gzip_decompress, context, source, nbytes, to, left, at, at + 8)
+        if error & _LOW_HALF:
+            return FAILED
+        source, nbytes, written = source + words[0], nbytes - words[0], written + words[1]
+    return written
+
+
+@kernel
+def decompress(thread: Any, algorithm: int, source: int, nbytes: int, out: int, room: int) -> int:
+    """Decompress one or more whole frames, and return their length."""
+    if nbytes == 0:
+        return FAILED
+    if algorithm == ZSTD:
+        context = thread.zstd_decompressor
+        return int(call_five(thread.zstd_decompress, context, out, room, source, nbytes))
+    if algorithm == LZ4:
+        return _decompress_lz4(thread, source, nbytes, out, room)
+    return _decompress_gzip(thread, source, nbytes, out, room)
+
+
+@kernel
+def write_digest(thread: Any, algorithm: int, source: int, nbytes: int, out: int) -> bool:
+    """Write a checksum; return whether the library has succeeded."""
+    if algorithm == SHA256:
+        return bool(call(thread.sha256, source, nbytes, out, 0) != 0)
+    value, digest = call(thread.crc32c, 0, source, nbytes, 0), bytes_at(out, 4)
+    for at in range(4):
+        digest[at] = value >> 8 * at & 0xFF
+    return True
+
+
+@kernel
+def has_digest(thread: Any, algorithm: int, source: int, nbytes: int) -> bool:
+    """Return whether ``nbytes`` are followed by their checksum."""
+    digest = stack_bytes(32)
+    at = np.int64(digest.ctypes.data)
+    is_summed = write_digest(thread, algorithm, source, nbytes, int(at))
+    return bool(is_summed and are_equal(int(at), source + nbytes, digest_bytes(algorithm)))

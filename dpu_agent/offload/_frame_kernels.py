@@ -1,0 +1,156 @@
+"""A cipher thread's work on stored blocks. It makes and reads the frames that ``Pipeline`` does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.data import _recipe_kernels as recipes
+from dpu_agent.data._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
+from dpu_agent.data.cipher_state import MISMATCH, task_block_at
+from dpu_agent.offload import _codec_kernels as codecs
+from dpu_agent.offload import _gcm_kernels as gcm
+from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
+from dpu_agent.offload.thread_state import ORIGIN_BYTES, SECRET_BYTES, key_at
+from kvlane.codecs.steps import NONCE_BYTES
+from kvlane.jit import kernel
+from kvlane.limits import KEY_BYTES
+from kvlane.native.rawmem import bytes_at, copy, crc32
+
+_LEVEL = 1
+
+
+@kernel
+def _use_key(thread: Any, init: int) -> bool:
+    return gcm.set_key(thread, init, thread.key, key_at(thread.key, 0).secret_bytes)
+
+
+@kernel
+def _crypt(thread: Any, block: Any, target: int, source: int) -> bool:
+    """Give GCM the nonce, the frame's header, the block's key and the body."""
+    return bool(
+        gcm.begin(thread, block.frame + NONCE_AT)
+        and gcm.feed(thread, 0, block.frame, BODY_AT)
+        and gcm.feed(thread, 0, block.key, KEY_BYTES)
+        and gcm.feed(thread, target, source, block.body_bytes)
+    )
+
+
+@kernel
+def _is_unchanged(thread: Any, block: Any) -> bool:
+    """Compare a frame's checksum. Without one, and without a tag, that of its slot counts."""
+    checksum = recipes.checksum_of(block.recipe)
+    nbytes = block.body_bytes + recipes.added_bytes(block.recipe) - recipes.digest_bytes(checksum)
+    if checksum:
+        return codecs.has_digest(thread, checksum, block.frame, nbytes)
+    if recipes.cipher_of(block.recipe):
+        return True
+    return bool(crc32(0, block.frame, nbytes) == block.checksum)
+
+
+@kernel
+def _decrypt(thread: Any, task: Any, block: Any, target: int) -> bool:
+    has_key = is_key_of(thread.key, block) or (
+        find_key(thread, task, block) and _use_key(thread, thread.decrypt_init)
+    )
+    body = block.frame + BODY_AT
+    is_decrypted = has_key and _crypt(thread, block, target, body)
+    return bool(is_decrypted and gcm.check_tag(thread, body + block.body_bytes))
+
+
+@kernel
+def _open_frame(thread: Any, task: Any, block: Any) -> bool:
+    if not _is_unchanged(thread, block):
+        return False
+    compression, body = recipes.compression_of(block.recipe), block.frame + ORIGIN_AT
+    if recipes.cipher_of(block.recipe):
+        body = thread.between if compression else block.plain
+        if not _decrypt(thread, task, block, body):
+            return False
+    if compression:
+        room = block.length
+        length = codecs.decompress(thread, compression, body, block.body_bytes, block.plain, room)
+        return bool(length == block.length)
+    if body != block.plain:
+        copy(block.plain, body, block.length)
+    return True
+
+
+@kernel
+def open_frames(thread: Any, task: Any) -> bool:
+    """Decode a task's frames into its workspace; return whether all are sound and authentic."""
+    for i in range(task.block_count):
+        block = task_block_at(task.blocks, i)
+        if not _open_frame(thread, task, block):
+            return False
+        block.checksum = crc32(0, block.plain, block.length)
+    return True
+
+
+@kernel
+def _has_arrived_whole(task: Any, block: Any) -> bool:
+    """Compare the host's checksum if that is still due, and note a mismatch."""
+    if task.compares and crc32(0, block.plain, block.length) != block.checksum:
+        block.checksum = MISMATCH
+    return bool(block.checksum != MISMATCH)
+
+
+@kernel
+def shrink_blocks(thread: Any, task: Any) -> bool:
+    """Replace each block in the workspace by its compressed form, unless that is no shorter."""
+    for i in range(task.block_count):
+        block = task_block_at(task.blocks, i)
+        if not _has_arrived_whole(task, block):
+            continue
+        compression, out = recipes.compression_of(block.recipe), thread.between
+        length = codecs.compress(thread, compression, _LEVEL, block.plain, block.length, out)
+        if length < 0:
+            return False
+        if length < block.length:
+            copy(block.plain, out, length)
+            block.body_bytes = length
+        else:
+            block.recipe -= compression
+    task.compares = 0
+    return True
+
+
+@kernel
+def _encrypt(thread: Any, block: Any, nonce: int) -> bool:
+    copy(block.frame + ORIGIN_AT, thread.key + SECRET_BYTES, ORIGIN_BYTES)
+    digits = bytes_at(block.frame + NONCE_AT, NONCE_BYTES)
+    for at in range(NONCE_BYTES - 1, -1, -1):
+        digits[at], nonce = nonce & 0xFF, nonce >> 8
+    body = block.frame + BODY_AT
+    is_encrypted = _crypt(thread, block, body, block.plain)
+    return bool(is_encrypted and gcm.write_tag(thread, body + block.body_bytes))
+
+
+@kernel
+def _seal_frame(thread: Any, block: Any, nonce: int) -> bool:
+    recipes.write_header(block)
+    if not recipes.cipher_of(block.recipe):
+        copy(block.frame + ORIGIN_AT, block.plain, block.body_bytes)
+    elif not _encrypt(thread, block, nonce):
+        return False
+    checksum = recipes.checksum_of(block.recipe)
+    nbytes = block.body_bytes + recipes.added_bytes(block.recipe)
+    summed = nbytes - recipes.digest_bytes(checksum)
+    digest = block.frame + summed
+    if checksum and not codecs.write_digest(thread, checksum, block.frame, summed, digest):
+        return False
+    block.checksum = crc32(0, block.frame, nbytes)
+    return True
+
+
+@kernel
+def seal_frames(thread: Any, task: Any) -> bool:
+    """Make frames in a task's slots from the bodies in its workspace."""
+    cipher = recipes.cipher_of(task_block_at(task.blocks, 0).recipe)
+    if cipher and not (take_nonces(thread, task, cipher) and _use_key(thread, thread.encrypt_init)):
+        return False
+    first_nonce = key_at(thread.key, 0).nonces + 1
+    for i in range(task.block_count):
+        block = task_block_at(task.blocks, i)
+        if _has_arrived_whole(task, block) and not _seal_frame(thread, block, first_nonce + i):
+            return False
+    return True

@@ -1,0 +1,78 @@
+"""The loop of a cipher thread."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.data._task_queue_kernels import state_address
+from dpu_agent.data.cipher_state import TaskKind, TaskState, ciphers_at, task_at
+from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
+from dpu_agent.offload._gcm_kernels import forget_key
+from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
+from dpu_agent.offload.thread_state import PATH_BYTES, keyring_at, thread_at
+from kvlane.jit import kernel
+from kvlane.native._clock_kernels import monotonic_ns
+from kvlane.native._eventfd_kernels import ring, silence
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import load_acquire, store_release
+from kvlane.native.rawmem import copy, words_at
+
+
+@kernel
+def _take(thread: Any, ciphers: Any) -> int:
+    """Take the oldest queued task with the name of its key file; -1 if there is none."""
+    index = -1
+    enter(ciphers.gate)
+    if ciphers.queue_head < ciphers.queue_tail:
+        index = words_at(ciphers.queue, ciphers.task_count)[ciphers.queue_head % ciphers.task_count]
+        ciphers.queue_head += 1
+        task = task_at(ciphers.tasks, index)
+        task.state = TaskState.TAKEN.value
+        if task.keyring != 0 and not task.is_cancelled:
+            copy(thread.path, keyring_at(task.keyring, 0).path, PATH_BYTES)
+    leave(ciphers.gate)
+    return int(index)
+
+
+@kernel
+def _claim(ciphers: Any, task: Any) -> bool:
+    """Keep the session's memory until the task is done; return False if the session has ended."""
+    enter(ciphers.gate)
+    is_wanted = task.is_cancelled == 0
+    if is_wanted:
+        task.state = TaskState.RUNNING.value
+    leave(ciphers.gate)
+    return bool(is_wanted)
+
+
+@kernel
+def _run(thread: Any, ciphers: Any, task: Any) -> bool:
+    """Run a task. The end of a session waits for a claim, so whatever is slow has none."""
+    if task.is_cancelled:
+        return False
+    if task.task_kind == TaskKind.SHRINK.value:
+        return shrink_blocks(thread, task)
+    if (task.keyring != 0 and not look_at_file(thread)) or not _claim(ciphers, task):
+        return False
+    if task.task_kind == TaskKind.SEAL.value:
+        return seal_frames(thread, task)
+    return open_frames(thread, task)
+
+
+@kernel
+def run_tasks(address: int) -> None:
+    """Run a lane's tasks as the THREAD at this address, until it is told to stop."""
+    thread = thread_at(address, 0)
+    ciphers = ciphers_at(thread.ciphers, 0)
+    while load_acquire(address) == 0:
+        silence(ciphers.work_fd, thread.scratch)  # a semaphore, so this waits for a task
+        index = _take(thread, ciphers)
+        if index < 0:
+            continue
+        task, begun_at = task_at(ciphers.tasks, index), monotonic_ns(thread.scratch)
+        task.has_failed = not _run(thread, ciphers, task)
+        forget_key(thread)  # the thread keeps no key that may be destroyed
+        erase_key(thread)
+        task.spent_ns += monotonic_ns(thread.scratch) - begun_at
+        store_release(state_address(ciphers, index), TaskState.DONE.value)
+        ring(ciphers.wake_fd, thread.scratch)

@@ -1,0 +1,142 @@
+"""Finds the C functions that cipher threads call, in the modules that Python's steps use.
+
+The ``cryptography`` wheel exports none, so AES-GCM is that of the libcrypto that Python links.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import functools
+import logging
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from importlib import import_module
+
+from dpu_agent.segments.aio import system_calls
+
+_MAKE, _FREE = ctypes.CFUNCTYPE(ctypes.c_void_p), ctypes.CFUNCTYPE(None, ctypes.c_void_p)
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, eq=False)
+class _Library:
+    """The symbols of one library, by the fields of ``THREAD`` that they fill."""
+
+    algorithms: tuple[str, ...]
+    modules: tuple[str, ...]
+    """Extension modules that may have the symbols, or link a library that does."""
+    remedy: str
+    functions: Mapping[str, str]
+    objects: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The function that returns an object, and the one that frees it, if any."""
+
+    @property
+    def symbols(self) -> list[str]:
+        return [
+            *self.functions.values(),
+            *(name for each in self.objects.values() for name in each),
+        ]
+
+
+_LIBRARIES = (
+    _Library(
+        ("aes-128-gcm", "aes-256-gcm", "sha256"),
+        ("_hashlib", "_ssl"),
+        "use Debian's or conda's Python, which expose their libcrypto",
+        {
+            "encrypt_init": "EVP_EncryptInit_ex",
+            "decrypt_init": "EVP_DecryptInit_ex",
+            "cipher": "EVP_Cipher",
+            "control": "EVP_CIPHER_CTX_ctrl",
+            "reset": "EVP_CIPHER_CTX_reset",
+            "sha256": "SHA256",
+        },
+        {
+            "context": ("EVP_CIPHER_CTX_new", "EVP_CIPHER_CTX_free"),
+            "aes_128": ("EVP_aes_128_gcm",),
+            "aes_256": ("EVP_aes_256_gcm",),
+        },
+    ),
+    _Library(
+        ("zstd",),
+        ("zstandard._cffi",),
+        "install the wheel of zstandard",
+        {"zstd_compress": "ZSTD_compressCCtx", "zstd_decompress": "ZSTD_decompressDCtx"},
+        {
+            "zstd_compressor": ("ZSTD_createCCtx", "ZSTD_freeCCtx"),
+            "zstd_decompressor": ("ZSTD_createDCtx", "ZSTD_freeDCtx"),
+        },
+    ),
+    _Library(
+        ("lz4",),
+        ("lz4.frame._frame",),
+        "install the wheel of lz4",
+        {
+            "lz4_compress": "LZ4F_compressFrame",
+            "lz4_decompress": "LZ4F_decompress",
+            "lz4_new_decompressor": "LZ4F_createDecompressionContext",
+            "lz4_free_decompressor": "LZ4F_freeDecompressionContext",
+        },
+    ),
+    _Library(
+        ("deflate",),
+        ("deflate._deflate",),
+        "install the wheel of deflate",
+        {
+            "gzip_compress": "libdeflate_gzip_compress",
+            "gzip_decompress": "libdeflate_gzip_decompress_ex",
+            "gzip_new_compressor": "libdeflate_alloc_compressor",
+            "gzip_free_compressor": "libdeflate_free_compressor",
+        },
+        {"gzip_decompressor": ("libdeflate_alloc_decompressor", "libdeflate_free_decompressor")},
+    ),
+    _Library(
+        ("crc32c",),
+        ("google_crc32c._crc32c",),
+        "install the wheel of google-crc32c",
+        {"crc32c": "crc32c_extend"},
+    ),
+)
+
+
+@functools.cache
+def _addresses_in(library: _Library) -> dict[str, int]:
+    """Return the address of each symbol, or of none. A built-in module has no file."""
+    for module in library.modules:
+        try:
+            loaded = ctypes.CDLL(getattr(import_module(module), "__file__", None))
+            found = {name: ctypes.cast(loaded[name], ctypes.c_void_p) for name in library.symbols}
+        except (ImportError, OSError, AttributeError) as error:
+            cause = error
+        else:
+            return {name: pointer.value or 0 for name, pointer in found.items()}
+    _log.warning(
+        "cipher threads cannot run %s (%s), so Python does, which is slow with small blocks; %s",
+        *(", ".join(library.algorithms), cause, library.remedy),
+    )
+    return {}
+
+
+class Libraries:
+    """The libraries whose functions are found. The log names each other one once."""
+
+    def __init__(self) -> None:
+        self._usable = [library for library in _LIBRARIES if _addresses_in(library)]
+        self.found = [name for library in self._usable for name in library.algorithms]
+        """The algorithms that they run."""
+
+    def fields_of_thread(self, resources: ExitStack) -> dict[str, int]:
+        """Return the functions and new contexts, which ``resources`` frees; may raise OSError."""
+        fields = {"statx": system_calls().statx}
+        for library in self._usable:
+            addresses = _addresses_in(library)
+            fields |= {name: addresses[symbol] for name, symbol in library.functions.items()}
+            for name, (make, *frees) in library.objects.items():
+                fields[name] = _MAKE(addresses[make])()
+                if not fields[name]:
+                    raise OSError(errno.ENOMEM, f"{make} has found no memory")
+                for free in frees:
+                    resources.callback(_FREE(addresses[free]), fields[name])
+        return fields
