@@ -2,7 +2,7 @@
 and moves the bytes between the host and the tasks' workspaces.
 
 A host gets a task's bytes only after all their tags are verified. If anything fails, the offload
-server does the whole command again, and it alone decides what an error means.
+server does a STORE or RETRIEVE again, or the rest of a job. It alone decides what an error means.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import numpy as np
 
 from dpu_agent.data import _block_task_kernels as blocks
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data import _job_task_kernels as jobs
 from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._posting_kernels import WorkKind, note_posted, pack_work_id, post
 from dpu_agent.data._recipe_kernels import compression_of
@@ -31,7 +32,7 @@ from kvlane.capsule import Opcode
 from kvlane.jit import kernel
 from kvlane.native.atomics import load_acquire
 from kvlane.native.calls import exported
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.native.rawmem import bytes_at, record_accessor, words_at
 from kvlane.verbs.enums import SendFlags, WrOpcode
 from kvlane.verbs.records import SEND_WR
 
@@ -43,7 +44,11 @@ _send_wr_at = record_accessor(SEND_WR)
 def _take(serving: Serving, connection: Any, command: Any) -> bool:
     """Queue a command for the cipher threads; return False if they cannot run it."""
     ciphers = ciphers_at(server_at(serving.server, 0).ciphers, 0)
-    if not blocks.suits_threads(serving, ciphers, connection, command):
+    if command.opcode == Opcode.OFFLOAD.value:
+        suits = jobs.steps_bytes(ciphers, command) > 0 and jobs.seek_pair(ciphers, command, 1)
+    else:
+        suits = blocks.suits_threads(serving, ciphers, connection, command)
+    if not suits:
         return False
     ring = words_at(connection.ciphering, connection.row_count)
     ring[connection.ciphering_tail % len(ring)] = command.row
@@ -82,7 +87,9 @@ def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
     task.block_count = task.is_cancelled = task.spent_ns = task.keyring = 0
     task.has_failed = command.task_has_failed
     ciphers.busy_tasks += 1
-    if not task.has_failed:
+    if command.opcode == Opcode.OFFLOAD.value:
+        jobs.fill(ciphers, command, task)
+    elif not task.has_failed:
         blocks.fill(serving, connection, command, task)
     if task.has_failed or command.next_key == command.key_count:
         connection.ciphering_head += 1  # the task takes over the ring's count in open_tasks
@@ -96,34 +103,63 @@ def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
 
 
 @kernel
+def _write_requests(server: Any, connection: Any, index: int, fetches: bool) -> int:
+    """Write a task's READs or WRITEs, and return their number. A job's buffers may be empty."""
+    ciphers, count = ciphers_at(server.ciphers, 0), 0
+    task = task_at(ciphers.tasks, index)
+    command = command_at(connection.commands, task.row)
+    before = 1 if fetches and task.task_kind == TaskKind.JOB.value else 0
+    for i in range(task.block_count):
+        block, request = task_block_at(task.blocks, i), _send_wr_at(server.requests, count)
+        nbytes = block.length if fetches else block.output_bytes
+        if nbytes <= 0:
+            continue
+        descriptor = capsules.descriptor_of(command, block.position - before)
+        request.wr_id = pack_work_id(WorkKind.TASK.value, connection.serial, task.connection, index)
+        request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
+        request.local_addr, request.length = block.plain if fetches else block.output, nbytes
+        request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
+        request.lkey, request.send_flags, request.imm, request.sum_addr = ciphers.lkey, 0, 0, 0
+        count += 1
+    return count
+
+
+@kernel
 def _post_transfers(serving: Serving, ciphers: Any, index: int) -> bool:
     """Post a task's READs or WRITEs; return False if they have to wait for room."""
     server, task = server_at(serving.server, 0), task_at(ciphers.tasks, index)
     connection = connection_at(serving.connections, task.connection)
     if connection.room < task.block_count or connection.trouble != Trouble.NONE.value:
         return False
-    command = command_at(connection.commands, task.row)
     fetches = task.state == TaskState.TO_FETCH.value
-    for i in range(task.block_count):
-        block, request = task_block_at(task.blocks, i), _send_wr_at(server.requests, i)
-        descriptor = capsules.descriptor_of(command, block.position)
-        request.wr_id = pack_work_id(WorkKind.TASK.value, connection.serial, task.connection, index)
-        request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
-        request.send_flags = _SIGNALED if i == task.block_count - 1 else 0
-        request.local_addr = block.plain if fetches else block.output
-        request.length = block.length if fetches else block.output_bytes
-        request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
-        request.lkey, request.imm, request.sum_addr = ciphers.lkey, 0, 0
+    count = _write_requests(server, connection, index, fetches)
     task.state = TaskState.FETCHING.value if fetches else TaskState.SENDING.value
-    note_posted(connection, task.block_count, 0, index)
-    post(serving, connection, task.block_count)
+    if count == 0:
+        _end_transfers(serving, index)
+        return True
+    _send_wr_at(server.requests, count - 1).send_flags = _SIGNALED
+    note_posted(connection, count, 0, index)
+    post(serving, connection, count)
     return True
+
+
+@kernel
+def _conclude(serving: Serving, ciphers: Any, command: Any) -> bool:
+    """Return whether a command is complete after its last task. If not, leave it fit for Python."""
+    if command.opcode == Opcode.OFFLOAD.value:
+        return jobs.is_complete(command)
+    if not command.task_has_failed:
+        blocks.count_blocks(serving, ciphers, command)
+    elif command.opcode == Opcode.RETRIEVE.value:
+        blocks.restore_checksums(serving, command)
+    return not command.task_has_failed
 
 
 @kernel
 def _end(serving: Serving, ciphers: Any, task: Any) -> None:
     """Free a task. Its command's last one leads to the input MOVED, or to the offload server."""
-    task.state = TaskState.FREE.value
+    bytes_at(task.steps, task.steps_bytes)[:] = 0  # they have the host's keys
+    task.state, task.steps_bytes = TaskState.FREE.value, 0
     ciphers.busy_tasks -= 1
     if task.is_cancelled:
         return
@@ -132,17 +168,19 @@ def _end(serving: Serving, ciphers: Any, task: Any) -> None:
     command = command_at(connection.commands, task.row)
     if command.quota != 0:
         charge_cipher(quota_at(command.quota, 0), task.spent_ns)
-    if not task.has_failed:
+    if task.has_failed:
+        command.task_has_failed = 1
+    elif task.task_kind == TaskKind.JOB.value:
+        jobs.write_results(ciphers, command, task)
+    else:
         blocks.write_results(command, task)
-    command.task_has_failed |= task.has_failed
     command.open_tasks -= 1
-    if command.open_tasks == 0 and command.task_has_failed:
-        if command.opcode == Opcode.RETRIEVE.value:
-            blocks.restore_checksums(serving, command)
-        command.wants_offload = connection.wants_offload = server.attention = 1
-    elif command.open_tasks == 0:
-        blocks.count_blocks(serving, ciphers, command)
+    if command.open_tasks > 0:
+        return
+    if _conclude(serving, ciphers, command):
         command.has_moved = connection.has_moved = server.has_moved = 1
+    else:
+        command.wants_offload = connection.wants_offload = server.attention = 1
 
 
 @kernel
@@ -163,9 +201,10 @@ def _end_transfers(serving: Serving, index: int) -> None:
     server = server_at(serving.server, 0)
     ciphers = ciphers_at(server.ciphers, 0)
     task = task_at(ciphers.tasks, index)
+    first = task_block_at(task.blocks, 0)
     if task.state == TaskState.SENDING.value:
         _end(serving, ciphers, task)
-    elif compression_of(task_block_at(task.blocks, 0).recipe):
+    elif task.task_kind == TaskKind.JOB.value or compression_of(first.recipe):
         queue_task(server, ciphers, index)
     else:
         _begin_sealing(serving, ciphers, index)

@@ -163,7 +163,7 @@ def _move(serving: Serving, connection: Any, command: Any) -> int:
     if not (is_job or (connection.has_pipeline if is_store else command.has_frames)):
         enqueue(connection, command)
         return NOTHING
-    may_take = not is_job and server.ciphers != 0
+    may_take = server.ciphers != 0
     if not (
         may_take and call_ciphers(serving, CipherCall.TAKE.value, connection.index, command.row)
     ):

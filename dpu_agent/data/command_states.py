@@ -33,7 +33,7 @@ class CommandState(IntEnum):
     WRITING_AND_WANTING = auto()  # WRITEs run, and wants fetch other blocks.
     UNPINNING = auto()  # A RETRIEVE has sent its blocks, or those of one piece.
     DELETING = auto()  # A DELETE removes blocks from the top tier.
-    OFFLOADING = auto()  # The offload server runs a job.
+    OFFLOADING = auto()  # Cipher threads or the offload server run a job.
     AWAITING_QUOTA = auto()  # The command waits, unexecuted, for its tenant's quotas.
     AWAITING_CLUSTER = auto()  # The command waits, unexecuted, for a search of the cluster.
     AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its wants.

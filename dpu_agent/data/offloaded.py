@@ -14,6 +14,8 @@ from kvlane.limits import MAX_OFFLOAD_THREADS
 
 SPARE_WORKSPACES = 2
 """Workspaces beyond one for each thread: one is filled and one is sent while the others compute."""
+DONE_PAIR = -2
+"""The slot of a job's target that cipher threads have written. It may have replaced its source."""
 BATCH_BUFFERS = 16
 OFFLOAD_REQUESTS = (MAX_OFFLOAD_THREADS + SPARE_WORKSPACES) * BATCH_BUFFERS
 """Entries of each send queue that are reserved for the READs and WRITEs of workspaces."""

@@ -154,7 +154,7 @@ CONNECTION = int_record(
     "region_sizes",
     "is_deregistering",  # 1 = a deregistration waits for transfers to end
     "has_moved",  # 1 = some command has has_moved or has_read set
-    "has_pipeline",  # 1 = the offload server encodes the blocks of STOREs
+    "has_pipeline",  # 1 = the blocks of STOREs are encoded
     "frame_bytes",  # a frame has at most so many bytes,
     "frame_bytes_per_mib",  # and so many more for each MiB of its block
     "wants_offload",  # 1 = some command has wants_offload set

@@ -29,7 +29,7 @@ def set_key(thread: Any, init: int, secret: int, secret_bytes: int) -> bool:
 def forget_key(thread: Any) -> None:
     if thread.init != 0:
         _evp(thread, thread.reset, 0, 0, 0)
-        thread.init = 0
+        thread.init = thread.keyed_step = 0
 
 
 @kernel

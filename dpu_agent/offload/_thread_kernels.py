@@ -8,6 +8,7 @@ from dpu_agent.data._task_queue_kernels import state_address
 from dpu_agent.data.cipher_state import TaskKind, TaskState, ciphers_at, task_at
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
 from dpu_agent.offload._gcm_kernels import forget_key
+from dpu_agent.offload._job_kernels import run_job
 from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
 from dpu_agent.offload.thread_state import PATH_BYTES, keyring_at, thread_at
 from kvlane.jit import kernel
@@ -50,6 +51,8 @@ def _run(thread: Any, ciphers: Any, task: Any) -> bool:
     """Run a task. The end of a session waits for a claim, so whatever is slow has none."""
     if task.is_cancelled:
         return False
+    if task.task_kind == TaskKind.JOB.value:
+        return run_job(thread, ciphers, task)
     if task.task_kind == TaskKind.SHRINK.value:
         return shrink_blocks(thread, task)
     if (task.keyring != 0 and not look_at_file(thread)) or not _claim(ciphers, task):

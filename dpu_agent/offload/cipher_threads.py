@@ -12,11 +12,19 @@ import numpy as np
 
 from dpu_agent.data import _recipe_kernels as recipes
 from dpu_agent.data._cipher_kernels import CALL
-from dpu_agent.data.cipher_state import CIPHERS, TASK, TASK_BLOCK, TASK_BLOCKS, WORKSPACE_BYTES
+from dpu_agent.data.cipher_state import (
+    CIPHERS,
+    STEPS_BYTES,
+    TASK,
+    TASK_BLOCK,
+    TASK_BLOCKS,
+    WORKSPACE_BYTES,
+)
 from dpu_agent.data.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
 from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries
+from dpu_agent.offload.work import Means
 from kvlane import warm_ups
 from kvlane.jit.ahead import compile_sets, is_compiled
 from kvlane.native._ticket_kernels import GATE_WORDS
@@ -24,7 +32,7 @@ from kvlane.system.anonymous_pages import anonymous_memory
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.protocols import Device, register_payload
 
-_COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes"
+_COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "buffers"
 
 assert (frames.HEADER.size, frames.NONCE_AT) == (recipes.ORIGIN_AT, recipes.NONCE_AT)
 assert (recipes.BODY_AT, recipes.VERSION) == (frames.BODY_AT, frames.VERSION)
@@ -54,7 +62,7 @@ def word_of(recipe: frames.Recipe) -> int:
 class CipherThreads:
     """Runs the tasks of ``data._cipher_kernels``. The threads start on construction."""
 
-    def __init__(self, device: Device, threads: int, longest_bytes: int, wake_fd: int) -> None:
+    def __init__(self, device: Device, means: Means, threads: int, wake_fd: int) -> None:
         """Raise ``OSError`` or ``VerbsError`` without memory for the workspaces."""
         libraries, count = Libraries(), threads + SPARE_WORKSPACES
         self._arrays: list[Any] = []
@@ -69,12 +77,13 @@ class CipherThreads:
         self._blocks, tasks = np.zeros((count, TASK_BLOCKS), TASK_BLOCK), np.zeros(count, TASK)
         tasks["workspace"] = self._region.addr + np.arange(count) * WORKSPACE_BYTES
         tasks["blocks"] = self._blocks.ctypes.data + np.arange(count) * self._blocks.strides[0]
+        steps = self._keep(np.zeros((count, STEPS_BYTES), np.uint8))
+        tasks["steps"] = steps + np.arange(count) * STEPS_BYTES
         record["gate"] = self._keep(np.zeros(GATE_WORDS, np.int64))
         record["queue"] = self._keep(np.zeros(count, np.int64))
         record["tasks"], record["task_count"] = self._keep(tasks), count
         record["call"], record["lkey"] = CALL.address, self._region.lkey
-        record["longest_bytes"] = min(longest_bytes, WORKSPACE_BYTES)
-        record["algorithms"] = sum(1 << recipes.NUMBERS[name] for name in ("", *libraries.found))
+        self._set_limits(means, libraries.found)
         self._work_fd = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
         # A copy, because the lane closes its own before the threads end.
         self._wake_fd = os.dup(wake_fd)
@@ -90,6 +99,14 @@ class CipherThreads:
         self._arrays.append(array)
         return int(array.ctypes.data)
 
+    def _set_limits(self, means: Means, algorithms: list[str]) -> None:
+        record, profile = self._record, means.accelerators
+        record["longest_bytes"] = min(means.max_block_bytes, WORKSPACE_BYTES)
+        record["buffer_bytes"] = profile.max_buffer_bytes
+        record["algorithms"] = sum(1 << recipes.NUMBERS[name] for name in ("", *algorithms))
+        ways = [(name, undo) for name, undo in profile.bytes_per_s if name in algorithms]
+        record["offered"] = sum(1 << 2 * recipes.NUMBERS[name] + undo for name, undo in ways)
+
     def _equip(self, libraries: Libraries, number: int, resources: ExitStack) -> int:
         """Fill one thread's record, and return its address."""
         state = self._states[number : number + 1]
@@ -97,7 +114,7 @@ class CipherThreads:
         state["path"] = self._keep(np.zeros(thread_state.PATH_BYTES, np.uint8))
         state["scratch"] = self._keep(np.zeros(thread_state.SCRATCH_BYTES, np.uint8))
         state["key"] = self._keep(np.zeros(1, thread_state.WORKING_KEY))
-        state["between"] = self._keep(anonymous_memory(thread_state.BETWEEN_BYTES))
+        state["between"] = self._keep(anonymous_memory(2 * thread_state.BETWEEN_BYTES))
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
         return int(state.ctypes.data)

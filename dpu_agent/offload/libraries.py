@@ -52,6 +52,7 @@ _LIBRARIES = (
             "control": "EVP_CIPHER_CTX_ctrl",
             "reset": "EVP_CIPHER_CTX_reset",
             "sha256": "SHA256",
+            "random": "getrandom",  # of the C library
         },
         {
             "context": ("EVP_CIPHER_CTX_new", "EVP_CIPHER_CTX_free"),

@@ -100,13 +100,12 @@ class OffloadServer:
 
     def _use_ciphers(self, work: Work) -> None:
         """Leave the session's later commands to cipher threads, which start at need."""
-        is_possible = self._means.slots.are_seen and not self._means.accelerators.model_rates
-        if not (work.is_lossless and is_possible and self.wake_fd >= 0):
+        if not work.suits_threads or self._means.accelerators.model_rates or self.wake_fd < 0:
             return
         if self._ciphers is None and has_kernels():
-            sizes = self._thread_count, self._means.max_block_bytes
+            parts = self._device, self._means, self._thread_count, self.wake_fd
             with suppress(OSError, KvlaneError):  # the batch that follows reports a lack of memory
-                self._ciphers = CipherThreads(self._device, *sizes, self.wake_fd)
+                self._ciphers = CipherThreads(*parts)
         if self._ciphers is not None:
             cipher = work.pipeline.cipher
             keyring = cipher.keyring.address if cipher else 0

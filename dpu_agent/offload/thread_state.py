@@ -34,13 +34,14 @@ THREAD = int_record(
     "ciphers",  # address of the lane's CIPHERS
     "path",  # address of PATH_BYTES
     "scratch",  # address of SCRATCH_BYTES
-    "between",  # address of BETWEEN_BYTES
+    "between",  # address of twice BETWEEN_BYTES
     "key",  # address of a copy of the WORKING_KEY in use
     "init",  # encrypt_init or decrypt_init, whichever gave the context its key; 0 = it has none
+    "keyed_step",  # address of the job's STEP whose key the context has, or 0
     "statx",  # number of the system call
     # The functions and objects of ``libraries``; 0 = the library is missing.
     *("context", "encrypt_init", "decrypt_init", "cipher", "control", "reset"),
-    *("aes_128", "aes_256", "sha256", "crc32c"),
+    *("aes_128", "aes_256", "random", "sha256", "crc32c"),
     *("zstd_compress", "zstd_decompress", "zstd_compressor", "zstd_decompressor"),
     *("lz4_compress", "lz4_decompress", "lz4_new_decompressor", "lz4_free_decompressor"),
     *("gzip_compress", "gzip_decompress", "gzip_decompressor"),

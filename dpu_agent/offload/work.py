@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
-from dpu_agent.data.offloaded import OffloadedCommand
+from dpu_agent.data.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.pipelines import Pipeline
@@ -27,7 +27,7 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
-from kvlane.codecs.steps import unpack_steps
+from kvlane.codecs.steps import QUANTISE, unpack_steps
 from kvlane.errors import (
     AuthenticationError,
     CodecError,
@@ -94,9 +94,9 @@ class Work:
         return [HostRange(*each[:3]) for each in self.descriptors]
 
     @property
-    def is_lossless(self) -> bool:
-        """Whether the steps are of the kinds that cipher threads run."""
-        return not self.pipeline.recipe.quantise
+    def suits_threads(self) -> bool:
+        """Whether cipher threads can run commands like this one."""
+        return self.means.slots.are_seen and not self.pipeline.recipe.quantise
 
     def items(self) -> Iterator[WorkItem]:
         """List the items. One whose status is not OK is only concluded."""
@@ -116,16 +116,22 @@ class Work:
 class JobWork(Work):
     """OFFLOAD: run the capsule's steps over each pair of source and target."""
 
-    is_lossless = False
-
-    def items(self) -> Iterator[WorkItem]:
-        """List the pairs, without those that only pad the capsule."""
-        offered, statuses = self.means.accelerators, self.command.results["status"].tolist()
+    def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
+        super().__init__(command, pipeline, means)
         try:
             self._steps = unpack_steps(self._keys.tobytes())
         except ConfigError:
             self._steps = ()
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
+
+    @property
+    def suits_threads(self) -> bool:
+        """Whether the steps are valid and lossless."""
+        return bool(self._steps) and all(step.kind != QUANTISE for step in self._steps)
+
+    def items(self) -> Iterator[WorkItem]:
+        """List the pairs, without those that cipher threads have done or that pad the capsule."""
+        offered, statuses = self.means.accelerators, self.command.results["status"].tolist()
         is_offered = self.ways and all(way in offered.bytes_per_s for way in self.ways)
         for position in range(1, len(self._ranges), 2):
             source, target = self._ranges[position - 1 : position + 1]
@@ -134,7 +140,7 @@ class JobWork(Work):
                 item.status = KeyStatus.BAD_REGION
             elif not is_offered or source.length > offered.max_buffer_bytes:
                 item.status = KeyStatus.UNSUPPORTED
-            if any(source) or any(target):
+            if (any(source) or any(target)) and self.slots[position] != DONE_PAIR:
                 yield item
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:

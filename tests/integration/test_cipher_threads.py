@@ -10,9 +10,10 @@ import host_driver
 from dpu_agent.data.frame_mark import mark_of
 from dpu_agent.offload.frames import BODY_AT, HEADER
 from dpu_agent.segments.volume import segment_files
-from host_driver import DriverConfig, KeyStatus, Namespace
+from host_driver import DriverConfig, KeyStatus, Namespace, Step
+from kvlane.codecs.run import inverse
 from tests.support.backups import blocks_of, disks, keys_of, running
-from tests.support.pipelines import AES, KeyPlace, decoded
+from tests.support.pipelines import AES, KEY, KeyPlace, decoded
 from tests.support.waiting import wait_until
 
 ALL_KINDS = f"zstd,{AES},crc32c"
@@ -164,3 +165,21 @@ def test_hosts_that_leave_amid_tasks_leak_nothing(tmp_path, steps):
         with host(agent) as dpu:
             wait_until(lambda: dpu.stats().store.pinned == dpu.stats().store.writing == 0)
             assert [statuses_of(dpu, store(dpu, -first)) for first in (10, 20)] == [{0}] * 2
+
+
+def test_a_job_runs_in_place_and_a_wrong_tag_costs_only_its_buffer():
+    steps = [Step("lz4"), Step(AES, key=KEY), Step("crc32c")]
+    with running() as agent, host(agent, "") as dpu:
+        for _ in range(2):  # Python runs a lane's first job
+            sealed = dpu.offload(steps, BLOCKS)
+            opened = dpu.offload(inverse(steps), sealed.outputs, list(map(np.zeros_like, BLOCKS)))
+            assert list(map(bytes, opened.outputs)) == list(map(bytes, BLOCKS))
+        plain, rows = blocks_of(range(40)), dpu.alloc(40 * ((32 << 10) + 28)).reshape(40, -1)
+        assert dpu.encrypt(plain, rows, key=KEY).ok.all()
+        rows[30, 99] ^= 1
+        with pytest.raises(host_driver.errors.AuthenticationError) as caught:
+            dpu.decrypt(rows, rows, key=KEY)
+        assert np.flatnonzero(~caught.value.results.ok).tolist() == [30]
+        plain[30] = 0
+        assert (rows[:, : 32 << 10] == plain).all()
+        assert dpu.counters()["offload_host_buffers"] == 0

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import ctypes
+import functools
 import hashlib
+from collections.abc import Callable
+from ctypes import c_size_t, c_uint32, c_void_p
+from importlib import import_module
 
 import google_crc32c
 
-from kvlane.codecs.buffers import Bytes, put, room
+from kvlane.codecs.buffers import Bytes, address_of, put, room
 from kvlane.codecs.steps import Step
 from kvlane.errors import CodecError
 
 DIGEST_BYTES = {"crc32c": 4, "sha256": 32}
+_LONG_BYTES = 64 << 10
+"""A shorter CRC takes less time than handing the GIL over."""
 
 
 def bound(step: Step, nbytes: int) -> int:
@@ -43,4 +50,16 @@ def undo(step: Step, source: Bytes, out: Bytes) -> int:
 def _digest(step: Step, data: Bytes) -> bytes:
     if step.algorithm == "sha256":
         return hashlib.sha256(data.data).digest()
-    return int(google_crc32c.value(data)).to_bytes(4, "little")
+    extend = _crc32c_extend() if len(data) >= _LONG_BYTES else None
+    value = extend(0, address_of(data), len(data)) if extend else google_crc32c.value(data)
+    return int(value).to_bytes(4, "little")
+
+
+@functools.cache
+def _crc32c_extend() -> Callable[[int, int, int], int] | None:
+    """Find the wheel's C function, because its Python function holds the GIL."""
+    try:
+        library = ctypes.CDLL(import_module("google_crc32c._crc32c").__file__)
+        return ctypes.CFUNCTYPE(c_uint32, c_uint32, c_void_p, c_size_t)(("crc32c_extend", library))
+    except (ImportError, OSError, AttributeError):
+        return None

@@ -26,10 +26,12 @@ _USUAL_BITS = {FAST: 4.3, STRONG: 2.55}
 DTYPES = ("bfloat16", "float16")
 KEY_BYTES = {"aes-128-gcm": 16, "aes-256-gcm": 32}
 NONCE_BYTES, TAG_BYTES = 12, 16
-_HIGHEST_LEVEL = {"zstd": 19, "lz4": 12, "deflate": 12}
+HIGHEST_LEVEL = {"zstd": 19, "lz4": 12, "deflate": 12}
+MOST_SHARING = 1 << 24
+"""The highest ``group`` and ``channels``."""
 _PACKED = struct.Struct("<BBBBIIBBH")
 """Algorithm, flags, level, dtype, group, channels, and the lengths of key, nonce and aad."""
-_UNDO, _DIGEST_ONLY = 1, 2
+UNDO, DIGEST_ONLY = 1, 2
 
 
 class _KeepsPacked:
@@ -66,9 +68,9 @@ class Step(_KeepsPacked):
         if self.dtype not in DTYPES:
             raise ConfigError(f"cannot quantise dtype {self.dtype!r}; use {' or '.join(DTYPES)}")
         for option, least, most in (
-            ("level", 1, _HIGHEST_LEVEL.get(name, 1)),
-            ("group", int(name.startswith("int") and not self.channels), 1 << 24),
-            ("channels", 0, 1 << 24),
+            ("level", 1, HIGHEST_LEVEL.get(name, 1)),
+            ("group", int(name.startswith("int") and not self.channels), MOST_SHARING),
+            ("channels", 0, MOST_SHARING),
         ):
             if type(value := getattr(self, option)) is not int or not least <= value <= most:
                 raise ConfigError(f"{option} of {name} is {value!r}; pass {least} to {most}")
@@ -104,7 +106,7 @@ def pack_steps(steps: Sequence[Step]) -> bytes:
 
 def _pack(step: Step) -> bytes:
     tails = (step.key, step.nonce, step.aad)
-    flags = _UNDO * bool(step.undo) | _DIGEST_ONLY * bool(step.digest_only)
+    flags = UNDO * bool(step.undo) | DIGEST_ONLY * bool(step.digest_only)
     numbers = (ALGORITHMS.index(step.algorithm), flags, step.level, DTYPES.index(step.dtype))
     packed = _PACKED.pack(*numbers, step.group, step.channels, *map(len, tails)) + b"".join(tails)
     object.__setattr__(step, "_packed", packed)

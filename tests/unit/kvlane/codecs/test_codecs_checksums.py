@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import google_crc32c
+import numpy as np
 import pytest
 
 from kvlane.codecs.steps import (
@@ -32,3 +34,9 @@ def test_published_vectors(algorithm: str, data: bytes, digest: str) -> None:
     assert output_of([Step(algorithm)], data) == data + bytes.fromhex(digest)
     with pytest.raises(CodecError, match="does not match"):
         output_of([Step(algorithm, undo=True)], b"?" + data[1:] + bytes.fromhex(digest))
+
+
+def test_a_long_crc_is_that_of_the_python_function() -> None:
+    data = np.random.default_rng(1).bytes(200_001)
+    wanted = google_crc32c.value(data).to_bytes(4, "little")
+    assert output_of([Step("crc32c", digest_only=True)], data) == wanted

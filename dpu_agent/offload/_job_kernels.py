@@ -1,0 +1,155 @@
+"""A cipher thread's work on a host's job. Its outputs are those of ``kvlane.codecs.run``.
+
+A step returns the length of its output, or a number below 0 if it has failed.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.data import _recipe_kernels as recipes
+from dpu_agent.data._job_task_kernels import number_of, packed_bytes
+from dpu_agent.data.cipher_state import STEP_BYTES, WORKSPACE_BYTES, step_at, task_block_at
+from dpu_agent.offload import _codec_kernels as codecs
+from dpu_agent.offload import _gcm_kernels as gcm
+from dpu_agent.offload._codec_kernels import FAILED
+from dpu_agent.offload.thread_state import BETWEEN_BYTES
+from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
+from kvlane.jit import kernel
+from kvlane.native.calls import call
+from kvlane.native.rawmem import bytes_at, copy
+
+_ADDED_BYTES = NONCE_BYTES + TAG_BYTES
+
+
+@kernel
+def _begin_message(thread: Any, at: int, nonce: int) -> bool:
+    """Give GCM a nonce, and the key and the aad of the step at an address."""
+    step = step_at(at, 0)
+    if thread.keyed_step != at:
+        init = thread.decrypt_init if step.way == UNDO else thread.encrypt_init
+        is_keyed = gcm.set_key(thread, init, at + STEP_BYTES, int(np.int64(step.key_bytes)))
+        thread.keyed_step = at if is_keyed else 0
+    aad_bytes = int(np.int64(step.aad_bytes))
+    aad = at + packed_bytes(step) - aad_bytes
+    is_begun = thread.keyed_step == at and gcm.begin(thread, nonce)
+    return bool(is_begun and gcm.feed(thread, 0, aad, aad_bytes))
+
+
+@kernel
+def _write_nonce(thread: Any, at: int, index: int, out: int) -> bool:
+    """Write the step's nonce plus ``index``, or a random one."""
+    step = step_at(at, 0)
+    if step.nonce_bytes == 0:
+        return bool(call(thread.random, out, NONCE_BYTES, 0, 0) == NONCE_BYTES)
+    given = bytes_at(at + STEP_BYTES + int(np.int64(step.key_bytes)), NONCE_BYTES)
+    digits, carry = bytes_at(out, NONCE_BYTES), np.int64(index)
+    for i in range(NONCE_BYTES - 1, -1, -1):
+        carry += np.int64(given[i])
+        digits[i], carry = carry & 0xFF, carry >> 8
+    return True
+
+
+@kernel
+def _encrypt(
+    thread: Any, at: int, index: int, source: int, nbytes: int, out: int, room: int
+) -> int:
+    is_sealed = (
+        nbytes + _ADDED_BYTES <= room
+        and _write_nonce(thread, at, index, out)
+        and _begin_message(thread, at, out)
+        and gcm.feed(thread, out + NONCE_BYTES, source, nbytes)
+        and gcm.write_tag(thread, out + NONCE_BYTES + nbytes)
+    )
+    return nbytes + _ADDED_BYTES if is_sealed else FAILED
+
+
+@kernel
+def _decrypt(thread: Any, at: int, source: int, nbytes: int, out: int, room: int) -> int:
+    length = nbytes - _ADDED_BYTES
+    is_authentic = (
+        0 <= length <= room
+        and _begin_message(thread, at, source)
+        and gcm.feed(thread, out, source + NONCE_BYTES, length)
+        and gcm.check_tag(thread, source + NONCE_BYTES + length)
+    )
+    return length if is_authentic else FAILED
+
+
+@kernel
+def _sum(thread: Any, step: Any, source: int, nbytes: int, out: int, room: int) -> int:
+    algorithm = number_of(step)
+    digest_bytes = recipes.digest_bytes(algorithm)
+    if step.way == UNDO:
+        length = kept = nbytes - digest_bytes
+        is_sound = 0 <= length <= room and codecs.has_digest(thread, algorithm, source, length)
+    else:
+        kept = 0 if step.way == DIGEST_ONLY else nbytes
+        length, digest = kept + digest_bytes, out + kept
+        is_sound = length <= room and codecs.write_digest(thread, algorithm, source, nbytes, digest)
+    if not is_sound:
+        return FAILED
+    copy(out, source, kept)
+    return length
+
+
+@kernel
+def _compresses(step: Any) -> bool:
+    return bool(
+        step.way != UNDO and number_of(step) in (recipes.ZSTD, recipes.LZ4, recipes.DEFLATE)
+    )
+
+
+@kernel
+def _run_step(
+    thread: Any, at: int, index: int, source: int, nbytes: int, out: int, room: int
+) -> int:
+    """Run the step at an address. Compression may use ``compressed_bound``, whatever the room."""
+    step = step_at(at, 0)
+    algorithm = number_of(step)
+    if recipes.digest_bytes(algorithm):
+        return _sum(thread, step, source, nbytes, out, room)
+    if recipes.secret_bytes(algorithm) and step.way == UNDO:
+        return _decrypt(thread, at, source, nbytes, out, room)
+    if recipes.secret_bytes(algorithm):
+        return _encrypt(thread, at, index, source, nbytes, out, room)
+    if step.way == UNDO:
+        return codecs.decompress(thread, algorithm, source, nbytes, out, room)
+    length = codecs.compress(thread, algorithm, int(np.int64(step.level)), source, nbytes, out)
+    return length if length <= room else FAILED
+
+
+@kernel
+def _run_steps(thread: Any, steps: int, block: Any, limit_bytes: int) -> int:
+    """Run all steps over one buffer. The results between them take turns in two places."""
+    count, at = np.int64(bytes_at(steps, 1)[0]), steps + 1
+    source, nbytes = block.plain, block.length
+    for number in range(count):
+        step = step_at(at, 0)
+        lacks_room = _compresses(step) and codecs.compressed_bound(nbytes) > block.output_bytes
+        out, room = block.output, block.output_bytes
+        if number < count - 1 or lacks_room:
+            out, room = thread.between + number % 2 * BETWEEN_BYTES, limit_bytes
+        nbytes = _run_step(thread, at, block.position // 2, source, nbytes, out, room)
+        if nbytes < 0:
+            return FAILED
+        source, at = out, at + packed_bytes(step)
+    if nbytes > block.output_bytes:
+        return FAILED
+    if source != block.output:
+        copy(block.output, source, nbytes)
+    return int(nbytes)
+
+
+@kernel
+def run_job(thread: Any, ciphers: Any, task: Any) -> bool:
+    """Run the steps over each of a task's buffers; return False if the session has ended."""
+    limit_bytes = min(ciphers.buffer_bytes, WORKSPACE_BYTES)
+    for i in range(task.block_count):
+        if task.is_cancelled:
+            return False
+        block = task_block_at(task.blocks, i)
+        block.output_bytes = _run_steps(thread, task.steps, block, limit_bytes)
+    return True
