@@ -24,6 +24,7 @@ from dpu_agent.cache._slot_kernels import END_OF_LIST, RING_SLOTS, new_ledger, n
 from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, slot_offsets
 from dpu_agent.cache._tally_kernels import begin_tallies
+from dpu_agent.cache._waiting_kernels import add_waiting
 from dpu_agent.cache.held_keys import HeldKeys
 from dpu_agent.cache.index import key_words, new_index
 from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy, SlotArray
@@ -125,6 +126,9 @@ class BlockStore:
         self.changed_slots = np.zeros(RING_SLOTS, np.int32)
         self.arrays.ledger["changed_slots"] = self.changed_slots.ctypes.data
         self.stamps = SlotStamps(self.arrays.table)
+        self.waiting_address = int(self.arrays.ledger["waiting"].ctypes.data)
+        """The count of waiting STOREs, to which lanes add theirs."""
+        self._queued_hosts = 0
 
     @classmethod
     def of_shape(
@@ -406,8 +410,13 @@ class BlockStore:
         return np.array(slots, np.int64)
 
     def let_wait(self, hosts: int) -> None:
-        """Set the number of hosts that wait for room. New STOREs that can wait go behind them."""
-        self.arrays.ledger[0]["waiting"] = hosts
+        """Set the number of hosts that wait for room outside the lanes. One thread may call.
+
+        New STOREs that can wait go behind them.
+        """
+        if hosts != self._queued_hosts:
+            add_waiting(self.waiting_address, hosts - self._queued_hosts)
+            self._queued_hosts = hosts
 
     @property
     def has_waiting(self) -> bool:

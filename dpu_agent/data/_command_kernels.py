@@ -90,6 +90,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
         event = _outcome(transfers.reserve(serving, connection, command))
     elif action == Action.RESERVE_FREED.value:
         event = _outcome(transfers.reserve_freed(serving.store, connection, command))
+        transfers.watch_room(serving)
     elif action == Action.RESERVE_EVICTING.value:
         transfers.reserve_evicting(serving.store, connection, command)
     elif action == Action.CHECK_REGIONS.value:

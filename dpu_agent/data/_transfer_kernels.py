@@ -25,6 +25,7 @@ from dpu_agent.data.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.fairness._quota_kernels import quota_at, settle
+from dpu_agent.data.ssd_state import demand_at, reader_at, ssd_tier_at
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
@@ -96,7 +97,11 @@ def fail(connection: Any, trouble: int, slot: int) -> None:
 def watch_room(serving: Serving) -> None:
     """Tell Python if little room is free. Takes no lock: the next call corrects a stale count."""
     server = server_at(serving.server, 0)
-    if serving.store.ledger[0]["free_bytes"] < server.low_water:
+    least_bytes = server.low_water
+    if server.reader != 0:
+        tier = ssd_tier_at(reader_at(server.reader, 0).tier, 0)
+        least_bytes = demand_at(tier.demand, 0).short_below_bytes
+    if serving.store.ledger[0]["free_bytes"] < least_bytes:
         server.is_short = 1
         server.attention = 1
 

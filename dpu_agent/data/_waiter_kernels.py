@@ -1,4 +1,4 @@
-"""The RETRIEVEs that wait for blocks on SSD. Each reads a piece, and then gets TIERS_DONE."""
+"""The commands that wait in a lane: RETRIEVEs for a piece from SSD, and STOREs for room."""
 
 from __future__ import annotations
 
@@ -10,17 +10,22 @@ from dpu_agent.cache._promotion_kernels import states_of
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.data import _aio_kernels as aio
 from dpu_agent.data import _reading_kernels as readings
+from dpu_agent.data import _room_wait_kernels as room_waits
 from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._prefetch_kernels import prefetch
 from dpu_agent.data._transfer_kernels import keys_at, positions_with, watch_room
 from dpu_agent.data.ssd_state import (
+    GOES_ON,
+    NEEDS_TIER_THREAD,
     OPEN_BYTES,
     PIECE_BLOCKS,
     PIECE_BYTES,
     PIECE_PART,
+    READS,
     STALL_NS,
     WAITER,
+    WAITS,
     reader_at,
     ssd_tier_at,
     waiter_at,
@@ -32,7 +37,7 @@ from kvlane.native.rawmem import copy, words_at
 
 _LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""
-_WAITS, _READS, _GOES_ON, _NEEDS_TIER_THREAD = range(4)
+_LOOK_FOR_ROOM_NS = 250_000
 _FREE, _PUBLISHED = int(SlotState.FREE), int(SlotState.PUBLISHED)
 _WAITER_BYTES = WAITER.itemsize
 
@@ -67,9 +72,9 @@ def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
     """Start the reads of a command's next piece, or decide what else it does."""
     is_crowded = words_at(ssd_tier_at(reader.tier, 0).is_crowded, 1)[0] != 0
     if is_crowded or aio.is_stalled(reader, now):
-        return _NEEDS_TIER_THREAD
+        return NEEDS_TIER_THREAD
     if _is_busy(serving, reader):
-        return _WAITS
+        return WAITS
     command = readings.command_of(serving, waiter)
     awaited = positions_with(command, tiers.AWAITED_COLD, tiers.AWAITED_COLD)
     states = states_of(serving.store, keys_at(command, awaited))
@@ -81,36 +86,47 @@ def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
         command.open_readings = unused - reader.free_count
         readings.keep_room(serving)
         watch_room(serving)
-        return _READS
+        return READS
     if _has_any(states, _PUBLISHED) or _has_any(outcomes, readings.GONE):
-        return _GOES_ON
+        return GOES_ON
     if _has_any(outcomes, readings.NO_ROOM):  # the lane's own reads may have all of it
-        return _WAITS if reader.open_bytes > 0 else _NEEDS_TIER_THREAD
+        return WAITS if reader.open_bytes > 0 else NEEDS_TIER_THREAD
     if _has_any(outcomes, readings.UNREADABLE) or now - waiter.since > STALL_NS:
-        return _NEEDS_TIER_THREAD
+        return NEEDS_TIER_THREAD
     reader.look_at = now + _LOOK_AGAIN_NS
-    return _WAITS
+    return WAITS
 
 
 @kernel
 def _serve_waiters(serving: Serving, reader: Any, now: int) -> bool:
-    """Begin the pieces that can begin; return whether any command has left the list."""
+    """Serve the commands that can go on; return whether any command has left the list."""
     server, count, kept = server_at(serving.server, 0), reader.waiter_count, 0
+    open_bytes, stores, awaited_bytes = room_waits.open_bytes_of(serving, reader), 0, 0
     for i in range(count):
         waiter = waiter_at(reader.waiters, i)
         if not readings.is_waiting(serving, waiter):
             continue
-        verdict = _begin_piece(serving, reader, waiter, now)
-        if verdict == _GOES_ON:
+        if waiter.first_bytes == 0:
+            verdict = _begin_piece(serving, reader, waiter, now)
+        else:
+            verdict = room_waits.judge(serving, reader, waiter, open_bytes, now)
+            nbytes = room_waits.awaited_bytes_of(serving, waiter)
+            open_bytes -= nbytes  # so no later STORE overtakes one that waits on
+            if verdict == WAITS:
+                stores, awaited_bytes = stores + 1, awaited_bytes + nbytes
+        if verdict == GOES_ON:
             readings.resume_command(serving, waiter)
-        elif verdict == _NEEDS_TIER_THREAD:
+        elif verdict == NEEDS_TIER_THREAD:
             connection = connection_at(serving.connections, waiter.connection)
             tiers.hand_over(server, connection, readings.command_of(serving, waiter))
-        elif verdict == _WAITS:
+        elif verdict == WAITS:
             source = reader.waiters + i * _WAITER_BYTES
             copy(reader.waiters + kept * _WAITER_BYTES, source, _WAITER_BYTES)
             kept += 1
     reader.waiter_count = kept
+    room_waits.ask_for_room(serving, reader, stores, awaited_bytes)
+    if stores > 0 and reader.look_at == 0:
+        reader.look_at = now + _LOOK_FOR_ROOM_NS
     return bool(kept < count)
 
 

@@ -86,7 +86,7 @@ class CommandAction(IntEnum):
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
     ASK_CLUSTER = auto()  # Hand the keys to the cluster member.
     ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
-    ASK_TIERS = auto()  # Hand the awaited keys to the lane's SSD reader, or the tier thread.
+    ASK_TIERS = auto()  # Hand the awaited keys to the lane's waiters, or the tier thread.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.
     RESERVE_FREED = auto()  # Reserve slots for the awaited keys. Returns COMPLETE or NEEDS_TIERS.
     RESERVE_EVICTING = auto()  # Evict other blocks to reserve slots for the awaited keys.

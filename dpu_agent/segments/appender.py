@@ -8,27 +8,26 @@ from new ones and reserves room for moves. Methods run under the log's lock, exc
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, groupby
 from typing import Any
 
 import numpy as np
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.batching import Pending, Placed, batch_nbytes, entries_of, pieces_of
+from dpu_agent.segments.batching import BatchPlan, Placed
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of
 from dpu_agent.segments.entry_list import Life
-from dpu_agent.segments.layout import NO_SUMMARY, PAGE_BYTES, SegmentState
-from dpu_agent.segments.locations import MAX_ORDINAL, location_of
+from dpu_agent.segments.layout import MAX_ENTRIES_PER_BATCH, NO_SUMMARY, EntryKind, SegmentState
+from dpu_agent.segments.locations import MAX_ORDINAL, incarnation_of, location_of
+from dpu_agent.segments.pending import Pending
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_table import FreeSegment, Segment
+from dpu_agent.segments.shadows import shadows_of
 from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, Move, write_superblock
-from dpu_agent.segments.summaries import can_have_summary, reserved_bytes, write_summary
-
-BATCH_BYTES = 4 << 20
-"""The payload limit of a batch with several records. Longer writes only add latency."""
+from dpu_agent.segments.summaries import can_have_summary, write_summary
 
 
 @dataclass(eq=False, slots=True)
@@ -37,9 +36,8 @@ class _Write:
 
     segment: Segment
     place: layout.BatchPlace
-    placed: Sequence[Placed]
+    plan: BatchPlan
     nbytes: int
-    entry_count: int
     durable: bool
 
 
@@ -76,7 +74,7 @@ class Appender:
         return self.segment is not None or self._opening or self._may_open()
 
     def put(self, item: Pending) -> None:
-        """Queue an item for a later batch."""
+        """Queue a run for later batches."""
         self.waiting.append(item)
         self.waiting_bytes += item.nbytes
 
@@ -86,10 +84,9 @@ class Appender:
             if self.segment is None:
                 self._open()
                 return
-            placed = self._take(self._log.config.segment_bytes - self.segment.commit.given)
-            if placed:
-                self._write(self.segment, placed)
-            elif self._is_full(self.segment):
+            if (plan := self._take(self.segment)).placed:
+                self._write(self.segment, plan)
+            elif not all(map(self._must_wait, self.waiting)):  # the next item does not fit
                 self.seal()
             else:
                 return
@@ -121,93 +118,44 @@ class Appender:
             return config.segment_bytes
         return config.segment_bytes - self.segment.commit.given if self.segment else 0
 
-    def _is_full(self, segment: Segment) -> bool:
-        """Return whether the first item that is ready does not fit into the segment."""
-        room = self._log.config.segment_bytes - segment.commit.given
-        first = next((item for item in self.waiting if not self._must_wait(item)), None)
-        if first is None:
-            return False
-        crowded = len(segment.entries) + layout.MAX_ENTRIES_PER_BATCH > MAX_ORDINAL
-        placed = Placed(first, self._shadows(first))
-        if self._may_open():  # see ``_take``
-            room -= reserved_bytes(self._log.config, len(segment.entries) + placed.entry_count)
-        return crowded or batch_nbytes([placed]) > room
-
     def _must_wait(self, item: Pending) -> bool:
         """An append waits for an earlier append of its key, because it must shadow that record."""
-        return item.record is not None and item.record.key in self._log.writing
+        return bool(item.keys) and item.keys[0] in self._log.writing
 
-    def _shadows(self, item: Pending) -> tuple[int, ...]:
-        """Return the locations of the records that an item ends, so recovery needs no times."""
-        log = self._log
-        if item.exact or (item.ends and item.record is not None):
-            chain = [item.ends]
-        elif item.ends:
-            chain = log.chain_of(item.ends)
-        elif item.record is not None:
-            before = log.table.location_of(item.record.key, Life.LIVE, Life.DELETED)
-            chain = log.chain_of(before) if before else []
-        else:
-            chain = []
-        if not chain:
-            return ()
-        return tuple(place for place in self._with_older(chain) if log.table.is_needed(place))
-
-    def _with_older(self, chain: list[int]) -> list[int]:
-        """Add the records that ``chain`` shadows with entries that are not durable yet. A crash may
-        lose such an entry, and the older record must not reappear."""
-        found = list(chain)
-        for place in found:
-            known = self._log.table.find(place)
-            if known is None:
-                continue
-            segment, entry = known
-            is_durable = int(entry["page"]) * PAGE_BYTES < segment.commit.synced_through
-            if not is_durable and (older := int(entry["shadow"])) and older not in found:
-                found.append(older)
-        return found
-
-    def _take(self, room: int) -> list[Placed]:
+    def _take(self, segment: Segment) -> BatchPlan:
         """Dequeue the items of the next batch in order, skipping items that must wait."""
-        placed: list[Placed] = []
-        entries = payload = 0
-        nbytes = layout.header_nbytes(0)
-        left: deque[Pending] = deque()
-        segment = self.segment
-        if segment is None or len(segment.entries) + layout.MAX_ENTRIES_PER_BATCH > MAX_ORDINAL:
-            return placed
-        kept, config = self._kept_for_moves(), self._log.config
-        former_entries = len(segment.entries)
+        log, left = self._log, deque[Pending]()
+        room_bytes, former = log.config.segment_bytes - segment.commit.given, len(segment.entries)
         # The last segment keeps no room for a summary, so that none is lacking where it is scarce.
-        has_summary = self._may_open()
-        while self.waiting:
-            item = self.waiting.popleft()
-            if self._must_wait(item):
-                left.append(item)
+        plan = BatchPlan(log.config, room_bytes, former, self._may_open(), self._kept_for_moves())
+        while self.waiting and former + MAX_ENTRIES_PER_BATCH <= MAX_ORDINAL:
+            alike, verdict = self._verdict(self.waiting[0], plan)
+            if verdict is None:
+                left.append(self._pop(alike))
                 continue
-            verdict = self._verdict(item, room - nbytes, kept)
             if verdict is not ItemStatus.OK:
-                self.waiting_bytes -= item.nbytes
-                item.finish(verdict)
+                self.waiting_bytes -= (refused := self._pop(alike)).nbytes
+                refused.finish(verdict)
                 continue
-            each = Placed(item, self._shadows(item))
-            entries += each.entry_count
-            payload += item.nbytes
-            crowded = placed and (payload > BATCH_BYTES or entries > layout.MAX_ENTRIES_PER_BATCH)
-            nbytes = layout.header_nbytes(entries) + payload
-            summary_bytes = reserved_bytes(config, former_entries + entries) if has_summary else 0
-            if crowded or nbytes + summary_bytes > room:
-                self.waiting.appendleft(item)
+            shadows = shadows_of(log, self.waiting[0], alike)
+            if fitting := plan.fitting_count(self.waiting[0], shadows):
+                item, here = self._pop(fitting), location_of(segment.incarnation, former)
+                log.writing.update(item.keys)
+                if item.keys:
+                    # Note copies now: a tombstone of a source in this batch must end its copy too.
+                    log.copies.update(zip(item.ends, count(here + plan.entry_count), strict=False))
+                plan.add(item, shadows)
+            if fitting < len(shadows.first):
                 break
-            placed.append(each)
-            if item.record is not None:
-                self._log.writing.add(item.record.key)
-                if item.ends:
-                    # Note the copy now: a tombstone of its source in this batch must end it too.
-                    ordinal = former_entries + entries - each.entry_count
-                    self._log.copies[item.ends] = location_of(segment.incarnation, ordinal)
         self.waiting.extendleft(reversed(left))
-        return placed
+        return plan
+
+    def _pop(self, items: int) -> Pending:
+        """Dequeue the first items of the first run."""
+        run = self.waiting.popleft()
+        if items < len(run):
+            self.waiting.appendleft(run.part(items, len(run)))
+        return run.part(0, items)
 
     def _kept_for_moves(self) -> float:
         """Return the bytes that callers' tombstones must leave free: 0, except in the last segment.
@@ -217,22 +165,39 @@ class Appender:
         config = self._log.config
         return (1 + config.compact_at_most) / 2 * config.segment_bytes
 
-    def _verdict(self, item: Pending, room: int, kept: float) -> ItemStatus:
-        """Return OK if the item is to be written, or else the status with which it fails."""
-        table = self._log.table
-        if item.ends and item.record is not None and table.life(item.ends) is not Life.LIVE:
-            return ItemStatus.NOT_FOUND  # the source of this copy was deleted
-        if item.ends and item.record is None and not table.is_needed(item.ends):
-            return ItemStatus.NOT_FOUND  # the segment of this tombstone's record was freed
-        if kept and room < kept and item.record is None and not item.exact:
-            return ItemStatus.NO_SPACE
-        return ItemStatus.OK
+    def _verdict(self, item: Pending, plan: BatchPlan) -> tuple[int, ItemStatus | None]:
+        """Return how many of a run's first items fare alike, and how: OK if they are to be written,
+        None if they must wait, or else the status with which they fail."""
+        table, most = self._log.table, min(len(item), MAX_ENTRIES_PER_BATCH)
+        is_there = True
+        if item.kind is EntryKind.BLOCK:
+            most = self._alike_by_key(item.keys[:most])
+            if self._must_wait(item):
+                return most, None
+            if item.ends:  # the source of a copy may have been deleted
+                is_there, most = _first_group(
+                    table.life(at) is Life.LIVE for at in item.ends[:most]
+                )
+        elif item.ends:  # the segment of a tombstone's record may have been freed
+            incarnations = incarnation_of(np.array(item.ends[:most], np.int64)).tolist()
+            is_there, most = _first_group(map(table.in_use.__contains__, incarnations))
+        if not is_there:
+            return most, ItemStatus.NOT_FOUND
+        return most, ItemStatus.OK if plan.spares_kept(item) else ItemStatus.NO_SPACE
 
-    def _write(self, segment: Segment, placed: list[Placed]) -> None:
+    def _alike_by_key(self, keys: Sequence[bytes]) -> int:
+        """Count the first keys that are all being written, or that are not and all differ."""
+        _, alike = _first_group(map(self._log.writing.__contains__, keys))
+        if len(set(keys[:alike])) == alike:
+            return alike
+        seen: dict[bytes, int] = {}
+        return next(row for row, key in enumerate(keys) if seen.setdefault(key, row) != row)
+
+    def _write(self, segment: Segment, plan: BatchPlan) -> None:
         log = self._log
-        entries = entries_of(placed, log.next_sequence)
+        entries = plan.entries(log.next_sequence)
         log.next_sequence += len(entries)
-        nbytes = batch_nbytes(placed)
+        nbytes = plan.nbytes
         nbytes += -nbytes % log.config.stripe_bytes  # so no stripe is written twice
         synced = segment.commit.synced_through
         place = layout.BatchPlace(
@@ -246,9 +211,8 @@ class Appender:
         offsets = layout.payload_offsets(place.offset, entries["length"])
         segment.entries.add(entries, offsets, Life.WRITING)
         segment.writing += len(entries)
-        self.waiting_bytes -= sum(each.item.nbytes for each in placed)
-        durable = any(each.item.durable for each in placed)
-        write = _Write(segment, place, placed, nbytes, len(entries), durable)
+        self.waiting_bytes -= plan.payload_bytes
+        write = _Write(segment, place, plan, nbytes, any(each.item.durable for each in plan.placed))
         self.in_flight += 1
         self._directory.writes.submit(lambda: self._run_write(write, entries, synced))
 
@@ -257,7 +221,7 @@ class Appender:
         skipped = False
         try:
             header = layout.emit_header(write.place, entries, synced, write.nbytes)
-            write.segment.file.write(pieces_of(write.placed, header), write.place.offset)
+            write.segment.file.write(write.plan.pages(header, entries), write.place.offset)
         except OSError as error:
             failure = error
             skipped = self._skip(write, synced)
@@ -279,7 +243,7 @@ class Appender:
 
     def _written(self, write: _Write) -> None:
         segment, log = write.segment, self._log
-        segment.writing -= write.entry_count
+        segment.writing -= write.plan.entry_count
         log.counters.written_bytes += write.nbytes
         if segment.commit.broken:
             segment.commit.drop(write.place.offset)
@@ -294,7 +258,7 @@ class Appender:
 
     def _not_written(self, write: _Write, error: OSError, *, skipped: bool) -> None:
         segment = write.segment
-        segment.writing -= write.entry_count
+        segment.writing -= write.plan.entry_count
         # A copy-on-write file system can run out of space even for a preallocated file.
         full = error.errno in FULL_DISK
         if full:
@@ -342,34 +306,40 @@ class Appender:
         at = write.place.first_ordinal
         good = status is ItemStatus.OK
         write.segment.has_gaps |= not good
-        rows = write.segment.entries.rows[at : at + write.entry_count]
+        rows = write.segment.entries.rows[at : at + write.plan.entry_count]
         rows["life"] = Life.DEAD.value
         if not good:
             rows["shadow"] = 0
-        for each in write.placed:
-            here = location_of(write.segment.incarnation, at)
-            self._settle(each, here, good=good, durable=write.durable)
-            at += each.entry_count
-            length = 0 if each.item.record is None else each.item.record.length
-            each.item.finish(status, here if length and good else 0, length)
+        for each in write.plan.placed:
+            self._log.writing.difference_update(each.item.keys)
+            if good:
+                each.item.finish(status, self._settle(write, each))
+                continue
+            for source in each.item.ends if each.item.keys else ():
+                self._log.copies.pop(source, None)
+            each.item.finish(status)
 
-    def _settle(self, each: Placed, here: int, *, good: bool, durable: bool) -> None:
-        log, item, record = self._log, each.item, each.item.record
-        if record is None:
-            if good and durable and not item.exact:
-                log.bury(item.ends)
-            return
-        log.writing.discard(record.key)
-        if not good:
-            log.copies.pop(item.ends, None)
-        elif item.ends:
-            log.move_record(Move(item.ends, here, record.key))
+    def _settle(self, write: _Write, placed: Placed) -> Sequence[int]:
+        """Let a written run take effect, and return the locations of its records."""
+        log, item = self._log, placed.item
+        if item.kind is not EntryKind.BLOCK:
+            for location in item.ends if write.durable and not item.exact else ():
+                log.bury(location)
+            return ()
+        first, keys = write.place.first_ordinal + placed.row, item.entries["key"]
+        here = location_of(write.segment.incarnation, first) + np.arange(len(item))
+        locations: list[int] = here.tolist()
+        if item.ends:
+            has_moved = list(map(log.move_record, map(Move, item.ends, locations, item.keys)))
+            log.table.index.put(keys[has_moved], here[has_moved])
             log.counters.compacted_bytes += item.nbytes
-        else:
-            if former := log.table.index.put(record.key, here):
-                log.end_record(former)
-            log.table.set_life(here, Life.LIVE)
-            log.counters.user_bytes += record.length
+            return locations
+        formers = log.table.index.put(keys, here)
+        for former in filter(None, formers.tolist()):
+            log.end_record(former)
+        log.table.add_live(write.segment, first, len(item), item.nbytes)
+        log.counters.user_bytes += int(item.entries["length"].sum())
+        return locations
 
     def _may_open(self) -> bool:
         kept = 0 if self._reserved else self._log.reserved(self._directory)
@@ -433,7 +403,7 @@ class Appender:
         waiting, self.waiting = self.waiting, deque()
         self.waiting_bytes = 0
         for item in waiting:
-            if item.record is None and item.durable and self._overflow is not None:
+            if item.kind is not EntryKind.BLOCK and item.durable and self._overflow is not None:
                 self._overflow.put(item)
             else:
                 item.finish(status)
@@ -477,3 +447,9 @@ class Appender:
                 log.fail_directory(self._directory, cause, "sealing a segment")
             log.table.note_state(segment)
             log.lock.notify_all()
+
+
+def _first_group(flags: Iterable[bool]) -> tuple[bool, int]:
+    """Return the first flag, and how many in a row have its value."""
+    flag, group = next(groupby(flags))
+    return flag, len(list(group))

@@ -1,121 +1,111 @@
-"""Turns queued records into one vectored write: a header, then payloads padded to pages."""
+"""Turns queued runs into one vectored write: a header, then payloads padded to pages."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_left
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.direct_file import aligned_buffer, memory_at
-from dpu_agent.segments.layout import PAGE_BYTES, padded
-from dpu_agent.segments.locations import NOWHERE
-from dpu_agent.segments.requests import ItemStatus, Record
-from dpu_agent.segments.segment_table import Segment
-from dpu_agent.segments.tickets import Ticket
-from kvlane.native.rawmem import copy
+from dpu_agent.segments._page_kernels import gather_pages
+from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.direct_file import PageSpans, aligned_pages
+from dpu_agent.segments.layout import ENTRY, MAX_ENTRIES_PER_BATCH, PAGE_BYTES, EntryKind
+from dpu_agent.segments.pending import Pending
+from dpu_agent.segments.shadows import Shadows
+from dpu_agent.segments.summaries import reserved_bytes
 
-_BLOCK, _TOMBSTONE, _MARK = (
-    int(layout.EntryKind.BLOCK),
-    int(layout.EntryKind.TOMBSTONE),
-    int(layout.EntryKind.MARK),
-)
+BATCH_BYTES = 32 << 20
+"""The payload limit of a batch with several records. Each batch costs Python the same."""
+
+
+class Placed(NamedTuple):
+    """A run in a batch. Its entries begin at ``row``, and tombstones follow for further shadows."""
+
+    item: Pending
+    shadows: Shadows
+    row: int
 
 
 @dataclass(eq=False, slots=True)
-class Pending:
-    """A record, tombstone or mark that waits to be written."""
+class BatchPlan:
+    """The runs of a segment's next batch."""
 
-    ticket: Ticket
-    index: int
-    """The item's position in its ticket."""
-    durable: bool
-    record: Record | None = None
-    """None for a tombstone or mark."""
-    ends: int = NOWHERE
-    """The location of the record that a tombstone ends, or of a copy's source."""
-    exact: bool = False
-    """Whether a tombstone ends only that location, and not the record's copies."""
-    sequence: int = 0
-    """A copy keeps the sequence number of its source."""
-    held: Segment | None = None
-    """The segment of a tombstone's record. If it were freed early, a copy could reappear."""
-    marks: bytes = b""
-    """The key of a mark, which gives the record with that key and ``sequence`` what it has here."""
-    flags: int = 0
-    stamp: int = 0
-    nbytes: int = field(init=False)
-    """The payload's length, padded to whole pages."""
+    config: SegmentLogConfig
+    room_bytes: int
+    former_entries: int
+    has_summary: bool
+    """Whether room is left for the segment's summary."""
+    kept_bytes: float
+    """The room that callers' tombstones and marks must leave."""
+    placed: list[Placed] = field(default_factory=list)
+    entry_count: int = 0
+    payload_bytes: int = 0
 
-    def __post_init__(self) -> None:
-        self.nbytes = 0 if self.record is None else padded(self.record.length)
+    @property
+    def nbytes(self) -> int:
+        """The length of the batch, header included."""
+        return layout.header_nbytes(self.entry_count) + self.payload_bytes
 
-    def finish(self, status: ItemStatus, location: int = NOWHERE, length: int = 0) -> None:
-        """Report the item's result to its ticket, and release the held segment."""
-        if self.held is not None:
-            self.held.holders -= 1
-        self.ticket.finish(self.index, status, location, length)
+    def spares_kept(self, item: Pending, entries_before: int = 0) -> bool:
+        """Return whether an item may follow so many more entries, as far as ``kept_bytes`` goes."""
+        if not self.kept_bytes or item.kind is EntryKind.BLOCK or item.exact:
+            return True
+        header_bytes = layout.header_nbytes(self.entry_count + entries_before)
+        return self.room_bytes - header_bytes - self.payload_bytes >= self.kept_bytes
 
+    def fitting_count(self, item: Pending, shadows: Shadows) -> int:
+        """Return how many of the items that have these shadows fit, from the first on."""
 
-@dataclass(slots=True)
-class Placed:
-    """An item in a batch, with the locations that it ends. Each location needs one entry."""
+        def overflows(count: int) -> bool:
+            entries = self.entry_count + count + len(shadows.more)
+            payload = self.payload_bytes + item.payload_bytes(count)
+            is_crowded = payload > BATCH_BYTES or entries > MAX_ENTRIES_PER_BATCH
+            if is_crowded and (self.placed or count > 1):
+                return True
+            nbytes = layout.header_nbytes(entries) + payload
+            if self.has_summary:
+                nbytes += reserved_bytes(self.config, self.former_entries + entries)
+            return nbytes > self.room_bytes or not self.spares_kept(item, count - 1)
 
-    item: Pending
-    shadows: tuple[int, ...]
-    entry_count: int = field(init=False)
-    """A block or mark has an entry even if it ends nothing."""
+        most = len(shadows.first)
+        return bisect_left(range(1, most), True, key=overflows) if overflows(most) else most
 
-    def __post_init__(self) -> None:
-        is_entry = self.item.record is not None or bool(self.item.marks)
-        self.entry_count = len(self.shadows) or int(is_entry)
+    def add(self, item: Pending, shadows: Shadows) -> None:
+        """Add a run that fits."""
+        self.placed.append(Placed(item, shadows, self.entry_count))
+        self.entry_count += len(item) + len(shadows.more)
+        self.payload_bytes += item.nbytes
 
+    def entries(self, next_sequence: int) -> Any:
+        """Build the entry table."""
+        table = np.zeros((self.entry_count, ENTRY.itemsize), np.uint8)
+        entries = table.view(ENTRY)[:, 0]
+        for item, shadows, row in self.placed:
+            end = row + len(item)
+            # numpy copies records field by field, and bytes many times faster.
+            table[row:end] = item.entries[:, None].view(np.uint8)
+            entries["shadow"][row:end] = shadows.first[: len(item)]
+            if shadows.more:
+                tombstones = entries[end : end + len(shadows.more)]
+                tombstones["kind"], tombstones["shadow"] = EntryKind.TOMBSTONE.value, shadows.more
+                tombstones["sequence"] = item.entries["sequence"][0]
+        sequences = entries["sequence"]
+        new = np.arange(next_sequence, next_sequence + len(entries), dtype=np.uint64)
+        np.copyto(sequences, new, where=sequences == 0)
+        return entries
 
-def batch_nbytes(placed: Sequence[Placed]) -> int:
-    """Return the length of a batch, header included."""
-    count = sum(each.entry_count for each in placed)
-    return layout.header_nbytes(count) + sum(each.item.nbytes for each in placed)
-
-
-def entries_of(placed: Sequence[Placed], next_sequence: int) -> Any:
-    """Build the entry table of a batch, in the order of its items."""
-    rows: list[tuple[Any, ...]] = []
-    for each in placed:
-        item, record = each.item, each.item.record
-        for number in range(each.entry_count):
-            order = item.sequence or next_sequence + len(rows)
-            shadow = each.shadows[number] if each.shadows else NOWHERE
-            if record is not None and number == 0:
-                head = record.key, record.tag, order, shadow, record.length, record.checksum
-                tail = record.flags, record.encoding, 0, record.tenant, record.stamp
-                rows.append((*head, _BLOCK, *tail))
-            elif item.marks:
-                tail = item.flags, 0, 0, 0, item.stamp
-                rows.append((item.marks, b"", order, shadow, 0, 0, _MARK, *tail))
-            else:
-                rows.append((b"", b"", order, shadow, 0, 0, _TOMBSTONE, 0, 0, 0, 0, 0))
-    return np.array(rows, layout.ENTRY)
-
-
-def pieces_of(placed: Sequence[Placed], header: bytes) -> list[memoryview]:
-    """Return a batch as aligned buffers of whole pages. Only unaligned payload is copied."""
-    records = [each.item.record for each in placed if each.item.record is not None]
-    rests = aligned_buffer(len(header) + PAGE_BYTES * len(records))
-    rests[: len(header)] = header
-    pieces, at = [rests[: len(header)]], len(header)
-    for record in records:
-        if record.address % PAGE_BYTES:
-            pieces.append(aligned_buffer(padded(record.length)))
-            copy(np.frombuffer(pieces[-1], np.uint8).ctypes.data, record.address, record.length)
-            continue
-        whole = record.length - record.length % PAGE_BYTES
-        if whole:
-            pieces.append(memory_at(record.address, whole))
-        if whole < record.length:
-            rest = memory_at(record.address + whole, record.length - whole)
-            rests[at : at + len(rest)] = rest
-            pieces.append(rests[at : at + PAGE_BYTES])
-        at += PAGE_BYTES
-    return pieces
+    def pages(self, header: bytes, entries: Any) -> PageSpans:
+        """Return the batch as aligned buffers of whole pages. Only unaligned payload is copied."""
+        addresses = np.concatenate([each.item.addresses for each in self.placed])
+        lengths = entries["length"].astype(np.int64)
+        lengths = lengths[lengths > 0]
+        copied = np.where(addresses % PAGE_BYTES, lengths, lengths % PAGE_BYTES)
+        own = aligned_pages(len(header) + int((copied + -copied % PAGE_BYTES).sum()))
+        own.data[: len(header)] = header
+        spans, address = np.empty((1 + 2 * len(lengths), 2), np.int64), own.ctypes.data
+        spans[0] = address, len(header)
+        count = gather_pages(addresses, lengths, address + len(header), spans[1:])
+        return PageSpans(spans[: 1 + count], own)

@@ -7,18 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import numpy as np
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.appender import BATCH_BYTES, Appender
-from dpu_agent.segments.batching import Pending
+from dpu_agent.segments.appender import Appender
 from dpu_agent.segments.direct_file import aligned_buffer, failure_of
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import SegmentState, padded
+from dpu_agent.segments.pending import Pending
 from dpu_agent.segments.reading import Reader
+from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_table import Segment, emptiest, mostly_dead, victims
 from dpu_agent.segments.state import LogState, write_superblock
@@ -26,6 +28,8 @@ from dpu_agent.segments.summaries import make_whole
 from dpu_agent.segments.tickets import Ticket
 
 _FREED_AT_ONCE = 256
+_STEP_BYTES = 4 << 20
+"""The records that are read, and then written as one batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +86,7 @@ class Compactor:
         with self._log.lock:
             table = self._log.table
             entries = victim.records + table.needed_entries(victim)
-            batches = 2 + victim.live_bytes // BATCH_BYTES + entries // layout.MAX_ENTRIES_PER_BATCH
+            batches = 2 + victim.live_bytes // _STEP_BYTES + entries // layout.MAX_ENTRIES_PER_BATCH
             headers = entries * layout.ENTRY.itemsize + batches * self._log.config.stripe_bytes
             room = self._appenders[victim.directory].room_for_moves()
             return victim.live_bytes + padded(headers) <= room
@@ -117,7 +121,7 @@ class Compactor:
             size = padded(int(entry["length"]))
             if location in refused:
                 continue
-            if chosen and nbytes + size > min(BATCH_BYTES, budget_bytes):
+            if chosen and nbytes + size > min(_STEP_BYTES, budget_bytes):
                 break
             chosen.append((location, entry.copy()))
             nbytes += size
@@ -149,7 +153,11 @@ class Compactor:
                 items.append((location, record, int(entry["sequence"])))
         if not items:
             return 0
-        done = self._write(victim, items)
+        sources, records, sequences = zip(*items, strict=True)
+        copies = RecordBatch.checked(records, self._log.config.segment_bytes)
+        copies.entries["sequence"] = sequences
+        new_run = partial(Pending.of_records, records=copies, durable=True, sources=sources)
+        done = self._write(victim, len(copies), new_run)
         moved = 0
         for (location, record, _), status in zip(items, done.statuses, strict=True):
             if status is ItemStatus.OK:
@@ -164,7 +172,10 @@ class Compactor:
             shadows = self._log.table.needed_shadows(victim)
         for first in range(0, len(shadows), layout.MAX_ENTRIES_PER_BATCH):
             part = shadows[first : first + layout.MAX_ENTRIES_PER_BATCH]
-            done = self._write(victim, [(shadow, None, 0) for shadow in part])
+            new_run = partial(
+                Pending.of_tombstones, indices=range(len(part)), ends=part, exact=True
+            )
+            done = self._write(victim, len(part), new_run)
             settled = ItemStatus.OK, ItemStatus.NOT_FOUND
             carried = [each for each, s in zip(part, done.statuses, strict=True) if s in settled]
             with self._log.lock:
@@ -173,36 +184,26 @@ class Compactor:
 
     def _carry_marks(self, victim: Segment) -> None:
         """Write the segment's marks again, as far as their records live."""
-        appender = self._appenders[victim.directory]
         with self._log.lock:
             pairs = self._log.table.needed_marks(victim)
         needed = np.array([mark for mark, _ in pairs], HELD_ENTRY)
         marks = needed[["key", "sequence", "flags", "stamp"]].tolist()
-
-        def put(ticket: Ticket) -> None:
-            for index, (key, sequence, flags, stamp) in enumerate(marks):
-                item = Pending(ticket, index, True, exact=True, sequence=sequence, marks=key)
-                item.flags, item.stamp = flags, stamp
-                appender.put(item)
-            appender.pump()
-
-        statuses = self._await(len(marks), put).statuses if marks else ()
+        new_run = partial(Pending.of_marks, indices=range(len(marks)), marks=marks, exact=True)
+        statuses = self._write(victim, len(marks), new_run).statuses if marks else ()
         with self._log.lock:
             victim.entries.marks = needed[np.array(statuses) != ItemStatus.OK]
 
     def _write(
-        self, victim: Segment, items: Sequence[tuple[int, Record | None, int]]
+        self, victim: Segment, count: int, new_run: Callable[[Ticket], Pending]
     ) -> Completion:
-        """Append each (ended location, its copy or None for a tombstone, sequence), and wait."""
+        """Append a run of so many items in the victim's directory, and wait."""
         appender = self._appenders[victim.directory]
 
         def put(ticket: Ticket) -> None:
-            for index, (ends, record, sequence) in enumerate(items):
-                exact = record is None
-                appender.put(Pending(ticket, index, True, record, ends, exact, sequence))
+            appender.put(new_run(ticket))
             appender.pump()
 
-        return self._await(len(items), put)
+        return self._await(count, put)
 
     def _await(self, count: int, start: Callable[[Ticket], None]) -> Completion:
         """Call ``start`` with a new ticket under the lock, and wait for the ticket."""

@@ -10,11 +10,14 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.segments.layout import PAGE_BYTES
 
 Transfer = Callable[[int, Sequence[Any], int], int]
 """``os.preadv`` or ``os.pwritev``."""
+_ALL_MEMORY = memoryview((ctypes.c_char * (1 << 62)).from_address(PAGE_BYTES)).cast("B")
+"""All addresses from the second page on. A slice of it costs far less than a new view."""
 
 
 class SegmentFile(Protocol):
@@ -38,7 +41,32 @@ class SegmentFile(Protocol):
 
 def memory_at(address: int, nbytes: int) -> memoryview:
     """Return a view of the caller's memory. The caller must keep the memory alive."""
-    return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B")
+    return _ALL_MEMORY[address - PAGE_BYTES : address - PAGE_BYTES + nbytes]
+
+
+class PageSpans(list[memoryview]):
+    """Buffers whose addresses are known, so that a kernel can walk them."""
+
+    def __init__(self, spans: NDArray[np.int64], owner: object) -> None:
+        """``spans`` has rows of address and length. ``owner`` is kept alive for their sake."""
+        self.spans, self._owner = spans, owner
+        starts = spans[:, 0] - PAGE_BYTES
+        slices = map(slice, starts.tolist(), (starts + spans[:, 1]).tolist())
+        super().__init__(map(_ALL_MEMORY.__getitem__, slices))
+
+
+def spans_of(buffers: Sequence[memoryview]) -> NDArray[np.int64]:
+    """Return a row of address and length for each buffer."""
+    if isinstance(buffers, PageSpans):
+        return buffers.spans
+    rows = [(np.frombuffer(each, np.uint8).ctypes.data, len(each)) for each in buffers]
+    return np.array(rows, np.int64).reshape(-1, 2)
+
+
+def aligned_pages(nbytes: int) -> NDArray[np.uint8]:
+    """Allocate zeroed, page-aligned memory from the heap, which spares a short use its mapping."""
+    memory = np.zeros(nbytes + PAGE_BYTES, np.uint8)
+    return memory[-memory.ctypes.data % PAGE_BYTES :][:nbytes]
 
 
 def aligned_buffer(nbytes: int) -> memoryview:
@@ -57,7 +85,7 @@ def failure_of(work: Callable[..., object], *arguments: object) -> OSError | Non
 
 def transfer_all(transfer: Transfer, fd: int, buffers: Sequence[memoryview], offset: int) -> None:
     """Transfer all buffers. A short transfer resumes at a page boundary, as O_DIRECT requires."""
-    left = [buffer for buffer in buffers if len(buffer)]
+    left = list(filter(len, buffers))
     while left:
         moved = transfer(fd, left, offset)
         wanted = sum(map(len, left))
@@ -68,7 +96,7 @@ def transfer_all(transfer: Transfer, fd: int, buffers: Sequence[memoryview], off
             if not moved:
                 raise OSError(errno.EIO, f"less than a page moved at {offset}")
         offset += moved
-        left = _after(left, moved)
+        left = _after(left, moved) if moved < wanted else []
 
 
 def _after(buffers: list[memoryview], nbytes: int) -> list[memoryview]:

@@ -108,6 +108,13 @@ class EntryList:
         is_there = row < len(self._ordinals) and self._ordinals.item(row) == ordinal
         return self._rows[row] if is_there else None
 
+    def rows_of(self, ordinals: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the place of each entry in ``rows``; -1 for one that is unknown, or long dead."""
+        if self._ordinals is None:
+            return np.where(ordinals < self._count, ordinals, -1)
+        rows = self._ordinals.searchsorted(narrow := ordinals.astype(np.int32))
+        return np.where(self._ordinals.searchsorted(narrow, "right") > rows, rows, -1)
+
     def ordinals_of(self, rows: NDArray[np.intp]) -> NDArray[np.int64]:
         """Return the ordinals of some of ``rows``."""
         return (rows if self._ordinals is None else self._ordinals[rows]).astype(np.int64)

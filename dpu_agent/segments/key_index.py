@@ -6,55 +6,28 @@ records, a new key meets another's fingerprint with a chance of 2^-69, whatever 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
+from dpu_agent.segments._key_index_kernels import (
+    FINGERPRINT,
+    INDEX_ROW,
+    SHARD,
+    WORD_BITS,
+    find_locations,
+    swap_locations,
+)
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 
 SECRET_BYTES = _HALF_BYTES = 16
-FINGERPRINT = np.dtype([("low", "<u4"), ("high", "<u8")])
-_LOW_BITS, _HIGH_BITS = 32, 64
-_LEAST_RECENT, _RECENT_PART = 16, 64
-"""A shard is merged once it has so many recent keys, and one for so many sorted ones."""
-
-
-@dataclass(slots=True)
-class _Shard:
-    """Arrays in the order of ``high``, and the newer entries by their whole fingerprint."""
-
-    high: NDArray[np.uint64]
-    low: NDArray[np.uint32]
-    locations: NDArray[np.int64]
-    recent: dict[int, int] = field(default_factory=dict)
-
-    def row_of(self, fingerprint: int) -> int:
-        """Return the fingerprint's place in the arrays, or -1."""
-        high, low = divmod(fingerprint, 1 << _LOW_BITS)
-        row = int(self.high.searchsorted(np.uint64(high)))
-        while row < len(self.high) and self.high.item(row) == high:
-            if self.low.item(row) == low:
-                return row
-            row += 1
-        return -1
-
-    def merge(self, in_use: Container[int]) -> None:
-        """Sort the recent entries in, and drop those of freed segments."""
-        fingerprints = sorted(self.recent)
-        high = np.array([each >> _LOW_BITS for each in fingerprints], np.uint64)
-        low = np.array([each % (1 << _LOW_BITS) for each in fingerprints], np.uint32)
-        rows = self.high.searchsorted(high)
-        locations = np.insert(self.locations, rows, [self.recent[each] for each in fingerprints])
-        incarnations = incarnation_of(locations).tolist()
-        is_kept = np.fromiter(map(in_use.__contains__, incarnations), np.bool_)
-        self.high = np.insert(self.high, rows, high)[is_kept]
-        self.low = np.insert(self.low, rows, low)[is_kept]
-        self.locations = locations[is_kept]
-        self.recent = {}
+_NEW_LOAD, _FULL_LOAD = 0.8, 0.92
+"""The used share of a shard's rows when it is made, and when it is made anew."""
+_FEW_KEYS = 4096
+"""A shard with fewer keys gets rows for as many again, so that it is seldom made anew."""
 
 
 class KeyIndex:
@@ -63,35 +36,29 @@ class KeyIndex:
     No call works on more than one shard. One thread uses it at a time.
     """
 
-    def __init__(self, secret: bytes, in_use: Container[int], shard_bits: int = 10) -> None:
+    def __init__(
+        self, secret: bytes, in_use: Collection[int], shard_bits: int = 10, least_rows: int = 128
+    ) -> None:
         """``in_use`` has the incarnations of the segments in use."""
         self._encrypt = Cipher(algorithms.AES(secret), modes.ECB()).encryptor().update
-        self._in_use, self._shard_bits = in_use, shard_bits
-        self._shards: dict[int, _Shard] = {}
+        self._in_use, self._shard_bits, self._least_rows = in_use, shard_bits, least_rows
+        first_rows = np.zeros((1 << shard_bits, least_rows), INDEX_ROW)
+        self._rows = list(first_rows)
+        self._shards = np.zeros(len(first_rows), SHARD)
+        self._shards["rows"] = first_rows.strides[0] * np.arange(len(first_rows))
+        self._shards["rows"] += first_rows.ctypes.data
+        self._shards["row_count"], self._shards["room"] = least_rows, int(least_rows * _FULL_LOAD)
+        self._address = int(self._shards.ctypes.data)
 
-    def get(self, key: bytes) -> int:
-        """Return the location that a key was given last, or ``NOWHERE``."""
-        fingerprint = self._fingerprint_of(key)
-        if (shard := self._shards.get(self._shard_of(fingerprint))) is None:
-            return NOWHERE
-        row = shard.row_of(fingerprint)
-        return shard.locations.item(row) if row >= 0 else shard.recent.get(fingerprint, NOWHERE)
+    def get(self, keys: Any) -> NDArray[np.int64]:
+        """Return the location that each of an array of keys was given last, or ``NOWHERE``."""
+        fingerprints, found = self.fingerprints_of(keys), np.empty(len(keys), np.int64)
+        find_locations(self._address, self._shard_bits, fingerprints.ctypes.data, found)
+        return found
 
-    def put(self, key: bytes, location: int) -> int:
-        """Give a key its location, and return its former one as ``get`` would."""
-        number = self._shard_of(fingerprint := self._fingerprint_of(key))
-        if (shard := self._shards.get(number)) is None:
-            empty = np.zeros(0, np.uint64), np.zeros(0, np.uint32), np.zeros(0, np.int64)
-            shard = self._shards[number] = _Shard(*empty)
-        if (row := shard.row_of(fingerprint)) >= 0:
-            former: int = shard.locations.item(row)
-            shard.locations[row] = location
-            return former
-        former = shard.recent.get(fingerprint, NOWHERE)
-        shard.recent[fingerprint] = location
-        if len(shard.recent) >= max(_LEAST_RECENT, len(shard.high) // _RECENT_PART):
-            shard.merge(self._in_use)
-        return former
+    def put(self, keys: Any, locations: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Give keys their locations in turn, and return their former ones as ``get`` would."""
+        return self._swap(self.fingerprints_of(keys), locations)
 
     def fingerprints_of(self, keys: Any) -> Any:
         """Return the array of ``FINGERPRINT`` for an array of keys."""
@@ -105,34 +72,40 @@ class KeyIndex:
         self, fingerprints: Any, locations: NDArray[np.int64], rank: Callable[[int], Any]
     ) -> list[int]:
         """Fill an empty index. Of a key's locations the highest by ``rank`` wins; return others."""
-        order = fingerprints["high"].argsort()
-        high = fingerprints["high"][order]
-        # Keys with several records are rare, so only those with equal high bits are compared.
-        alike = (high[1:] == high[:-1]).nonzero()[0]
-        rivals: dict[tuple[int, int], list[int]] = {}
-        for row in np.union1d(order[alike], order[alike + 1]).tolist():
-            rivals.setdefault(fingerprints[row].item(), []).append(row)
-        losers = [
-            row
-            for rows in rivals.values()
-            for row in sorted(rows, key=lambda row: rank(locations.item(row)))[:-1]
-        ]
-        if losers:
-            is_kept = ~np.isin(order, losers)
-            order, high = order[is_kept], high[is_kept]
-        numbers = np.arange(1 << self._shard_bits, dtype=np.uint64)
-        starts = high.searchsorted(numbers << np.uint64(_HIGH_BITS - self._shard_bits)).tolist()
-        for number, part in enumerate(map(slice, starts, [*starts[1:], len(high)])):
-            if len(rows := order[part]):
-                low = fingerprints["low"][rows]
-                self._shards[number] = _Shard(high[part].copy(), low, locations[rows])
-        return [locations.item(row) for row in losers]
+        counts = np.zeros(len(self._rows), np.int64)
+        np.add.at(counts, self._shard_of(fingerprints["high"]), 1)
+        for number in (counts > self._shards["room"]).nonzero()[0].tolist():
+            self._empty(number, counts.item(number))
+        formers = self._swap(fingerprints, locations)
+        rivals: dict[bytes, set[int]] = {}
+        for row in formers.nonzero()[0].tolist():
+            both = formers.item(row), locations.item(row)
+            rivals.setdefault(fingerprints[row].tobytes(), set()).update(both)
+        ranked = [sorted(each, key=rank) for each in rivals.values()]
+        winners = np.array([each[-1] for each in ranked], np.int64)
+        self._swap(np.frombuffer(b"".join(rivals), FINGERPRINT), winners)
+        return [location for each in ranked for location in each[:-1]]
 
-    def _fingerprint_of(self, key: bytes) -> int:
-        first = int.from_bytes(self._encrypt(key[:_HALF_BYTES]), "little")
-        chained = first ^ int.from_bytes(key[_HALF_BYTES:], "little")
-        code = self._encrypt(chained.to_bytes(_HALF_BYTES, "little"))
-        return int.from_bytes(code[: FINGERPRINT.itemsize], "little")
+    def _swap(self, fingerprints: Any, locations: NDArray[np.int64]) -> NDArray[np.int64]:
+        swapped, done = locations.astype(np.int64), 0
+        arguments = self._address, self._shard_bits, fingerprints.ctypes.data, swapped
+        while (done := swap_locations(*arguments, done)) < len(swapped):
+            self._renew(self._shard_of(int(fingerprints["high"][done])))
+        return swapped
 
-    def _shard_of(self, fingerprint: int) -> int:
-        return fingerprint >> (_LOW_BITS + _HIGH_BITS - self._shard_bits)
+    def _renew(self, number: int) -> None:
+        """Give a full shard new rows, and drop the entries of freed segments."""
+        rows, in_use = self._rows[number], np.fromiter(self._in_use, np.int64, len(self._in_use))
+        is_kept = np.isin(incarnation_of(rows["location"]), in_use) & (rows["location"] != NOWHERE)
+        kept = rows.view(np.uint8).reshape(len(rows), -1)[is_kept, : FINGERPRINT.itemsize]
+        self._empty(number, len(kept))
+        self._swap(np.frombuffer(kept.tobytes(), FINGERPRINT), rows["location"][is_kept])
+
+    def _empty(self, number: int, keys: int) -> None:
+        """Give a shard unused rows for so many keys, and some more."""
+        count = max(int(keys / _NEW_LOAD), 2 * min(keys, _FEW_KEYS), self._least_rows)
+        self._rows[number] = rows = np.zeros(count, INDEX_ROW)
+        self._shards[number] = rows.ctypes.data, count, int(count * _FULL_LOAD)
+
+    def _shard_of(self, high: Any) -> Any:
+        return high >> (WORD_BITS - self._shard_bits)

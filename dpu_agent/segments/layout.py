@@ -317,21 +317,16 @@ def emit_header(
     size = header_nbytes(len(entries))
     if nbytes is None:
         nbytes = size + sum(map(padded, map(int, entries["length"])))
-    record = np.zeros(1, BATCH_HEADER)
-    row = record[0]
-    row["magic"], row["version"], row["entry_count"] = BATCH_MAGIC, FORMAT_VERSION, len(entries)
-    row["nbytes"], row["log_id"] = nbytes, np.void(place.log_id)
-    row["incarnation"], row["offset"] = place.incarnation, place.offset
-    row["synced_through"], row["first_ordinal"] = synced_through, place.first_ordinal
-    row["revision"] = place.revision
-    table = entries.tobytes()
-    body = table.ljust(size - BATCH_HEADER.itemsize, b"\0")
-    row["checksum"] = _header_checksum(record.tobytes() + body)
-    header: bytes = record.tobytes() + body
-    return header
+    header = bytearray(size)
+    record = np.frombuffer(header, BATCH_HEADER, 1)
+    position = place.log_id, place.incarnation, place.offset, synced_through, place.first_ordinal
+    record[0] = BATCH_MAGIC, FORMAT_VERSION, len(entries), nbytes, *position, place.revision, 0
+    header[BATCH_HEADER.itemsize : BATCH_HEADER.itemsize + entries.nbytes] = entries.tobytes()
+    record["checksum"] = _header_checksum(header)
+    return bytes(header)
 
 
-def _header_checksum(header: bytes) -> int:
+def _header_checksum(header: bytes | bytearray) -> int:
     """Return the CRC-32 of a header without its checksum field."""
     return zlib.crc32(header[BATCH_HEADER.itemsize :], zlib.crc32(header[:_CHECKSUM_AT]))
 

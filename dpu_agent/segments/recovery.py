@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dpu_agent.segments import layout
+from dpu_agent.segments._key_index_kernels import FINGERPRINT
 from dpu_agent.segments.entry_list import EntryList, Life
-from dpu_agent.segments.key_index import FINGERPRINT
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, padded
 from dpu_agent.segments.locations import incarnation_of, location_of, ordinal_of
 from dpu_agent.segments.segment_table import Segment, SegmentTable

@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dpu_agent.segments.layout import TAG_BYTES
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES
@@ -92,6 +95,11 @@ class Completion:
     locations: tuple[int, ...]
     lengths: tuple[int, ...]
     """Bytes of each record, where it was found."""
+
+    def have(self, status: ItemStatus) -> NDArray[np.bool_]:
+        """Return which items have this status."""
+        found: NDArray[np.bool_] = np.frombuffer(bytes(self.statuses), np.uint8) == status.value
+        return found
 
 
 @dataclass(frozen=True, slots=True)

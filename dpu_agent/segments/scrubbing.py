@@ -147,7 +147,7 @@ def _renew(
     if live:
         tell(keys)
         with log.lock:
-            newest = (log.table.location_of(key, Life.LIVE) for key in keys)
+            newest = log.table.locations_of(keys, Life.LIVE)
             renewed = len({*newest} - {NOWHERE, *places.values()})
         count("renewed_blocks", renewed)
         count("damaged_blocks", len(live) - renewed)

@@ -8,15 +8,14 @@ import os
 import resource
 import secrets
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
 from dpu_agent.segments import opening
-from dpu_agent.segments.appender import BATCH_BYTES, Appender
-from dpu_agent.segments.batching import Pending
+from dpu_agent.segments.appender import Appender
 from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.cursor import LiveRecords, SegmentCursor, TellUnlisted, with_stamps
@@ -25,7 +24,9 @@ from dpu_agent.segments.io_queue import IoQueue, Workers
 from dpu_agent.segments.key_index import SECRET_BYTES
 from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
+from dpu_agent.segments.pending import Pending
 from dpu_agent.segments.reading import Reader
+from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
 from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.revival import revive
@@ -39,6 +40,8 @@ from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from kvlane.errors import ConfigError, StorageError
 
 _UPKEEP_THREADS = 3
+_LEAST_SHARE_BYTES = 4 << 20
+"""An append is divided among the directories, but into no shorter parts."""
 _CLOSE_TIMEOUT_S = 60.0
 _THREADS = Workers()
 _SEQUENCE_GAP_BITS = 40
@@ -137,8 +140,8 @@ class SegmentLog:
         with self._log.lock:
             self._require_open()
             reads = []
-            for each in records:
-                location = self._log.table.location_of(each.key, Life.LIVE)
+            locations = self._log.table.locations_of([each.key for each in records], Life.LIVE)
+            for each, location in zip(records, locations, strict=True):
                 found = self._log.table.find(location)
                 is_same = found and found[1][DESCRIBING[:2]].item() == (each.length, each.checksum)
                 reads.append(Read(location if is_same else NOWHERE, each.address, each.length))
@@ -182,16 +185,16 @@ class SegmentLog:
     def append(self, records: Sequence[Record], *, durable: bool) -> int:
         """Start to append records, and return a ticket. A record replaces any other of its key. The
         ticket completes after the sync if ``durable``, otherwise after the write."""
-        for record in records:
-            record.validate(self._log.config.max_block_bytes)
+        batch = RecordBatch.checked(records, self._log.config.max_block_bytes)
         with self._log.lock:
             self._require_open()
-            ticket = self._log.desk.open(len(records))
-            appender = self._choose_appender()
-            for index, record in enumerate(records):
-                self._put(appender, item := Pending(ticket, index, durable, record))
-                if appender is not None and appender.waiting_bytes % BATCH_BYTES < item.nbytes:
-                    appender = self._choose_appender()  # only a full batch changes the choice
+            ticket = self._log.desk.open(len(batch))
+            run, first = Pending.of_records(ticket, batch, durable=durable), 0
+            share_bytes = max(-(-run.nbytes // len(self._for_callers)), _LEAST_SHARE_BYTES)
+            while first < len(run):
+                last = int(run.payload_ends.searchsorted(run.payload_bytes(first) + share_bytes))
+                self._put(self._choose_appender(), run.part(first, last + 1))
+                first = last + 1
             self._kick()
             return ticket.number
 
@@ -218,7 +221,7 @@ class SegmentLog:
         for each key that could still reappear, or one NOT_FOUND item if no key could."""
         with self._log.lock:
             self._require_open()
-            places = [self._log.table.location_of(key, Life.DELETED) for key in keys]
+            places = self._log.table.locations_of(keys, Life.DELETED)
             return self._end([*filter(None, places)] or [NOWHERE], durable=True)
 
     def mark(self, keys: Sequence[bytes]) -> int:
@@ -233,15 +236,18 @@ class SegmentLog:
         with self._log.lock:
             self._require_open()
             ticket, table = self._log.desk.open(len(keys)), self._log.table
-            for index, (key, stamp) in enumerate(zip(keys, stamps, strict=True)):
-                if (found := table.find(table.location_of(key, Life.LIVE))) is None:
+            marks: dict[int, dict[int, tuple[bytes, int, int, int]]] = {}
+            named = zip(keys, stamps, table.locations_of(keys, Life.LIVE), strict=True)
+            for index, (key, stamp, location) in enumerate(named):
+                if (found := table.find(location)) is None:
                     ticket.finish(index, ItemStatus.NOT_FOUND)
                     continue
                 segment, entry = found
                 entry["flags"] = flags or entry["flags"]
-                item = Pending(ticket, index, True, sequence=int(entry["sequence"]), marks=key)
-                item.flags, item.stamp = flags, stamp
-                self._put_tombstone(item, segment.directory)
+                mark = key, int(entry["sequence"]), flags, stamp
+                marks.setdefault(segment.directory, {})[index] = mark
+            for home, own in marks.items():
+                self._put_tombstones(Pending.of_marks(ticket, [*own], [*own.values()]), home)
             self._kick()
             return ticket.number
 
@@ -258,8 +264,7 @@ class SegmentLog:
     def has_records(self, keys: Sequence[bytes]) -> list[bool]:
         """Return for each key whether it has a record, or a crash could bring one back."""
         with self._log.lock:
-            table = self._log.table
-            return [bool(table.location_of(key, Life.LIVE, Life.DELETED)) for key in keys]
+            return [*map(bool, self._log.table.locations_of(keys, Life.LIVE, Life.DELETED))]
 
     def takes_appends(self) -> bool:
         """Whether a directory is left whose device has not failed."""
@@ -394,11 +399,11 @@ class SegmentLog:
         for first in range(0, len(locations), MAX_ENTRIES_PER_BATCH):
             part = locations[first : first + MAX_ENTRIES_PER_BATCH]
             with self._log.lock:
-                ticket = Ticket(0, len(part), lambda _: None)
-                for index, location in enumerate(part):
-                    home = self._log.table.in_use[incarnation_of(location)].directory
-                    item = Pending(ticket, index, True, None, location, exact=True)
-                    self._for_compaction[home].put(item)
+                homes = [self._log.table.in_use[incarnation_of(each)] for each in part]
+                for home, indices in _by_directory(homes).items():
+                    ends, ticket = [part[index] for index in indices], _unheard(len(part))
+                    run = Pending.of_tombstones(ticket, indices, ends, exact=True)
+                    self._for_compaction[home].put(run)
                 self._kick()
 
     def _drain(self) -> None:
@@ -444,7 +449,8 @@ class SegmentLog:
         appenders, table = self._for_callers, self._log.table
 
         def load(number: int) -> tuple[int, int, int]:
-            batches = appenders[number].waiting_bytes // BATCH_BYTES + appenders[number].in_flight
+            batches = appenders[number].waiting_bytes // _LEAST_SHARE_BYTES
+            batches += appenders[number].in_flight
             return batches, len(table.numbers[number]), -len(table.free[number])
 
         able = [number for number, appender in enumerate(appenders) if appender.takes_more]
@@ -458,28 +464,42 @@ class SegmentLog:
 
     def _end(self, locations: Sequence[int], *, durable: bool) -> int:
         ticket = self._log.desk.open(len(locations))
-        for index, location in enumerate(locations):
-            found = self._log.table.find(location)
-            if found is None or not self._log.is_there(location):
-                ticket.finish(index, ItemStatus.NOT_FOUND)
-                continue
-            self._log.mark_deleted(location)
-            item = Pending(ticket, index, durable, None, location, held=found[0])
+        homes = self._log.mark_deleted(locations)
+        for index in [index for index, segment in enumerate(homes) if segment is None]:
+            ticket.finish(index, ItemStatus.NOT_FOUND)
+        for home, indices in _by_directory(homes).items():
+            ends = [locations[index] for index in indices]
+            run = Pending.of_tombstones(ticket, indices, ends, durable=durable)
+            run.held = [segment for index in indices if (segment := homes[index])]
+            for segment in run.held:
+                segment.holders += 1
             if not durable:
-                ticket.finish(index, ItemStatus.OK)
-                # Still write a tombstone if there is room, so the delete survives a restart.
-                item.ticket, item.index = Ticket(0, 1, lambda _: None), 0
-            found[0].holders += 1
-            self._put_tombstone(item, found[0].directory)
+                ticket.finish_all(indices, ItemStatus.OK)
+                # Still write tombstones if there is room, so the deletes survive a restart.
+                run.ticket, run.indices = _unheard(len(run)), range(len(run))
+            self._put_tombstones(run, home)
         self._kick()
         return ticket.number
 
-    def _put_tombstone(self, item: Pending, home: int) -> None:
-        """Queue an entry, in ``home`` if possible. A durable one may use compaction's room."""
+    def _put_tombstones(self, item: Pending, home: int) -> None:
+        """Queue entries, in ``home`` if possible. Durable ones may use compaction's room."""
         order = [home, *(n for n in range(len(self._for_callers)) if n != home)]
         kinds = (self._for_callers, self._for_compaction) if item.durable else (self._for_callers,)
         able = (kind[n] for n in order for kind in kinds if kind[n].takes_more)
         self._put(next(able, None), item)
+
+
+def _unheard(count: int) -> Ticket:
+    return Ticket(0, count, lambda _: None)
+
+
+def _by_directory(segments: Sequence[Segment | None]) -> dict[int, list[int]]:
+    """Return the positions of each directory's segments."""
+    positions: defaultdict[int, list[int]] = defaultdict(list)
+    for position, segment in enumerate(segments):
+        if segment is not None:
+            positions[segment.directory].append(position)
+    return positions
 
 
 def _recovered(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from functools import partial
 
@@ -22,6 +23,8 @@ from dpu_agent.segments.striped_file import StripedFile
 from kvlane.native._ticket_kernels import GATE_WORDS
 
 _SUBMIT_PAUSE_S = 0.0002
+_ROW_WORDS = MAPPED_SEGMENT.itemsize // 8
+"""The rows are kept as words, which numpy copies many times faster than records."""
 _log = logging.getLogger(__name__)
 
 
@@ -40,7 +43,7 @@ class SegmentMap:
         self._named: dict[int, object] = {}
         """The arrays that each segment's row names, because an address keeps nothing alive."""
         rows = sorted(filter(None, map(self._describe, segments)))
-        self._publish(np.array(rows, MAPPED_SEGMENT))
+        self._publish(np.array(rows, np.int64).reshape(-1, _ROW_WORDS))
 
     @property
     def is_open(self) -> bool:
@@ -51,16 +54,13 @@ class SegmentMap:
         """Add a segment, or follow its entries to their new arrays."""
         with self._lock:
             former = self._named.get(segment.incarnation)
-            rows = self._without(segment)
-            if row := self._describe(segment):
-                rows = np.insert(rows, rows["incarnation"].searchsorted(segment.incarnation), row)
-            self._publish(rows)
+            self._replace(segment, self._describe(segment))
             del former
 
     def remove(self, segment: Segment) -> None:
         """Drop a segment that becomes free."""
         with self._lock:
-            self._publish(self._without(segment))
+            self._replace(segment, ())
             self._named.pop(segment.incarnation, None)
             segment.entries.on_move = None
 
@@ -78,8 +78,13 @@ class SegmentMap:
                 time.sleep(_SUBMIT_PAUSE_S)
             self._publish(self._rows)
 
-    def _without(self, segment: Segment) -> np.ndarray:
-        return self._rows.compress(self._rows["incarnation"] != segment.incarnation)
+    def _replace(self, segment: Segment, row: tuple[int, ...]) -> None:
+        """Publish the rows with this one for the segment, or with none."""
+        rows, incarnations = self._rows, self._rows[:, 0]
+        first = bisect_left(incarnations, segment.incarnation)
+        end = bisect_right(incarnations, segment.incarnation, first)
+        own = np.array(row, np.int64).reshape(-1, _ROW_WORDS)
+        self._publish(np.concatenate((rows[:first], own, rows[end:])))
 
     def _publish(self, rows: np.ndarray) -> None:
         set_map(self.address, rows.ctypes.data, len(rows), int(self.is_open))

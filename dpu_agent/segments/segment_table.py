@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
@@ -20,6 +20,8 @@ from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, pad
 from dpu_agent.segments.locations import NOWHERE, incarnation_of, location_of, ordinal_of
 
 _WEIGHED_AT_ONCE = 64
+_LEAST_NEIGHBOURS = 8
+"""Fewer records of one segment are deleted faster one by one."""
 
 
 @dataclass(eq=False, slots=True)
@@ -146,10 +148,35 @@ class SegmentTable:
         found = self.find(location)
         return Life.DEAD if found is None else Life(int(found[1]["life"]))
 
-    def location_of(self, key: bytes, *lives: Life) -> int:
-        """Return the location of a key's newest record if it has one of these states."""
-        location = self.index.get(key)
-        return location if location and self.life(location) in lives else NOWHERE
+    def locations_of(self, keys: Sequence[bytes], *lives: Life) -> list[int]:
+        """Return the location of each key's newest record if it has one of these states."""
+        newest = self.index.get(np.array(keys, layout.ENTRY["key"])).tolist()
+        return [each if each and self.life(each) in lives else NOWHERE for each in newest]
+
+    def add_live(self, segment: Segment, first: int, count: int, nbytes: int) -> None:
+        """Make consecutive records LIVE that have just been written, with so many padded bytes."""
+        segment.entries.rows["life"][first : first + count] = Life.LIVE.value
+        self._count(segment, count, nbytes)
+
+    def delete_neighbours(self, locations: Collection[int]) -> dict[int, Segment]:
+        """Make live records DELETED where many share a segment; return those, with the segment."""
+        deleted: dict[int, Segment] = {}
+        if len(locations) < _LEAST_NEIGHBOURS:
+            return deleted
+        ordered = np.sort(np.fromiter(locations, np.int64, len(locations)))
+        groups = np.unique(incarnation_of(ordered), return_index=True, return_counts=True)
+        for incarnation, first, count in zip(*(each.tolist() for each in groups), strict=True):
+            if count < _LEAST_NEIGHBOURS or (segment := self.in_use.get(incarnation)) is None:
+                continue
+            own, entries = ordered[first : first + count], segment.entries.rows
+            rows = segment.entries.rows_of(ordinal_of(own))
+            is_live = rows >= 0
+            is_live[is_live] = entries["life"][rows[is_live]] == Life.LIVE.value
+            entries["life"][rows := rows[is_live]] = Life.DELETED.value
+            pages = int(((entries["length"][rows] + (PAGE_BYTES - 1)) // PAGE_BYTES).sum())
+            self._count(segment, -len(rows), -pages * PAGE_BYTES)
+            deleted |= dict.fromkeys(own[is_live].tolist(), segment)
+        return deleted
 
     def set_life(self, location: int, life: Life) -> None:
         """Set an entry's state, and update the totals."""
@@ -208,8 +235,10 @@ class SegmentTable:
             return []
         marks, needed = marks[np.argsort(marks["stamp"], kind="stable")], []
         names = marks[["key", "sequence", "flags"]].tolist()
-        for (key, sequence, _), mark in dict(zip(names, marks, strict=True)).items():
-            found = self.find(self.location_of(key, Life.LIVE))
+        highest = dict(zip(names, marks, strict=True))
+        locations = self.locations_of([key for key, _, _ in highest], Life.LIVE)
+        for ((_, sequence, _), mark), location in zip(highest.items(), locations, strict=True):
+            found = self.find(location)
             if found is not None and found[1]["sequence"] == sequence:
                 needed.append((mark, found[1]))
         return needed

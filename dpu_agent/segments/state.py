@@ -6,11 +6,12 @@ import errno
 import logging
 import os
 import threading
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from dpu_agent.segments.config import SegmentLogConfig, reserved_of
-from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer
+from dpu_agent.segments.direct_file import SegmentFile, aligned_pages
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, Superblock
@@ -166,14 +167,20 @@ class LogState:
             chain.append(self.copies[chain[-1]])
         return chain
 
-    def is_there(self, location: int) -> bool:
-        """Whether a record is live, or deleted without a durable tombstone."""
-        lives = map(self.table.life, self.chain_of(location))
-        return any(life in (Life.LIVE, Life.WRITING, Life.DELETED) for life in lives)
+    def mark_deleted(self, locations: Sequence[int]) -> list[Segment | None]:
+        """End records in memory, and note that their tombstones are not durable yet.
 
-    def mark_deleted(self, location: int) -> None:
-        """End a record in memory, and note that its tombstone is not durable yet."""
+        Return each one's segment, or None if it needs no tombstone.
+        """
+        deleted = self.table.delete_neighbours(set(locations).difference(self.copies))
+        return [deleted.get(each) or self._mark_one_deleted(each) for each in locations]
+
+    def _mark_one_deleted(self, location: int) -> Segment | None:
+        found, lives = self.table.find(location), map(self.table.life, self.chain_of(location))
+        if found is None or {Life.LIVE, Life.WRITING, Life.DELETED}.isdisjoint(lives):
+            return None
         self.end_record(location, Life.DELETED)
+        return found[0]
 
     def bury(self, location: int) -> None:
         """Note that a deleted record's tombstone has become durable."""
@@ -188,19 +195,19 @@ class LogState:
         for place in written:
             self.table.set_life(place, life if place == written[-1] else Life.DEAD)
 
-    def move_record(self, move: Move) -> None:
-        """Hand a record's state and key on to its finished copy, unless it has ended for good."""
+    def move_record(self, move: Move) -> bool:
+        """Hand a record's state on to its finished copy; return False if it has ended for good."""
         table = self.table
         old, new = table.find(move.old), table.find(move.new)
         if not (old and new and (life := table.life(move.old)) in (Life.LIVE, Life.DELETED)):
-            return
+            return False
         new[1]["flags"] = old[1]["flags"]  # a mark may have come during the move
         table.set_life(move.new, life)
         table.set_life(move.old, Life.MOVED if life is Life.LIVE else Life.DEAD)
-        table.index.put(move.key, move.new)
         if life is Life.LIVE:
             old[0].unfollowed += 1
             self.moved.append(move)
+        return True
 
     def forget(self, segment: Segment) -> None:
         """Remove the notes on the copies of a segment that is being freed."""
@@ -257,7 +264,7 @@ def write_superblock(
     """
     size, revision = log.config.segment_bytes, segment.revision + 1
     superblock = Superblock(state, size, log.log_id, segment.incarnation, revision, end, **more)
-    page = aligned_buffer(PAGE_BYTES)
+    page = aligned_pages(PAGE_BYTES).data
     page[:] = superblock.emit()
     segment.file.write([page], superblock.page)
     segment.revision, segment.summary = revision, superblock.summary

@@ -18,7 +18,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.direct_file import DescriptorFile, SegmentFile, aligned_buffer, failure_of
+from dpu_agent.segments._page_kernels import deal_pages
+from dpu_agent.segments.direct_file import (
+    DescriptorFile,
+    SegmentFile,
+    aligned_buffer,
+    failure_of,
+    spans_of,
+)
 from dpu_agent.segments.erasure import Columns, StripeCode
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, Vouch, padded
 from dpu_agent.segments.state import FULL_DISK
@@ -150,14 +157,15 @@ class StripedFile:
                 page = _aligned(layout.with_stripes(bytes(buffers[0]), self._geometry))
                 self._change(lambda _, file: file.write([page], offset), range(self._code.width))
                 return
-            for first, count, pieces in self._cut(buffers, offset):
-                assert pieces[0][0] == 0, "a batch begins a stripe"
-                with self._stripes.staged(count) as stage:
-                    stage[: self._code.data, -1] = 0
-                    for staged, own in _pairs(stage[: self._code.data], pieces):
-                        staged[...] = own
+            data, spans, at_once = self._code.data, spans_of(buffers), self._stripes.at_once
+            first, skipped = divmod((offset - FIRST_BATCH) // PAGE_BYTES, data)
+            assert not skipped, "a batch begins a stripe"
+            stripes = -(-int(spans[:, 1].sum()) // (data * PAGE_BYTES))
+            for done in range(0, stripes, at_once):
+                with self._stripes.staged(count := min(at_once, stripes - done)) as stage:
+                    deal_pages(spans, done * data, stage.ctypes.data, data, count)
                     self._code.encode(stage)
-                    self._put(stage, first, range(self._code.width))
+                    self._put(stage, first + done, range(self._code.width))
 
     def sync(self) -> None:
         """Sync all files, and record the directories that are lost."""

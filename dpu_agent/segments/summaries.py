@@ -15,7 +15,7 @@ import numpy as np
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer, failure_of
+from dpu_agent.segments.direct_file import SegmentFile, aligned_buffer, aligned_pages, failure_of
 from dpu_agent.segments.entry_list import found_rows
 from dpu_agent.segments.layout import (
     FIRST_BATCH,
@@ -55,7 +55,7 @@ def can_have_summary(config: SegmentLogConfig, segment: Segment) -> bool:
 def write_summary(config: SegmentLogConfig, segment: Segment) -> Summary:
     """Write the summary of a segment that takes no more batches, without a sync or the lock."""
     content, count = segment.entries.summary(), len(segment.entries)
-    pages = aligned_buffer(_room_bytes(config, count))
+    pages = aligned_pages(_room_bytes(config, count)).data
     pages[: len(content)] = content
     segment.file.write([pages], segment.end)
     return Summary(count, zlib.crc32(content))

@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.requests import Completion, ItemStatus
@@ -31,7 +31,28 @@ class Ticket:
         """Record the result of one item."""
         self.statuses[index] = status
         self.locations[index], self.lengths[index] = location, length
-        self._open -= 1
+        self._close(1)
+
+    def finish_all(
+        self,
+        indices: Sequence[int],
+        status: ItemStatus,
+        locations: Sequence[int] = (),
+        lengths: Sequence[int] = (),
+    ) -> None:
+        """Record one result for several items. Only a range of them has locations and lengths."""
+        if isinstance(indices, range):
+            rows = slice(indices.start, indices.stop)
+            self.statuses[rows] = [status] * len(indices)
+            self.locations[rows] = locations or self.locations[rows]
+            self.lengths[rows] = lengths or self.lengths[rows]
+        else:
+            for index in indices:
+                self.statuses[index] = status
+        self._close(len(indices))
+
+    def _close(self, count: int) -> None:
+        self._open -= count
         if self._open == 0:
             self._told(self.completion())
 

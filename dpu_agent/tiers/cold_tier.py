@@ -20,12 +20,13 @@ from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
-from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
+from dpu_agent.segments.record_batch import RecordBatch
+from dpu_agent.segments.requests import Completion, ItemStatus, Read
 from dpu_agent.tiers.found_blocks import FoundBlocks, Worth
 from dpu_agent.tiers.lower_tier import (
     LowerTier,
     Mask,
-    WrittenBlock,
+    WrittenBlocks,
     key_rows,
     reserve_for,
     soonest,
@@ -224,15 +225,16 @@ class ColdTier(LowerTier):
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
             self._evict(nbytes, owners, spares=not persistent)
-        is_aside = np.isin(np.arange(len(keys)), list(aside))
         spares = np.full(len(keys), self.spares_promised)
         if self._had_promised and not persistent and self._lacking_bytes(rooms) > 0:
             is_cache = ~self._are_held(keys, lengths)
             is_cache[[row for row, copy in aside.items() if copy.is_promised]] = False
             spares |= is_cache
-        slots = np.full(len(keys), -1)
-        slots[~spares] = self._reserve_evicting(keys[~spares], rooms[~spares], owners[~spares])
-        if spares.any():
+        if not spares.any():
+            slots = self._reserve_evicting(keys, rooms, owners)
+        else:
+            slots, is_aside = np.full(len(keys), -1), np.isin(np.arange(len(keys)), list(aside))
+            slots[~spares] = self._reserve_evicting(keys[~spares], rooms[~spares], owners[~spares])
             slots[spares] = self._reserve_sparing(
                 keys[spares], rooms[spares], owners[spares], is_aside[spares]
             )
@@ -278,64 +280,53 @@ class ColdTier(LowerTier):
         slotless_bytes = int(rooms[self.store.free_slots :].sum())
         return max(int(rooms.sum()) - self.store.free_bytes, slotless_bytes)
 
-    def _publish(self, blocks: Sequence[tuple[int, int, int]], now: int) -> None:
-        """Publish each slot with its location and its checksum."""
-        slots, locations, checksums = np.array(blocks, np.int64).reshape(-1, 3).T.copy()
-        self.locations[slots] = locations
-        self.store.publish(slots, checksums.astype(np.uint32), now)
-
     def location(self, slot: int) -> int:
         """Return the location of a pinned block on the medium."""
         return int(self.locations[slot])
 
-    def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
+    def write(self, records: RecordBatch, slots: SlotArray) -> int:
         """Append blocks to the medium durably, with their tenants; return a ticket."""
-        described, owners = [], self.store.owners(np.array(slots)).tolist()
-        stamps = self.store.stamps.of(np.array(slots)).tolist()
-        tenants = {owner: self.tenants.id_of(owner) for owner in set(owners)}
-        for record, slot, owner, stamp in zip(records, slots, owners, stamps, strict=True):
-            was_promised = slot in self._former and self._former[slot].is_promised
-            flags = record.flags | was_promised * _PERSISTENT
-            tenant = tenants[owner]
-            payload = record.key, record.address, record.length, record.checksum
-            described.append(Record(*payload, record.tag, record.encoding, tenant, flags, stamp))
-        taken = np.array(slots, np.int64)
-        self._set_promised(taken, is_promised=False)
-        self._set_promised(taken[[bool(each.flags) for each in described]], is_promised=True)
+        entries, owners = records.entries, self.store.owners(slots)
+        for owner in set(owners.tolist()):
+            entries["tenant"][owners == owner] = self.tenants.id_of(owner)
+        entries["stamp"] = self.store.stamps.of(slots)
+        if renewed := [slot for slot, copy in self._former.items() if copy.is_promised]:
+            entries["flags"][np.isin(slots, renewed)] |= _PERSISTENT
+        self._set_promised(slots, is_promised=False)
+        self._set_promised(slots[entries["flags"] != 0], is_promised=True)
         turn = self._moves.begin()
-        ticket = self._medium.append(described, durable=True)
+        ticket = self._medium.append(records, durable=True)
         self._turns[ticket] = turn
         return ticket
 
-    def end_write(self, done: Completion, blocks: Sequence[WrittenBlock], now: int) -> None:
+    def end_write(self, done: Completion, blocks: WrittenBlocks, now: int) -> None:
         """Publish the written blocks, and discard all records of blocks deleted meanwhile."""
-        places = [self._moves.newest(location) for location in done.locations]
+        newest = [*map(self._moves.newest, done.locations)] if self._moves else done.locations
         for slot, copy in self._former.items():
             self._former[slot] = copy._replace(location=self._moves.newest(copy.location))
         self._moves.end(self._turns.pop(done.ticket))
-        useless, published = [], []
-        for position, slot, checksum, was_deleted in blocks:
-            was_written = done.statuses[position] is ItemStatus.OK
-            former = self._former.pop(slot, None)
-            if was_written and not was_deleted:
-                if former is not None:
-                    self._trim(slot, done.lengths[position])
-                published.append((slot, places[position], checksum))
-            elif former is not None and not was_deleted:
-                # The write failed, and an unreadable copy is better than none.
-                self._set_promised(np.array([slot]), is_promised=former.is_promised)
-                self.unreadable[slot] = True
-                self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
-                published.append((slot, former.location, former.checksum))
-            else:
-                if former is not None:  # it has no slot, so ``remove`` missed it
-                    self._forget([former.location])
-                if was_written:
-                    useless.append(places[position])
-                self._set_promised(np.array([slot]), is_promised=False)
-                self.store.abort(np.array([slot]))
-        self._publish(published, now)
-        self._forget(useless)
+        slots, places = blocks.slots, np.array(newest, np.int64)[blocks.positions]
+        checksums, is_kept = blocks.checksums.astype(np.uint32), blocks.are_sound(done)
+        for row in np.isin(slots, list(self._former)).nonzero()[0].tolist() if self._former else ():
+            former = self._former.pop(slot := slots.item(row))
+            if is_kept[row]:
+                self._trim(slot, done.lengths[blocks.positions[row]])
+            elif blocks.are_deleted[row]:
+                self._forget([former.location])  # it has no slot, so ``remove`` missed it
+            else:  # the write failed, and an unreadable copy is better than none
+                self._restore(slot, former)
+                places[row], checksums[row], is_kept[row] = former.location, former.checksum, True
+        self.locations[slots[is_kept]] = places[is_kept]
+        self.store.publish(slots[is_kept], checksums[is_kept], now)
+        if not is_kept.all():
+            self._set_promised(slots[~is_kept], is_promised=False)
+            self.store.abort(slots[~is_kept])
+            self._forget(places[~is_kept & done.have(ItemStatus.OK)[blocks.positions]].tolist())
+
+    def _restore(self, slot: int, former: _Copy) -> None:
+        self._set_promised(np.array([slot]), is_promised=former.is_promised)
+        self.unreadable[slot] = True
+        self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
 
     def _trim(self, slot: int, length: int) -> None:
         was_promised = bool(self._promised[slot])
@@ -370,7 +361,9 @@ class ColdTier(LowerTier):
 
     def has(self, keys: KeyArray) -> Mask:
         """Return which keys have a copy here whose last read did not fail."""
-        return super().has(keys) & ~self._are_doubtful(keys)
+        slots = self._slots_of(keys)
+        found: Mask = (slots >= 0) & ~self.unreadable[slots]
+        return found
 
     def promise(self, keys: KeyArray, tell: Callable[[], None]) -> None:
         """Mark pinned blocks as persistent, in the files too, and then call ``tell()``."""
@@ -540,11 +533,11 @@ class ColdTier(LowerTier):
 
     def _clear(self, slots: SlotArray) -> list[int]:
         """Reset slots, and return the locations that they referred to."""
-        places = dict.fromkeys(self.locations[slots].tolist())
+        places = self.locations[slots]
         self.locations[slots] = NOWHERE
         self._set_promised(slots, is_promised=False)
         self._unsure[slots] = self.unreadable[slots] = False
-        return [place for place in places if place != NOWHERE]
+        return list(dict.fromkeys(places[places != NOWHERE].tolist()))
 
 
 def _shares_among(owners: NDArray[np.int64]) -> set[int]:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count
+from itertools import compress, count
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.io_queue import IoQueue
 from dpu_agent.segments.layout import padded
 from dpu_agent.segments.locations import NOWHERE
+from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.encoded_block import HEADER_BYTES, ZSTD
@@ -58,24 +59,24 @@ class CompressionJob:
 
     append: Append
     first: int
-    records: list[Record]
+    records: RecordBatch
+    nbytes: int = 0
+    """The padded length of the plain blocks, if they are to be compressed."""
     buffer: memoryview | None = None
     cpu_ns: int = 0
     is_ready: bool = False
 
 
-def parts_of(records: Sequence[Record]) -> Iterator[tuple[int, list[Record]]]:
-    """Split records into jobs of ``_JOB_BYTES`` or one block; yield (first index, records)."""
-    part: list[Record] = []
+def parts_of(lengths: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+    """Split blocks into jobs of ``_JOB_BYTES`` or one block; yield first, end and padded bytes."""
     first = nbytes = 0
-    for index, record in enumerate(records):
-        if part and nbytes + padded(record.length) > _JOB_BYTES:
-            yield first, part
-            part, first, nbytes = [], index, 0
-        part.append(record)
-        nbytes += padded(record.length)
-    if part:
-        yield first, part
+    for index, room in enumerate(map(padded, lengths)):
+        if nbytes and nbytes + room > _JOB_BYTES:
+            yield first, index, nbytes
+            first, nbytes = index, 0
+        nbytes += room
+    if nbytes:
+        yield first, len(lengths), nbytes
 
 
 def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
@@ -171,15 +172,19 @@ class CompressedMedium:
 
     def append(self, records: Sequence[Record], *, durable: bool) -> int:
         """Start an append and return its ticket. The blocks must not change until it completes."""
-        for record in records:
-            record.validate(self._block_bytes)
-        lengths = [record.length for record in records]
+        batch = RecordBatch.checked(records, self._block_bytes)
+        lengths = batch.entries["length"].tolist()
         ticket = next(self._tickets)
         statuses, locations = [ItemStatus.IO_ERROR] * len(records), [NOWHERE] * len(records)
         append = Append(ticket, lengths, durable, len(records), statuses, locations)
-        compresses = any(self._compresses or each.key in self.cold_keys for each in records)
-        for first, part in parts_of(records) if compresses else [(0, list(records))]:
-            self._waiting.append(CompressionJob(append, first, part, is_ready=not compresses))
+        is_cold = self.cold_keys and any(
+            map(self.cold_keys.__contains__, batch.entries["key"].tolist())
+        )
+        if lengths and (self._compresses or is_cold):
+            for first, end, nbytes in parts_of(lengths):
+                self._waiting.append(CompressionJob(append, first, batch[first:end], nbytes))
+        else:
+            self._waiting.append(CompressionJob(append, 0, batch, is_ready=True))
         self._start_jobs()
         self._append_ready()
         return ticket
@@ -258,7 +263,7 @@ class CompressedMedium:
         while self._waiting:
             job = self._waiting[0]
             if not job.is_ready:
-                job.buffer = self._take_buffer(sum(padded(each.length) for each in job.records))
+                job.buffer = self._take_buffer(job.nbytes)
                 if job.buffer is None:
                     return
                 self._encoders.submit(partial(self._encode, job))
@@ -278,7 +283,7 @@ class CompressedMedium:
         """Compress a job; runs in an encoder thread."""
         began = time.thread_time_ns()
         try:
-            job.records = encoded(self._codec(), job)
+            job.records = RecordBatch.checked(encoded(self._codec(), job), self._block_bytes)
         except Exception:
             _log.exception("a block could not be compressed and is stored as it is")
         job.cpu_ns = time.thread_time_ns() - began
@@ -292,20 +297,19 @@ class CompressedMedium:
             inner = self._medium.append(job.records, durable=job.append.durable)
             self._ends[inner] = partial(self._end_job, job)
 
-    def _count(self, job: CompressionJob, statuses: Sequence[ItemStatus]) -> None:
+    def _count(self, job: CompressionJob, done: Completion) -> None:
         """Count a job. Blocks that the log refused add only CPU time."""
-        figures = self.figures
+        figures, entries, is_written = self.figures, job.records.entries, done.have(ItemStatus.OK)
         figures.compress_cpu_us += job.cpu_ns // 1000
-        lengths = job.append.lengths[job.first :]
-        for record, length, status in zip(job.records, lengths, statuses, strict=False):
-            if status is ItemStatus.OK:
-                figures.compressed += record.encoding == ZSTD
-                figures.stored_raw += record.encoding != ZSTD
-                figures.plain_bytes += length
-                figures.stored_bytes += record.length
+        compressed = np.count_nonzero(entries["encoding"][is_written] == ZSTD)
+        figures.compressed += int(compressed)
+        figures.stored_raw += int(np.count_nonzero(is_written) - compressed)
+        lengths = job.append.lengths[job.first : job.first + len(entries)]
+        figures.plain_bytes += sum(compress(lengths, is_written.tolist()))
+        figures.stored_bytes += int(entries["length"][is_written].sum())
 
     def _end_job(self, job: CompressionJob, done: Completion) -> None:
-        self._count(job, done.statuses)
+        self._count(job, done)
         if job.buffer is not None:
             self._taken.remove(len(job.buffer))
             if len(job.buffer) + sum(map(len, self._buffers)) <= _BUFFERED_BYTES:

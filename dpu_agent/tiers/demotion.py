@@ -6,11 +6,12 @@ STORE that outruns this waits. Persistent blocks are copied the same way but sta
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache._demotion_kernels import (
@@ -24,16 +25,16 @@ from dpu_agent.cache._demotion_kernels import (
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.segments.layout import EntryFlags
-from dpu_agent.segments.requests import Completion, ItemStatus, Record
+from dpu_agent.segments.record_batch import RecordBatch
+from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers.eviction import TierPair, kept_bytes, keys_of, reserve_bytes, select
-from dpu_agent.tiers.lower_tier import Held, Mask, WrittenBlock, key_rows
+from dpu_agent.tiers.eviction import TierPair, keys_of, select
+from dpu_agent.tiers.lower_tier import Held, Mask, WrittenBlocks, key_rows
+from dpu_agent.tiers.room_goal import RoomGoal
 from dpu_agent.tiers.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
-_LEAST_BATCH, _MOST_BATCH, _BATCH_BYTES = 16, 128, 8 << 20
-"""The victims that are chosen and written together: as many usual blocks as have so many bytes."""
 _BATCHES_UNDER_WAY = 4
 _FULL_TIER_TIMEOUT_NS = 5_000_000_000
 """Refused writes fail after this long without progress. A slow device needs that long to compact a
@@ -53,6 +54,8 @@ class _Copying:
     hopeless: SlotArray = field(default_factory=lambda: np.empty(0, np.int64))
     """The lower slots for which no room is made, so that a refusal of their write is final."""
 
+    leaving_bytes: int = 0
+    """The room that the write will free, while it is pending."""
     keys: list[bytes] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -73,16 +76,25 @@ class _Keeper:
         self.missing += 1
 
 
+def _fates_of(has_copy: Mask, fits: Mask) -> NDArray[np.int64]:
+    """Apply ``victim_fate`` to victims that may stay; it is asked once for each case."""
+    both = False, True
+    by_case = np.array([[rules.victim_fate(copied, fit, True) for fit in both] for copied in both])
+    fates: NDArray[np.int64] = by_case[has_copy.view(np.uint8), fits.view(np.uint8)]
+    return fates
+
+
 class Demotions:
     """Copies blocks to the lower tier. It does no I/O itself."""
 
     def __init__(
-        self, pair: TierPair, limit: RateLimiter, budget: WriteBudget | None = None
+        self, pair: TierPair, goal: RoomGoal, limit: RateLimiter, budget: WriteBudget | None = None
     ) -> None:
         """``limit`` and ``budget`` apply to demotions; hosts wait for ``keep``, so not to that."""
-        self._pair, self._limit, self._budget = pair, limit, budget
+        self._pair, self._goal, self._limit, self._budget = pair, goal, limit, budget
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures
-        self._reserve, self._kept = reserve_bytes(pair.upper), kept_bytes(pair.upper)
+        self._leaving_bytes = self.under_way = 0
+        """The room and the number of the blocks that are being written and will then be evicted."""
         self._tickets: dict[int, _Copying] = {}
         self._copying_of: dict[bytes, _Copying] = {}
         self._refused: list[_Copying] = []
@@ -105,65 +117,64 @@ class Demotions:
         since = now if self._silent_since is None else self._silent_since
         return not self._refused and now - since < _FULL_TIER_TIMEOUT_NS and self._lower.works(now)
 
-    @property
-    def under_way(self) -> int:
-        """The number of blocks that are being written and will then be evicted."""
-        return sum(len(copying.lower_slots) for copying in self._tickets.values() if copying.evicts)
+    def step(self, now: int) -> bool:
+        """Start demoting as many blocks as are due; return whether any will go."""
+        has_begun = False
+        while self._is_due(now):
+            self._goal.tell_lanes(self._leaving_bytes, is_busy=True)
+            if not self._begin(now):
+                self._goal.tell_lanes(self._leaving_bytes, is_busy=False)
+                break
+            has_begun = True
+        return has_begun
 
-    def is_due(self, now: int) -> bool:
-        """Return whether to start demoting more blocks."""
+    def _is_due(self, now: int) -> bool:
+        self._goal.look(now)
+        # The lanes learn of the goal first, so that either they or this thread see a shortage.
+        self._goal.tell_lanes(self._leaving_bytes, is_busy=self._is_busy())
         return self._is_short() and (self._limit.is_open(now) or self.is_urgent())
 
+    def _is_busy(self) -> bool:
+        return self.under_way >= _BATCHES_UNDER_WAY * self._goal.batch_blocks
+
     def _is_short(self) -> bool:
-        leaving = [each.blocks.lengths for each in self._tickets.values() if each.evicts]
-        nbytes = int(self._upper.shape.rooms_of(np.concatenate(leaving)).sum()) if leaving else 0
-        is_short = rules.victims_needed(self._wanted_bytes, self._upper.free_bytes, nbytes) > 0
-        return is_short and self.under_way < _BATCHES_UNDER_WAY * self._batch_blocks
-
-    @property
-    def _batch_blocks(self) -> int:
-        return min(max(_BATCH_BYTES // self._upper.usual_bytes, _LEAST_BATCH), _MOST_BATCH)
-
-    @property
-    def _wanted_bytes(self) -> int:
-        """The reserve, or more while a block waits that is too large for it."""
-        return max(self._reserve, self._kept + self._upper.asked_bytes)
+        return self._goal.lacking_bytes(self._leaving_bytes) > 0 and not self._is_busy()
 
     def next_step_in_ns(self) -> int | None:
-        """Return the delay that the rate limit imposes on a needed demotion, or None."""
-        wait_ns = self._limit.opens_in_ns()
-        return wait_ns if wait_ns and self._is_short() else None
+        """Return the delay that the rate limit or pinned blocks impose on a demotion, or None."""
+        if (wait_ns := self._limit.opens_in_ns()) and self._is_short():
+            return wait_ns
+        return _LOOK_AGAIN_NS if self._goal.lanes_wait and not self.under_way else None
 
-    def begin(self, now: int) -> bool:
+    def _begin(self, now: int) -> bool:
         """Choose a batch of victims and start demoting; return False if all of them stay."""
-        victims = choose_victims(self._upper.arrays, self._batch_blocks, self._wanted_bytes)
+        victims = choose_victims(
+            self._upper.arrays, self._goal.batch_blocks, self._goal.wanted_bytes
+        )
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))
-        if (is_skipped := self._skip(victims, has_copy, now)).all():
-            return True
-        victims, has_copy = select(victims, ~is_skipped), has_copy[~is_skipped]
+        if self._budget is not None:
+            if (is_skipped := self._skip(self._budget, victims, has_copy, now)).all():
+                return True
+            victims, has_copy = select(victims, ~is_skipped), has_copy[~is_skipped]
         fits = has_copy.copy()
         if not self._refused:
             fits[np.flatnonzero(~has_copy)[: self._lower.takes(victims.lengths[~has_copy])]] = True
-        cases = zip(has_copy.tolist(), fits.tolist(), strict=True)
-        fates = np.array(
-            [rules.victim_fate(is_copied, can_go, True) for is_copied, can_go in cases]
-        )
+        fates = _fates_of(has_copy, fits)
         self._pair.apply(victims, fates)
         crowded = self._lower.store.crowded_blocks
         if begun := self._copy(select(victims, fates == rules.DEMOTE), evicts=True):
-            self._limit.take(int(begun.blocks.lengths.sum()))
+            self._limit.take(nbytes := int(begun.blocks.lengths.sum()))
+            self._goal.note_demotion(nbytes)
         return bool((fates != rules.STAY).any()) and crowded == self._lower.store.crowded_blocks
 
-    def _skip(self, victims: Victims, has_copy: Mask, now: int) -> Mask:
+    def _skip(self, budget: WriteBudget, victims: Victims, has_copy: Mask, now: int) -> Mask:
         """Evict the victims that the budget does not let be written, and return which."""
-        is_skipped = np.zeros(len(has_copy), np.bool_)
-        if self._budget is not None:
-            rows = np.flatnonzero(~has_copy)
-            rows = rows[self._budget.skips(keys_of(victims)[rows], now)]
-            is_skipped[rows] = evict_unspared(self._upper.arrays, victims.slots[rows])
-            self._figures.skipped += int(is_skipped.sum())
+        is_skipped, rows = np.zeros(len(has_copy), np.bool_), np.flatnonzero(~has_copy)
+        rows = rows[budget.skips(keys_of(victims)[rows], now)]
+        is_skipped[rows] = evict_unspared(self._upper.arrays, victims.slots[rows])
+        self._figures.skipped += int(is_skipped.sum())
         return is_skipped
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
@@ -224,10 +235,16 @@ class Demotions:
 
     def _start(self, copying: _Copying) -> None:
         blocks = copying.blocks
-        columns = self._pair.addresses(blocks.slots), blocks.lengths, blocks.checksums
-        new_record = partial(Record, flags=copying.flags)
-        records = list(map(new_record, copying.keys, *(column.tolist() for column in columns)))
-        self._tickets[self._lower.write(records, copying.lower_slots.tolist())] = copying
+        addresses = self._pair.addresses(blocks.slots)
+        records = RecordBatch.of_blocks(
+            keys_of(blocks), addresses, blocks.lengths, blocks.checksums
+        )
+        records.entries["flags"] = copying.flags
+        self._tickets[self._lower.write(records, copying.lower_slots)] = copying
+        if copying.evicts:
+            copying.leaving_bytes = int(self._upper.shape.rooms_of(blocks.lengths).sum())
+            self._leaving_bytes += copying.leaving_bytes
+            self.under_way += len(records)
 
     def next_look_in_ns(self) -> int | None:
         """Return the delay until refused writes are checked again, or None if there are none."""
@@ -266,12 +283,12 @@ class Demotions:
         """Return whether the timeout has passed; writes then fail at once until one succeeds."""
         return self._full_since is not None and now - self._full_since >= _FULL_TIER_TIMEOUT_NS
 
-    def _to_wait(self, copying: _Copying, statuses: Sequence[ItemStatus], now: int) -> Mask:
+    def _to_wait(self, copying: _Copying, done: Completion, now: int) -> Mask:
         """Return which blocks were refused for lack of space and should be retried."""
-        had_none = np.array([status is ItemStatus.NO_SPACE for status in statuses], np.bool_)
+        had_none = done.have(ItemStatus.NO_SPACE)
         if len(copying.hopeless):
             had_none &= ~np.isin(copying.lower_slots, copying.hopeless)
-        if ItemStatus.OK in statuses:
+        if ItemStatus.OK in done.statuses:
             self._full_since = now if self._refused else None
         if had_none.any() and self._full_since is None:
             self._full_since = now
@@ -284,19 +301,22 @@ class Demotions:
             return False
         self._silent_since = None
         blocks, slots, evicts = copying.blocks, copying.lower_slots, copying.evicts
+        self._goal.look(now)
+        self._leaving_bytes -= copying.leaving_bytes
+        self.under_way -= len(slots) * evicts
         exists = are_there(self._upper.arrays, blocks.slots, blocks.generations)
-        waits = exists & self._to_wait(copying, done.statuses, now)
+        waits = exists & self._to_wait(copying, done, now)
         if waits.any():
             rest = _Copying(select(blocks, waits), slots[waits], evicts, copying.flags)
             for keeper in copying.keepers:
                 keeper.wait_for(rest)
             self._refused.append(rest)
             self._copying_of.update(dict.fromkeys(rest.keys, rest))
-        columns = np.arange(len(slots)), slots, blocks.checksums, ~exists
-        ended = list(map(WrittenBlock, *(column[~waits].tolist() for column in columns)))
+        rows = (~waits).nonzero()[0]
+        ended = WrittenBlocks(rows, slots[rows], blocks.checksums[rows], ~exists[rows])
         self._lower.store.stamps.lift(slots, self._upper.stamps.of(blocks.slots))  # if they rose
         self._lower.end_write(done, ended, now)
-        written = np.array([status is ItemStatus.OK for status in done.statuses])
+        written = done.have(ItemStatus.OK)
         self._figures.demoted += int((written & exists).sum())
         self._figures.demoted_bytes += int(blocks.lengths[written & exists].sum())
         self._pair.unpin(blocks, written, evict=evicts)

@@ -60,6 +60,8 @@ def rooms_in(store: BlockStore, source: BlockStore, keys: KeyArray) -> NDArray[n
 
 def select(blocks: Victims, which: Mask | NDArray[np.intp]) -> Victims:
     """Return some of the blocks, chosen by a mask or by positions."""
+    if which.dtype == np.bool_ and which.all():
+        return blocks
     return Victims(*(column[which] for column in blocks))
 
 

@@ -77,6 +77,8 @@ class LaneTier:
 
     def press(self) -> None:
         """Wake the tier thread because little room is free."""
+        if self._reads is not None:
+            self._reads.note_press()
         self._thread.press()
 
     def _resume(

@@ -14,7 +14,8 @@ from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.segments.requests import Completion, Record
+from dpu_agent.segments.record_batch import RecordBatch
+from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers.medium import Told
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
@@ -68,11 +69,11 @@ class LowerTier(ABC):
         return reserve_for(self.store, keys, lengths, owners)[0]
 
     @abstractmethod
-    def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
-        """Start writing blocks into reserved slots."""
+    def write(self, records: RecordBatch, slots: SlotArray) -> int:
+        """Start writing blocks into reserved slots. The tier may fill in more of ``records``."""
 
     @abstractmethod
-    def end_write(self, done: Completion, blocks: Sequence[WrittenBlock], now: int) -> None:
+    def end_write(self, done: Completion, blocks: WrittenBlocks, now: int) -> None:
         """Publish or abort the slots of these blocks. The write's other slots stay reserved."""
 
     @abstractmethod
@@ -104,13 +105,18 @@ class LowerTier(ABC):
         return None
 
 
-class WrittenBlock(NamedTuple):
-    """One block of a finished write; ``position`` indexes the completion."""
+class WrittenBlocks(NamedTuple):
+    """Blocks of a finished write, one row for each; ``positions`` index the completion."""
 
-    position: int
-    slot: int
-    checksum: int
-    was_deleted: bool
+    positions: NDArray[np.intp]
+    slots: SlotArray
+    checksums: NDArray[np.int64]
+    are_deleted: Mask
+
+    def are_sound(self, done: Completion) -> Mask:
+        """Return which blocks were written, and not deleted meanwhile."""
+        sound: Mask = done.have(ItemStatus.OK)[self.positions] & ~self.are_deleted
+        return sound
 
 
 def present(store: BlockStore, keys: KeyArray) -> Mask:
@@ -161,6 +167,8 @@ def reserve_for(
     evicts: bool = True,
 ) -> tuple[SlotArray, Statuses]:
     """Call ``BlockStore.reserve`` for blocks of several owners."""
+    if len(owners) and (owners == owners[0]).all():
+        return store.reserve(keys, lengths, owners.item(0), evicts=evicts)
     slots = np.full(len(keys), -1)
     statuses = np.zeros(len(keys), np.uint8)
     for owner in np.unique(owners).tolist():

@@ -14,9 +14,10 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.io_queue import IoQueue, JobQueue
-from dpu_agent.segments.requests import Completion, ItemStatus, Record
+from dpu_agent.segments.record_batch import RecordBatch
+from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers._block_copy_kernels import copy_blocks
-from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlock, fitting_count, reserve_for
+from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlocks, fitting_count, reserve_for
 from dpu_agent.tiers.mover import TierMover
 from kvlane.capsule import KeyArray
 
@@ -116,19 +117,20 @@ class MemoryTier(LowerTier):
         self._lower.make_room(int(self.store.shape.rooms_of(lengths).sum()))
         return reserve_for(self.store, keys, lengths, owners, evicts=False)[0]
 
-    def write(self, records: Sequence[Record], slots: Sequence[int]) -> int:
+    def write(self, records: RecordBatch, slots: SlotArray) -> int:
         """Start copying blocks into reserved slots."""
-        targets = self._address + self.store.slot_offset(np.array(slots))
-        sources = [(record.address, record.length) for record in records]
-        return self._copies.begin(np.column_stack((targets, sources)), slots)
+        targets = self._address + self.store.slot_offset(slots)
+        moves = np.column_stack((targets, records.addresses, records.entries["length"]))
+        return self._copies.begin(moves, slots.tolist())
 
-    def end_write(self, done: Completion, blocks: Sequence[WrittenBlock], now: int) -> None:
+    def end_write(self, done: Completion, blocks: WrittenBlocks, now: int) -> None:
         """Publish the copied blocks, and free the slots of failed or deleted ones."""
-        for position, slot, checksum, was_deleted in blocks:
-            if done.statuses[position] is ItemStatus.OK and not was_deleted:
-                self.store.publish(np.array([slot]), np.array([checksum], np.uint32), now)
-            else:
-                self.store.abort(np.array([slot]))
+        is_sound = blocks.are_sound(done)
+        self.store.publish(
+            blocks.slots[is_sound], blocks.checksums[is_sound].astype(np.uint32), now
+        )
+        if not is_sound.all():
+            self.store.abort(blocks.slots[~is_sound])
 
     def read(self, slots: SlotArray, addresses: NDArray[np.int64]) -> int:
         """Start copying pinned blocks to these addresses."""

@@ -19,6 +19,7 @@ from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
 from dpu_agent.tiers.medium import Told
 from dpu_agent.tiers.prefetch import Prefetches, PrefetchMode
 from dpu_agent.tiers.promotion import Promotions, Wish
+from dpu_agent.tiers.room_goal import RoomGoal
 from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
 from dpu_agent.tiers.write_budget import WriteBudget
 from dpu_agent.tiers.write_down import WriteDown
@@ -54,7 +55,8 @@ class TierMover:
         self._pair = pair = TierPair(upper, lower, address)
         self.upper, self.lower, self.figures = upper, lower, pair.figures
         limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
-        self._demotions = Demotions(pair, limit, budget)
+        goal = RoomGoal(upper, may_surge=pace.demote_bytes_per_s == UNLIMITED)
+        self._demotions, self.demand = Demotions(pair, goal, limit, budget), goal.demand
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
         self.crowded_word = self._promotions.crowded_word
@@ -146,8 +148,7 @@ class TierMover:
         worked = self.lower.poll(partial(self._finish, now), now)
         self._demotions.try_again(now)
         self._promotions.step(now)
-        while self._demotions.is_due(now) and self._demotions.begin(now):
-            worked = True
+        worked |= self._demotions.step(now)
         self._prefetches.step(now)
         self.upper.asked_bytes = 0
         if self._write_down:

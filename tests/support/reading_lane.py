@@ -73,9 +73,8 @@ class ReadingLane(ExitStack):
     def attach(self, session):
         host = CapsuleHost(device := self._fabric.devices[1])
         host.memory = device.alloc(4 * MEMORY_BYTES)
-        host.region = device.register(
-            host.memory, AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE
-        )
+        access = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_READ
+        host.region = device.register(host.memory, access)
         host.attach(self.server.open(session, host.qp.endpoint, [host.remote_region], 8), session)
         return host
 

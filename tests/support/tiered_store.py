@@ -216,7 +216,8 @@ class TieredStore:
         table = self.log._log.table
         found = table.find(location)
         is_there = found is not None and found[1]["life"] in (Life.LIVE, Life.MOVED)
-        return is_there and table.index.get(key_of(number)) in self.log._log.chain_of(location)
+        (newest,) = table.index.get(np.array([key_of(number)], "V32")).tolist()
+        return is_there and newest in self.log._log.chain_of(location)
 
     def read_files(self, location: int) -> bytes | None:
         """The bytes at a location, None where they cannot be had; the log does all it has to."""

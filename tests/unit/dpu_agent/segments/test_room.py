@@ -17,11 +17,12 @@ from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.layout import EntryFlags
+from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.found_blocks import found_in
-from dpu_agent.tiers.lower_tier import WrittenBlock
+from dpu_agent.tiers.lower_tier import WrittenBlocks
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.nvme import Room
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
@@ -93,11 +94,10 @@ class FullTier:
             replace(self.memory.record(number, 1, BLOCK_BYTES, at * BLOCK_BYTES), flags=flags)
             for at, number in enumerate(numbers)
         ]
-        done = self.wait(self.tier.write(records, slots.tolist()))
-        blocks = [
-            WrittenBlock(at, int(slots[at]), record.checksum, False)
-            for at, record in enumerate(records)
-        ]
+        batch = RecordBatch.checked(records, BLOCK_BYTES)
+        done = self.wait(self.tier.write(batch, slots))
+        checksums, are_deleted = batch.entries["checksum"], np.zeros(len(slots), np.bool_)
+        blocks = WrittenBlocks(np.arange(len(slots)), slots, checksums, are_deleted)
         self.tier.end_write(done, blocks, self.now)
         return set(done.statuses) == {ItemStatus.OK}
 

@@ -59,7 +59,7 @@ class Files:
         self._checksum = memory.record(0, 1, BLOCK_BYTES).checksum
         memory.bytes[:] = np.tile(memory.bytes[:BLOCK_BYTES], BATCH)
         self._mover = TierMover(self._hot, self.tier, memory.address)
-        self._mover._demotions.is_due = lambda _: False  # only ``put`` writes
+        self._mover._demotions._is_due = lambda _: False  # only ``put`` writes
 
     def put(self, kind, blocks, owner=0):
         """Write new blocks; return their keys, and how many of them the tier took."""

@@ -1,0 +1,76 @@
+"""The hash tables of the ``KeyIndex``: one for each shard, with linear probing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.segments.locations import NOWHERE
+from kvlane.jit import kernel
+from kvlane.native.rawmem import int_record, record_accessor
+
+FINGERPRINT = np.dtype([("low", "<u4"), ("middle", "<u4"), ("high", "<u4")])
+INDEX_ROW = np.dtype([*FINGERPRINT.descr, ("location", "<i8")])
+"""An unused row has the location ``NOWHERE``."""
+SHARD = int_record(
+    "rows",  # address of its INDEX_ROW records
+    "row_count",
+    "room",  # the keys that it still takes; some rows always stay unused
+)
+WORD_BITS = 32
+
+_fingerprint_at = record_accessor(FINGERPRINT)
+_row_at = record_accessor(INDEX_ROW)
+_shard_at = record_accessor(SHARD)
+
+
+@kernel
+def _shard_of(shards: int, shard_bits: int, fingerprint: Any) -> Any:
+    return _shard_at(shards, np.int64(fingerprint.high) >> (WORD_BITS - shard_bits))
+
+
+@kernel
+def _row_of(shard: Any, fingerprint: Any) -> Any:
+    """Return the fingerprint's row, or the unused one that it would get."""
+    number = np.int64(fingerprint.middle) * shard.row_count >> WORD_BITS
+    while True:
+        row = _row_at(shard.rows, number)
+        is_alike = row.low == fingerprint.low and row.middle == fingerprint.middle
+        if row.location == NOWHERE or (is_alike and row.high == fingerprint.high):
+            return row
+        number = number + 1 if number + 1 < shard.row_count else 0
+
+
+@kernel
+def find_locations(
+    shards: int, shard_bits: int, fingerprints: int, found: NDArray[np.int64]
+) -> None:
+    """Write the location of each fingerprint to ``found``."""
+    for i in range(len(found)):
+        fingerprint = _fingerprint_at(fingerprints, i)
+        found[i] = _row_of(_shard_of(shards, shard_bits, fingerprint), fingerprint).location
+
+
+@kernel
+def swap_locations(
+    shards: int, shard_bits: int, fingerprints: int, locations: NDArray[np.int64], first: int
+) -> int:
+    """Exchange ``locations`` from ``first`` on with those that the fingerprints have.
+
+    Return the position of the first fingerprint whose shard is full, or the number of all.
+    """
+    for i in range(first, len(locations)):
+        fingerprint = _fingerprint_at(fingerprints, i)
+        shard = _shard_of(shards, shard_bits, fingerprint)
+        row = _row_of(shard, fingerprint)
+        if row.location == NOWHERE:
+            if shard.room == 0:
+                return i
+            shard.room -= 1
+            row.low, row.middle, row.high = fingerprint.low, fingerprint.middle, fingerprint.high
+        former = row.location
+        row.location = locations[i]
+        locations[i] = former
+    return len(locations)
