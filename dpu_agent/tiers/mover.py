@@ -55,7 +55,8 @@ class TierMover:
         self._pair = pair = TierPair(upper, lower, address)
         self.upper, self.lower, self.figures = upper, lower, pair.figures
         limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
-        goal = RoomGoal(upper, may_surge=pace.demote_bytes_per_s == UNLIMITED)
+        may_surge = pace.demote_bytes_per_s == UNLIMITED
+        goal = RoomGoal(upper, lower.store.shape.capacity_bytes, may_surge=may_surge)
         self._demotions, self.demand = Demotions(pair, goal, limit, budget), goal.demand
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)

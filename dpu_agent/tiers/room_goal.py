@@ -19,6 +19,8 @@ _LONGEST_BATCH, _LONGEST_BATCH_BYTES = 1000, 128 << 20
 """The limits in a surge. The store's lock is held for a whole batch."""
 _TIER_PART, _SURGE_PART = 4, 2
 """A batch has at most these parts of the tier, and of the bytes that the surge has demoted."""
+_LOWER_PART = 32
+"""Full files keep a 16th of their room free, which two batches must not exceed."""
 _CALM_NS = 1_000_000_000
 """A surge ends when no STORE has waited for so long."""
 
@@ -26,12 +28,13 @@ _CALM_NS = 1_000_000_000
 class RoomGoal:
     """Belongs to the tier thread. The lanes share ``demand``."""
 
-    def __init__(self, upper: BlockStore, *, may_surge: bool) -> None:
+    def __init__(self, upper: BlockStore, lower_bytes: int, *, may_surge: bool) -> None:
         """Under a rate limit there is no surge, because a long batch would cause a long pause."""
         self._upper = upper
         self._reserve_bytes, self._kept_bytes = reserve_bytes(upper), kept_bytes(upper)
         self._part_bytes = upper.shape.capacity_bytes // _TIER_PART
-        self._most_bytes = min(self._part_bytes, _LONGEST_BATCH_BYTES) * may_surge
+        most_bytes = min(self._part_bytes, lower_bytes // _LOWER_PART, _LONGEST_BATCH_BYTES)
+        self._most_bytes = most_bytes if may_surge else 0
         self.demand = np.zeros(1, DEMAND)
         self._shared = self.demand[0]
         self._surged_bytes, self._calm_at = 0, 0

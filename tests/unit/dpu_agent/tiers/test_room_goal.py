@@ -9,10 +9,10 @@ from dpu_agent.tiers.room_goal import RoomGoal
 MIB, SECOND_NS = 1 << 20, 10**9
 
 
-def goal_of(blocks=256, *, may_surge=True):
+def goal_of(blocks=256, lower_mib=4096, *, may_surge=True):
     policy = make_policy("lru", blocks)
     store = BlockStore(capacity_blocks=blocks, block_bytes=MIB, policy=policy, seed=0)
-    return store, RoomGoal(store, may_surge=may_surge)
+    return store, RoomGoal(store, lower_mib * MIB, may_surge=may_surge)
 
 
 def sizes_after(goal, demoted_mib, now=0):
@@ -39,6 +39,12 @@ def test_a_rate_limit_or_a_small_tier_has_no_surge(blocks, may_surge):
     store, goal = goal_of(blocks, may_surge=may_surge)
     store.let_wait(1)
     assert sizes_after(goal, 1000) == (16, blocks // 16)
+
+
+def test_a_small_tier_below_limits_the_batches():
+    store, goal = goal_of(lower_mib=1024)
+    store.let_wait(1)
+    assert sizes_after(goal, 1000) == (32, 40)
 
 
 @pytest.mark.parametrize(("awaited_mib", "wanted_mib"), [(1, 16), (20, 28), (1000, 72)])
