@@ -56,7 +56,7 @@ class TierMover:
         self.upper, self.lower, self.figures = upper, lower, pair.figures
         limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
         may_surge = pace.demote_bytes_per_s == UNLIMITED
-        goal = RoomGoal(upper, lower.store.shape.capacity_bytes, may_surge=may_surge)
+        self._goal = goal = RoomGoal(upper, lower.store.shape.capacity_bytes, may_surge=may_surge)
         self._demotions, self.demand = Demotions(pair, goal, limit, budget), goal.demand
         self.works = self._demotions.works
         self._promotions = Promotions(pair, self.works)
@@ -151,7 +151,7 @@ class TierMover:
         self._promotions.step(now)
         worked |= self._demotions.step(now)
         self._prefetches.step(now)
-        self.upper.asked_bytes = 0
+        self._goal.forget_asked()
         if self._write_down:
             self._write_down.step(now, is_reading=self._is_reading())
         return worked

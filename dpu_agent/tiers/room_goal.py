@@ -33,6 +33,8 @@ class RoomGoal:
         self._upper = upper
         self._reserve_bytes, self._kept_bytes = reserve_bytes(upper), kept_bytes(upper)
         self._part_bytes = upper.shape.capacity_bytes // _TIER_PART
+        if upper.share_column is not None:  # room beyond the reserve could come out of a share
+            self._part_bytes = self._reserve_bytes - self._kept_bytes
         most_bytes = min(self._part_bytes, lower_bytes // _LOWER_PART, _LONGEST_BATCH_BYTES)
         self._most_bytes = most_bytes if may_surge else 0
         self.demand = np.zeros(1, DEMAND)
@@ -72,10 +74,14 @@ class RoomGoal:
     @property
     def wanted_bytes(self) -> int:
         """The room that should be free: the reserve, or more for the blocks that wait."""
-        most_bytes = max(self._part_bytes, self._upper.shape.room_of(self._upper.block_bytes))
-        awaited_bytes = min(int(self._shared["awaited_bytes"]), most_bytes)
+        awaited_bytes = min(int(self._shared["awaited_bytes"]), self._part_bytes)
         asked_bytes = max(self._upper.asked_bytes, awaited_bytes)
         return max(self._steady_bytes, self._kept_bytes + asked_bytes)
+
+    def forget_asked(self) -> None:
+        """Reset ``asked_bytes``, unless lanes wait: they do not ask again."""
+        if not self.lanes_wait:
+            self._upper.asked_bytes = 0
 
     def lacking_bytes(self, leaving_bytes: int) -> int:
         """Return how much more must leave, beyond the blocks that are being demoted."""

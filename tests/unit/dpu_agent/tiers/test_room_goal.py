@@ -47,6 +47,23 @@ def test_a_small_tier_below_limits_the_batches():
     assert sizes_after(goal, 1000) == (32, 40)
 
 
+def test_a_tier_with_shares_frees_no_more_than_its_reserve(monkeypatch):
+    monkeypatch.setattr(BlockStore, "share_column", ())
+    store, goal = goal_of()
+    store.let_wait(1)
+    goal.demand["awaited_bytes"] = 1000 * MIB
+    assert sizes_after(goal, 1000) == (16, 16)
+
+
+def test_a_long_block_stays_asked_for_while_lanes_wait():
+    store, goal = goal_of()
+    store.asked_bytes = 100 * MIB
+    for stores, wanted_mib in ((1, 108), (0, 16)):
+        goal.demand["stores"] = stores
+        goal.forget_asked()
+        assert goal.wanted_bytes == wanted_mib * MIB
+
+
 @pytest.mark.parametrize(("awaited_mib", "wanted_mib"), [(1, 16), (20, 28), (1000, 72)])
 def test_the_room_of_the_lanes_stores_is_wanted_up_to_a_quarter(awaited_mib, wanted_mib):
     _, goal = goal_of()
