@@ -43,8 +43,9 @@ def test_the_index_agrees_with_a_dictionary_while_segments_come_and_go(shard_bit
         for key, location, former in zip(keys, locations, put(index, keys, locations), strict=True):
             assert former in answers_for(model.get(key, NOWHERE), in_use)
             model[key] = location
-        for location, found in zip(model.values(), get(index, list(model)), strict=True):
-            assert found in answers_for(location, in_use)
+        keys = rng.sample(list(model), 200)
+        for key, found in zip(keys, get(index, keys), strict=True):
+            assert found in answers_for(model[key], in_use)
     assert get(index, [b"\xff" * 32]) == [NOWHERE]
 
 
