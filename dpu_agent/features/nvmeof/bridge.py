@@ -61,7 +61,6 @@ class Bridges:
         record = self.record
         record.event_words, record.event_fd_at = _EVENT_LAYOUT
         record.lane_count, record.control_fd = count, -1
-        record.turns = self._owned.words(2 * records.TURN_COUNT)
         record.value_bytes, record.has_files = facts.value_bytes, facts.has_files
         record.takes_delete = config.profile != CMX
         record.aes, record.crc32c = libraries.aes_address(), libraries.crc32c_address()

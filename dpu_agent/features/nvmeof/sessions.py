@@ -59,7 +59,7 @@ class BridgeSession:
             record = pair.record
             record.id, record.credit_count = session_id, credits
             record.is_pythons, record.is_persistent = values.is_shared, values.config.persistent
-            record.places = values.keys.table.ctypes.data
+            record.places, record.turns = values.keys.table.ctypes.data, values.tickets.ctypes.data
 
     async def ask(self, opcode: Opcode, keys: list[bytes]) -> bytes:
         """Send an EXIST or DELETE, and return each key's status."""

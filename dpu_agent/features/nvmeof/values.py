@@ -9,11 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Protocol, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
 from dpu_agent.core.replicas import SharedValues, ValueKey
 from dpu_agent.features.nvmeof.data._value_kernels import RETRIEVE_STATUS, STORE_STATUS
+from dpu_agent.features.nvmeof.data.records import TURN_COUNT
 from dpu_agent.features.nvmeof.exchange import Buffer
 from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, PLACES, KeyMap
 from dpu_agent.features.nvmeof.tasks import Allowance
@@ -61,6 +66,14 @@ class Values:
         self.name, self.config, self.keys = name, config, KeyMap(name)
         self._turns: dict[bytes, Allowance] = {}
         self.is_shared = False
+
+    @cached_property
+    def tickets(self) -> NDArray[np.int64]:
+        """For each hash of a key, the lanes' next ticket and the one being served.
+
+        Each namespace has its own, because a command keeps its turn while its quota holds it back.
+        """
+        return np.zeros((TURN_COUNT, 2), np.int64)
 
     async def in_turn(
         self,

@@ -54,6 +54,8 @@ _SPIN_NS = 50_000
 """The first lane waits so long for the NIC after it has posted, because a sleep costs more."""
 _QUIET_NS = 2_000_000
 """After so long without work for the NIC, the first lane waits as its listener does."""
+_POLL_NS = 200_000
+"""While commands are between their capsules, the sockets wait for at most so long."""
 _RETRY_NS = 1_000_000
 """Waiting commands are looked at this often, because another lane may not have seen them wait."""
 _SIGNALED = int(SendFlags.SIGNALED)
@@ -112,7 +114,8 @@ def _advance_all(bridge: Any, ends: int) -> bool:
 def _turn(bridge: Any, target: Any) -> bool:
     """Receive, advance and send; return whether there was work."""
     has_worked, addresses = False, words_at(bridge.queues, bridge.queue_count)
-    if bridge.responded == 0:  # else the sockets can wait until these commands have ended
+    if bridge.responded == 0 or bridge.now - bridge.polled_at >= _POLL_NS:
+        bridge.polled_at = bridge.now
         _take_events(bridge, target)
     for address in addresses:
         queue = queue_at(address, 0)

@@ -157,9 +157,9 @@ def _prepare(bridge: Any, queue: Any, command: Any) -> None:
         command.status, command.payload_bytes = Status.TRANSIENT_TRANSPORT_ERROR.value, 0
         command.state = State.ANSWERING.value
     if command.state == State.FETCHED.value:
-        target = target_at(bridge.target, 0)
-        hashed = values.derive_keys(command, session_at(command.session, 0).places, target.aes)
-        command.turn = target.turns + 16 * (hashed & (TURN_COUNT - 1))
+        session = session_at(command.session, 0)
+        hashed = values.derive_keys(command, session.places, target_at(bridge.target, 0).aes)
+        command.turn = session.turns + 16 * (hashed & (TURN_COUNT - 1))
         command.ticket, command.state = fetch_add(command.turn, 1), State.QUEUED.value
 
 

@@ -23,7 +23,6 @@ TARGET = int_record(
     "control_fd",  # readable when a host calls
     *("event_words", "event_fd_at"),  # the layout of struct epoll_event, in 32-bit words
     *("bridges", "lane_count"),  # the BRIDGE of each lane
-    "turns",  # TURN_COUNT pairs of words: the next ticket of some keys, and the one being served
     *("value_bytes", "has_files", "takes_delete"),
     *("aes", "crc32c"),  # see ``libraries``
     *("nic", "nic_progress", "nic_poll_cq", "nic_post_send", "nic_post_recv", "nic_sleep"),
@@ -49,7 +48,7 @@ BRIDGE = int_record(
     *("queues", "queue_count"),
     "stocks",  # STOCK records, for each size over TCP and over RDMA
     "scratch",  # SCRATCH_BYTES
-    "now",
+    *("now", "polled_at"),
     "failed_commands",
 )
 STOCK = int_record("first", "idle", "least")
@@ -60,6 +59,7 @@ CONTROLLER = int_record("buffer_bytes", "is_enabled", "heard_at", "forgiving")
 SESSION = int_record(
     *("bridge", "id", "is_open", "is_pythons", "is_persistent"),
     "places",  # the namespace's table; see ``keys.KeyMap.table``
+    "turns",  # the namespace's tickets; see ``values.Values.tickets``
     *("credits", "credit_count"),  # a stack of free command ids
     "awaited",  # the COMMAND of each id, or 0
     *("receives", "receive_head", "receive_tail", "receive_room"),  # a ring of RECV_WR

@@ -4,6 +4,7 @@ import pytest
 
 from dpu_agent.features.nvmeof.data import libraries
 from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.nvmeof.values import Values
 from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property, Status
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane_tools.nvme_host.host import fabrics, kv_command
@@ -62,6 +63,16 @@ def test_a_command_in_another_lane_waits_for_the_store_of_its_key(capsules):
     target.blocks.capsules_left = 100
     assert statuses(first.feed(b"") + second.feed(b"")) == [0, 0]
     assert list(target.blocks.blocks.values()) == [b"newer"]
+
+
+def test_a_waiting_command_holds_up_no_other_namespace():
+    target = rig.subsystem_of()
+    target.namespaces[2] = other = Values("other", target.namespaces[1].config)
+    other.keys = target.namespaces[1].keys  # so equal keys have equal hashes
+    _, io = rig.connected(target)
+    target.blocks.capsules_left = 0
+    io.feed(store(b"k", b"v") + rig.capsule(kv_command(Kv.EXIST, b"k", nsid=2, command_id=1)))
+    assert len(target.unanswered) == 2
 
 
 def test_commands_beyond_the_credits_wait():
