@@ -23,7 +23,7 @@ STALL_NS = 1_000_000_000
 ROOM_PATIENCE_NS = 250_000_000
 """A STORE that has been here so long waits for room in the tier thread, which has the deadlines."""
 WAITS, READS, GOES_ON, NEEDS_TIER_THREAD = range(4)
-"""What a look at a waiter decides."""
+"""The next steps of a waiting command."""
 
 DEMAND = int_record(
     "stores",  # that wait for room in the lanes
@@ -31,7 +31,7 @@ DEMAND = int_record(
     "short_below_bytes",  # a lane that sees less free room wakes the tier thread
     "is_demoting",  # 1 = the end of a write will wake it anyway
 )
-"""What the lanes and demotion tell each other about room in the top tier."""
+"""The demand for room in the top tier, which the lanes and demotion share."""
 
 SSD_TIER = int_record(
     "map",  # address of the MAP of the segments

@@ -12,9 +12,9 @@ import logging
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from importlib import import_module
 
 from dpu_agent.segments.aio import system_calls
+from kvlane.native.symbols import address_in
 
 _MAKE, _FREE = ctypes.CFUNCTYPE(ctypes.c_void_p), ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 _log = logging.getLogger(__name__)
@@ -104,15 +104,12 @@ _LIBRARIES = (
 
 @functools.cache
 def _addresses_in(library: _Library) -> dict[str, int]:
-    """Return the address of each symbol, or of none. A built-in module has no file."""
+    """Return the address of each symbol, or of none."""
     for module in library.modules:
-        try:
-            loaded = ctypes.CDLL(getattr(import_module(module), "__file__", None))
-            found = {name: ctypes.cast(loaded[name], ctypes.c_void_p) for name in library.symbols}
-        except (ImportError, OSError, AttributeError) as error:
-            cause = error
-        else:
-            return {name: pointer.value or 0 for name, pointer in found.items()}
+        found = {name: address_in(module, name) for name in library.symbols}
+        if all(found.values()):
+            return found
+    cause = f"{module} has no {next(name for name in found if not found[name])}"
     _log.warning(
         "cipher threads cannot run %s (%s), so Python does, which is slow with small blocks; %s",
         *(", ".join(library.algorithms), cause, library.remedy),

@@ -54,7 +54,7 @@ class KeyMap:
 
     @cached_property
     def table(self) -> NDArray[np.int64]:
-        """What the lanes compute ``places_of`` from; see ``records.LENGTH_BYTES``."""
+        """The AES schedules and marks from which lanes compute ``places_of``."""
         table = np.zeros((MAX_NVME_KEY_BYTES, LENGTH_BYTES // 8), np.int64)
         for length, row in enumerate(table, 1):
             write_schedule(self._secrets[length], row.ctypes.data)

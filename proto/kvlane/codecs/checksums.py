@@ -7,13 +7,13 @@ import functools
 import hashlib
 from collections.abc import Callable
 from ctypes import c_size_t, c_uint32, c_void_p
-from importlib import import_module
 
 import google_crc32c
 
 from kvlane.codecs.buffers import Bytes, address_of, put, room
 from kvlane.codecs.steps import Step
 from kvlane.errors import CodecError
+from kvlane.native.symbols import address_in
 
 DIGEST_BYTES = {"crc32c": 4, "sha256": 32}
 _LONG_BYTES = 64 << 10
@@ -58,8 +58,5 @@ def _digest(step: Step, data: Bytes) -> bytes:
 @functools.cache
 def _crc32c_extend() -> Callable[[int, int, int], int] | None:
     """Find the wheel's C function, because its Python function holds the GIL."""
-    try:
-        library = ctypes.CDLL(import_module("google_crc32c._crc32c").__file__)
-        return ctypes.CFUNCTYPE(c_uint32, c_uint32, c_void_p, c_size_t)(("crc32c_extend", library))
-    except (ImportError, OSError, AttributeError):
-        return None
+    address = address_in("google_crc32c._crc32c", "crc32c_extend")
+    return ctypes.CFUNCTYPE(c_uint32, c_uint32, c_void_p, c_size_t)(address) if address else None

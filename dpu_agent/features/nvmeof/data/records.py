@@ -156,7 +156,7 @@ class Phase(IntEnum):
 
 
 class Wanted(IntEnum):
-    """What Python asks of a connection."""
+    """Python's request to a connection's lane."""
 
     NOTHING = 0
     PROBE = auto()
@@ -165,7 +165,7 @@ class Wanted(IntEnum):
 
 
 class Cause(IntEnum):
-    """Why a lane has closed a connection."""
+    """The reason for which a lane has closed a connection."""
 
     IN_ORDER = 0
     CUT_PDU = auto()

@@ -42,7 +42,7 @@ def test_io_queues_get_different_lanes_and_their_commands_need_no_python():
 @pytest.mark.parametrize("has_libraries", [True, False])
 def test_a_lane_finds_the_same_blocks_as_python(has_libraries, monkeypatch):
     if not has_libraries:
-        monkeypatch.setattr(libraries, "_symbol", lambda *_: None)
+        monkeypatch.setattr(libraries, "address_in", lambda *_: 0)
         for name in "aes_address", "crc32c_address":
             monkeypatch.setattr(libraries, name, getattr(libraries, name).__wrapped__)
     _, io = rig.connected(target := rig.subsystem_of(), digests=3)
