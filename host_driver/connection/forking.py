@@ -7,15 +7,10 @@ on it fails with an error that says so, closing it does nothing, and ``connect``
 from __future__ import annotations
 
 import os
-import threading
 import weakref
-from importlib import import_module
-from typing import Any, Protocol
+from typing import Protocol
 
 from kvlane.errors import SessionError
-
-PATIENCE_S = 2.0
-"""Longest time that a fork waits for a thread that compiles or loads a kernel."""
 
 
 class Owned(Protocol):
@@ -26,10 +21,6 @@ class Owned(Protocol):
 
 
 _owned: weakref.WeakSet[Owned] = weakref.WeakSet()
-_compiler: Any = import_module("numba.core.compiler_lock").global_compiler_lock
-"""numba's lock. A child forked while another thread holds it could never load a kernel."""
-_compiler_held: set[int] = set()
-"""The forking threads that hold numba's lock."""
 
 
 def belongs_to_this_process(owned: Owned) -> None:
@@ -53,25 +44,10 @@ def stays_in_its_process() -> SessionError:
     )
 
 
-def _before() -> None:
-    if _compiler._lock.acquire(timeout=PATIENCE_S):
-        _compiler_held.add(threading.get_ident())
-
-
-def _after_in_parent() -> None:
-    if threading.get_ident() in _compiler_held:
-        _compiler_held.remove(threading.get_ident())
-        _compiler._lock.release()
-
-
 def _after_in_child() -> None:
-    _compiler_held.clear()
-    _compiler._lock = threading.RLock()
     for owned in list(_owned):
         owned.leave_to_parent()
     _owned.clear()
 
 
-os.register_at_fork(
-    before=_before, after_in_parent=_after_in_parent, after_in_child=_after_in_child
-)
+os.register_at_fork(after_in_child=_after_in_child)

@@ -21,6 +21,7 @@ from numba import types
 from kvlane.jit.dispatch import Kernel
 from kvlane.jit.folder import CACHE_DIR as CACHE_DIR
 from kvlane.jit.folder import claim
+from kvlane.jit.forking import guard_compiler
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -28,6 +29,8 @@ JIT_ENABLED: bool = not numba.config.DISABLE_JIT
 """False under ``NUMBA_DISABLE_JIT=1``: kernels then run as plain Python."""
 
 _folder_gate = threading.RLock()
+
+guard_compiler()
 
 
 def kernel(function: F) -> F:
