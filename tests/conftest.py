@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import compiled_ahead
+from tests.support import compiled_ahead, time_limit
 from tests.support.ports import held_address
 from tests.support.sampled_cases import mark_long_cases
 
@@ -65,6 +65,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Compile everything before the first test and its time limit."""
+    """Register the plugins, of which one compiles before the first test and its time limit."""
+    config.pluginmanager.register(time_limit)
     if compiled_ahead.is_wanted(config):
         config.pluginmanager.register(compiled_ahead)

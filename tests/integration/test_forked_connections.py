@@ -118,8 +118,10 @@ def test_children_are_forked_while_other_threads_are_inside_calls(dpu: SyncDpu) 
     threads = [threading.Thread(target=use, args=(seed,)) for seed in (5, 6)]
     for thread in threads:
         thread.start()
-    statuses = [in_child(dpu.close) for _ in range(10)]
-    ended.set()
+    try:
+        statuses = [in_child(dpu.close) for _ in range(10)]
+    finally:
+        ended.set()
     for thread in threads:
         thread.join()
     assert statuses == [0] * 10

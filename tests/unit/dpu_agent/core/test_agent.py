@@ -404,14 +404,16 @@ async def test_figures_are_to_be_had_while_sessions_come_and_go_and_at_the_end()
         while not over.is_set():
             pages.append(world.agent.figures())
 
-    async with running(more_lanes=1) as world:
-        reading = asyncio.create_task(asyncio.to_thread(read_on))
-        for number in range(20):
-            host, session = await world.open(namespace=Namespace(name=f"n{number}"))
-            host.send(Opcode.MATCH, key_array(number))
-            await answers(host, 1)
-            await world.agent.close_session(session.session_id, "test")
-    over.set()
+    try:
+        async with running(more_lanes=1) as world:
+            reading = asyncio.create_task(asyncio.to_thread(read_on))
+            for number in range(20):
+                host, session = await world.open(namespace=Namespace(name=f"n{number}"))
+                host.send(Opcode.MATCH, key_array(number))
+                await answers(host, 1)
+                await world.agent.close_session(session.session_id, "test")
+    finally:
+        over.set()
     await reading
     pages.append(world.agent.figures())
     assert pages[-1].data.commands == {"MATCH": 20}
