@@ -113,7 +113,9 @@ class LogTurns:
         return self._blocks * MIB
 
     def _completions(self) -> Sequence[Completion]:
-        select.select([self.log], [], [])
+        waiting = select.poll()
+        waiting.register(self.log, select.POLLIN)
+        waiting.poll()
         done = self.log.poll()
         for completion in done:
             if completion.statuses != (ItemStatus.OK,):

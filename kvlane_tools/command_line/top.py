@@ -88,8 +88,10 @@ def _restore(modes: list[Any]) -> None:
 def _wait_for_q(seconds: float) -> bool:
     """Return True when q is pressed, or the terminal is closed, within some seconds."""
     end_s = time.monotonic() + seconds
+    keyboard = select.poll()
+    keyboard.register(_STDIN, select.POLLIN)
     while (left_s := end_s - time.monotonic()) > 0:
-        if select.select([_STDIN], [], [], left_s)[0]:
+        if keyboard.poll(left_s * 1000):
             with suppress(OSError):
                 # Function keys send sequences such as ESC O Q.
                 typed = os.read(_STDIN, 64).partition(b"\x1b")

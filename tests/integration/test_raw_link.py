@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import time
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ from emulator.wire.ip import emit_packet, parse_packet
 from kvlane.errors import ConfigError
 from tests.support.link_bursts import PATIENCE_MS
 from tests.support.network_namespaces import Host, cable
+from tests.support.waiting import is_readable, wait_for_input
 
 Hosts = tuple[Host, Host]
 Pair = tuple[RawLink, RawLink]
@@ -180,7 +180,7 @@ def send_from(mac: str, hosts: Hosts, far: RawLink, wire: socket.socket, now: in
     packet = emit_packet(frame, b"what anybody may send" * 2)
     wire.send(far.interface.mac + bytes.fromhex(mac) + b"\x08\x00" + packet)
     burst = Burst(8, 1 << 16)
-    select.select([far], [], [], PATIENCE_MS / 1000)
+    wait_for_input([far], PATIENCE_MS / 1000)
     assert far.receive(burst, now) == 1
 
 
@@ -273,7 +273,7 @@ def test_beyond_a_gateway_the_gateways_mac_is_taken(hosts: Hosts, pair: Pair) ->
         with two.entered(), closing(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, 0)) as wire:
             wire.bind((two.INTERFACE, 0x0800))
             give_up = time.monotonic() + PATIENCE_MS / 1000
-            while not select.select([wire], [], [], 0.001)[0]:
+            while not is_readable(wire, 0.001):
                 assert time.monotonic() < give_up
                 pair[0].receive(Burst(8, 1 << 16), 0)
         assert pair[0].counters()["link_lost_unresolved"] == 0
@@ -332,12 +332,12 @@ def test_other_traffic_does_not_wake_it(hosts: Hosts, pair: Pair) -> None:
         with one.entered():
             sender = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         sender.sendto(b"not RoCE", (two.ipv4, 5000))
-        assert select.select([other], [], [], PATIENCE_MS / 1000)[0]
-        assert not select.select([pair[1]], [], [], 0)[0]
+        assert is_readable(other, PATIENCE_MS / 1000)
+        assert not is_readable(pair[1])
         pair[0].send(burst_of([frame_between(one.ipv4, two.ipv4)]))
         received(pair[1], 1, (pair[0],))
         pair[0].send(burst_of([frame_between(one.ipv4, two.ipv4)]))
-        assert select.select([pair[1]], [], [], PATIENCE_MS / 1000)[0]
+        assert is_readable(pair[1], PATIENCE_MS / 1000)
 
 
 def test_the_kernel_does_not_answer_for_us(hosts: Hosts, pair: Pair) -> None:
@@ -349,10 +349,10 @@ def test_the_kernel_does_not_answer_for_us(hosts: Hosts, pair: Pair) -> None:
     ):
         pair[0].send(burst_of([frame_between(one.ipv4, two.ipv4, ip_frag=0x4000)] * 5))
         received(pair[1], 5, (pair[0],))
-        assert not select.select([icmp], [], [], 0)[0]
+        assert not is_readable(icmp)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.sendto(b"", (two.ipv4, 5001))  # a control: no socket listens there
-        assert select.select([icmp], [], [], PATIENCE_MS / 1000)[0]
+        assert is_readable(icmp, PATIENCE_MS / 1000)
 
 
 def test_a_closed_link_is_silent(hosts: Hosts) -> None:

@@ -153,6 +153,7 @@ def test_control_stray_kernels(code: str) -> None:
         ("import os\nx = os.environ.get('HOME')", "configuration"),
         ("from os import getenv\nx = getenv('HOME')", "configuration"),
         ("eval('1')", "table of functions"),
+        ("import select\nselect.select([3], [], [])", "select.poll"),
         ("import os\nx = os.memfd_create('x')", "conda-forge"),
         ("from os import pidfd_open\nx = pidfd_open(1)", "conda-forge"),
         ("import fcntl\nx = fcntl.F_GET_SEALS", "conda-forge"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +20,7 @@ from emulator.pyverbs.librdmacm_enums import (
 from emulator.pyverbs.qp import QPCap, QPInitAttr
 from kvlane.verbs.enums import QpType, WcStatus
 from tests.support.cm_ports import PATIENCE_S
+from tests.support.waiting import is_readable
 
 _E = rdma_cm_event_type
 TCP, UDP = rdma_port_space.RDMA_PS_TCP, rdma_port_space.RDMA_PS_UDP
@@ -54,14 +54,14 @@ class Side:
 
     def expect(self, kind: rdma_cm_event_type) -> CMEvent:
         """The next event, which must be of a kind."""
-        assert select.select([self.channel.fd], [], [], PATIENCE_S)[0]
+        assert is_readable(self.channel.fd, PATIENCE_S)
         event = CMEvent(self.channel)
         assert event.event_type == kind, event.event_str()
         return event
 
     def is_silent(self) -> bool:
         """Whether no event waits."""
-        return not select.select([self.channel.fd], [], [], 0)[0]
+        return not is_readable(self.channel.fd)
 
 
 def listening(space: int = TCP) -> Side:

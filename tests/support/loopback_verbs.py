@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import ctypes
 import os
-import select
 import threading
+import weakref
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -26,6 +26,7 @@ from kvlane.verbs.calls import DeviceOfMethods
 from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.protocols import CompletionQueue, QpEndpoint, QpOptions
 from kvlane.verbs.records import WC, RecordArray
+from tests.support.waiting import wait_for_input
 
 _WC_OPCODE = {
     WrOpcode.SEND: WcOpcode.SEND,
@@ -283,6 +284,8 @@ class LoopbackDevice(DeviceOfMethods):
         self.alive = True
         self.regions: dict[int, LoopbackRegion] = {}
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        # Few tests close their devices, and a process runs thousands of tests.
+        self._close_wake_fd = weakref.finalize(self, os.close, self._wake_fd)
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         return np.zeros(nbytes, np.uint8)
@@ -309,8 +312,7 @@ class LoopbackDevice(DeviceOfMethods):
 
     def wait(self, timeout_ms: float, wake_fd: int = -1) -> None:
         watched = [self._wake_fd] + ([wake_fd] if wake_fd >= 0 else [])
-        ready, _, _ = select.select(watched, [], [], timeout_ms / 1000)
-        if self._wake_fd in ready:
+        if self._wake_fd in wait_for_input(watched, timeout_ms / 1000):
             os.eventfd_read(self._wake_fd)
 
     def notify(self) -> None:
@@ -323,9 +325,8 @@ class LoopbackDevice(DeviceOfMethods):
 
     def close(self) -> None:
         with self.fabric.lock:
-            if self._wake_fd >= 0:
-                os.close(self._wake_fd)
-                self._wake_fd = -1
+            self._close_wake_fd()
+            self._wake_fd = -1
 
 
 class LoopbackFabric:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import QP, QPAttr, QPCap, QPEx, QPInitAttr, QPInitAttrEx
 from emulator.pyverbs.srq import SRQ
 from emulator.pyverbs.wr import SGE, RecvWR, SendWR
-from tests.support.waiting import wait_until
+from tests.support.waiting import is_readable, wait_until
 
 RC = e.ibv_qp_type.IBV_QPT_RC
 UC = e.ibv_qp_type.IBV_QPT_UC
@@ -56,11 +55,6 @@ def poll(cq: CQ, count: int = 1) -> list[WC]:
 
     wait_until(has_all, PATIENCE_S, pause_s=0)
     return done
-
-
-def is_readable(descriptor: int, timeout_s: float = 0) -> bool:
-    """Is there an event in a channel, or in the queue of a context?"""
-    return bool(select.select([descriptor], [], [], timeout_s)[0])
 
 
 def async_event(context: Context) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import time
 from contextlib import ExitStack, contextmanager
 
@@ -25,7 +24,7 @@ from kvlane.settings.agent_settings import NvmeConfig
 from kvlane.verbs.enums import AccessFlags
 from tests.support.capsule_host import BOOT_ID, CapsuleHost, NotedTier, key_array
 from tests.support.loopback_verbs import LoopbackFabric
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_input, wait_until
 
 MEMORY_BYTES, LONGEST_BYTES = 8 << 20, 1 << 20
 
@@ -82,7 +81,7 @@ class ReadingLane(ExitStack):
         """Step the mover, as the tier thread would."""
         while not is_done():
             if not self.files.mover.step(time.monotonic_ns()):
-                select.select([self.files.fileno()], [], [], 0.01)
+                wait_for_input([self.files.fileno()], 0.01)
 
     def put_on_ssd(self, numbers, nbytes=16 << 10):
         for number in numbers:

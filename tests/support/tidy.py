@@ -64,6 +64,7 @@ BANS = (
         r"|SO_INCOMING_CPU|TCP_NOTSENT_LOWAT|IPPROTO_MPTCP|IPV6_(DONTFRAG|(RECV)?PATHMTU))",
         "kvlane.system.descriptors or Linux's number, since conda-forge's Python lacks this name",
     ),
+    Ban(r"select\.select", "select.poll, which also takes descriptors above 1,023"),
     # It runs the text behind -c, as the interpreter does.
     Ban("eval|exec", "a table of functions", r"^emulator/pyverbs/__main__\.py$"),
 )

@@ -1,15 +1,31 @@
-"""The way in which tests wait for something that sets no event."""
+"""The ways in which tests wait: for a descriptor, or for something that sets no event."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import select
 import time
 from collections.abc import Callable
 
 PATIENCE_S = 30.0
 """For what must come about; much longer than it takes."""
 _PAUSE_S = 0.01
+
+
+def wait_for_input(descriptors, timeout_s: float) -> list[int]:
+    """Return the numbers of the descriptors or files that can be read, once there is one."""
+    poller = select.poll()
+    for descriptor in descriptors:
+        poller.register(descriptor, select.POLLIN)
+    events = dict(poller.poll(timeout_s * 1000))
+    assert select.POLLNVAL not in events.values(), "a descriptor is closed"
+    return list(events)
+
+
+def is_readable(descriptor, timeout_s: float = 0) -> bool:
+    """True if a descriptor or file can be read within some seconds."""
+    return bool(wait_for_input([descriptor], timeout_s))
 
 
 def wait_until(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -13,6 +12,8 @@ from lmcache.v1.distributed.l2_adapters import create_l2_adapter
 from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
 from lmcache.v1.memory_management import MemoryFormat, MemoryObjMetadata, TensorMemoryObj
 from lmcache.v1.platform import consume_fd
+
+from tests.support.waiting import is_readable
 
 OBJECT_BYTES = 64 << 10
 OBJECTS = 64
@@ -113,7 +114,7 @@ class Adapter:
 
     def _wait(self, descriptor: int, fetch: Callable[[], T | None]) -> T:
         while True:
-            assert select.select([descriptor], [], [], LIMIT_S)[0], "no word of a task's end"
+            assert is_readable(descriptor, LIMIT_S), "no word of a task's end"
             consume_fd(descriptor)
             result = fetch()
             if result is not None:

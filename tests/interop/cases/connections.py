@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import subprocess
 import time
 from contextlib import suppress
@@ -12,6 +11,7 @@ from typing import IO
 from tests.interop.ends import EMULATOR, ROOT, RXE, Ends, emulated
 from tests.interop.network import GUEST_IPV4, GUEST_IPV6, HOST_IPV4, HOST_IPV6
 from tests.interop.report import Report, require
+from tests.support.waiting import is_readable
 
 COUNT = 5
 PORT = 7174
@@ -93,7 +93,7 @@ def _await_line(output: IO[str], beginning: str) -> None:
     said: list[str] = []
     while not said or not said[-1].startswith(beginning):
         left_s = deadline - time.monotonic()
-        ready = left_s > 0 and select.select([output], [], [], left_s)[0]
+        ready = left_s > 0 and is_readable(output, left_s)
         line = output.readline() if ready else ""
         require(line, f"our server did not get to {beginning!r}: {''.join(said)[-600:]}")
         said.append(line)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import select
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
@@ -11,6 +10,7 @@ from concurrent.futures import CancelledError
 import pytest
 
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
+from tests.support.waiting import wait_for_input
 
 LIMIT_S = 60.0
 
@@ -29,7 +29,7 @@ class Poller:
         self.turns += 1
         if self.error is not None:
             raise self.error
-        select.select([wake_fd], [], [], min(limit_ns, 1_000_000) / 1e9)
+        wait_for_input([wake_fd], min(limit_ns, 1_000_000) / 1e9)
 
     def interrupt(self, wanted: bool) -> None:
         """The descriptor is enough for one that never spins."""

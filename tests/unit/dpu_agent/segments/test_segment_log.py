@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import select
 from collections.abc import ValuesView
 from pathlib import Path
 
@@ -36,6 +35,7 @@ from tests.support.segment_logs import (
     delete_for_good,
     fill,
 )
+from tests.support.waiting import is_readable
 
 
 @pytest.mark.parametrize("offset", [0, 8])
@@ -110,9 +110,9 @@ def test_the_descriptor_is_readable_while_there_are_completions(tmp_path: Path) 
     log = SegmentLog.open(config_for(tmp_path))
     memory = Memory(4096)
     ticket = log.append([memory.record(1, 1, 10)], durable=True)
-    assert select.select([log.fileno()], [], [], TIMEOUT_S)[0]
+    assert is_readable(log.fileno(), TIMEOUT_S)
     assert [done.ticket for done in log.poll()] == [ticket]
-    assert not select.select([log.fileno()], [], [], 0)[0]
+    assert not is_readable(log.fileno())
     log.close()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import select
 import threading
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from dpu_agent.tiers.compressed_medium import CompressedMedium
 from dpu_agent.tiers.medium import RecentMoves
 from tests.support.cold_payloads import BlockMemory, noise, numbers
 from tests.support.segment_blocks import TIMEOUT_S
+from tests.support.waiting import is_readable
 
 BLOCK_BYTES = 300_000
 SEGMENT_BYTES, SEGMENTS = 2 << 20, 16
@@ -62,7 +62,7 @@ class User:
 
     def wait(self, ticket: int) -> Completion:
         while ticket not in self._done:
-            assert select.select([self.medium], [], [], TIMEOUT_S)[0]
+            assert is_readable(self.medium, TIMEOUT_S)
             self.step()
         done = self._done.pop(ticket)
         assert set(done.statuses) == {ItemStatus.OK}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -29,6 +28,7 @@ from tests.support.cold_payloads import BlockMemory, noise, numbers
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import TIMEOUT_S, key_of
 from tests.support.simulated_medium import SimulatedMedium
+from tests.support.waiting import is_readable
 
 BLOCK_BYTES = 1 << 20
 LENGTHS = (1, 100, 4096, 4097, 65536, 300_001, BLOCK_BYTES)
@@ -56,7 +56,7 @@ class Rig:
 
     def turn(self) -> None:
         """Wait until there is something to do, and do it."""
-        assert select.select([self.medium], [], [], TIMEOUT_S)[0]
+        assert is_readable(self.medium, TIMEOUT_S)
         self.done |= {done.ticket: done for done in self.medium.poll()}
 
     def wait(self, ticket: int) -> Completion:

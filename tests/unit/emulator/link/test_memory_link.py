@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Iterator
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from emulator.link.frames import Burst
 from emulator.link.memory import MemoryLink, memory_link_pair
 from tests.support.link_bursts import burst_to, descriptor_to, receive_frames, receive_once
+from tests.support.waiting import is_readable
 
 Pair = tuple[MemoryLink, MemoryLink]
 
@@ -20,12 +20,6 @@ def pair() -> Iterator[Pair]:
     yield links
     for link in links:
         link.close()
-
-
-def is_readable(link: MemoryLink) -> bool:
-    poller = select.poll()
-    poller.register(link.fileno(), select.POLLIN)
-    return bool(poller.poll(0))
 
 
 def test_both_directions_in_order(pair: Pair) -> None:

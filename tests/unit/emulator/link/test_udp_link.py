@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import cycle, islice
@@ -299,7 +299,7 @@ def fill_up(tcp: socket.socket) -> None:
             refusals_in_a_row = 0
         except BlockingIOError:
             refusals_in_a_row += 1
-            select.select([], [], [], SETTLE_S)
+            time.sleep(SETTLE_S)
 
 
 def test_a_full_socket_ends_the_burst_and_what_it_did_not_take_goes_later(pair: Pair) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import gc
 import os
-import select
 import subprocess
 import sys
 import tempfile
@@ -50,6 +49,7 @@ from tests.support.cm_ids import (
     to_listen,
 )
 from tests.support.cm_ports import PATIENCE_S, ports
+from tests.support.waiting import is_readable
 
 _E = rdma_cm_event_type
 QP_TIMEOUT = 1 << 9
@@ -263,7 +263,7 @@ def test_all_addresses() -> None:
 def test_a_listener_that_closes_refuses_those_who_wait() -> None:
     server, client = listening(), resolved()
     client.id.connect(ConnParam(qp_num=5))
-    assert select.select([server.channel.fd], [], [], PATIENCE_S)[0]
+    assert is_readable(server.channel.fd, PATIENCE_S)
     server.id.close()
     client.expect(_E.RDMA_CM_EVENT_REJECTED)
 

@@ -23,6 +23,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.system.ports import reserved_port
 from kvlane.verbs.enums import EventType, Mtu
+from tests.support.waiting import is_readable
 
 
 @pytest.fixture
@@ -105,7 +106,7 @@ def test_a_getter_whose_item_is_discarded_goes_on_waiting() -> None:
     queue.put("stale")
     getter.join(PATIENCE_S)
     assert got in (["fresh"], ["stale"])  # the latter when put was faster than get
-    assert not select.select([queue.fd], [], [], 0)[0]
+    assert not is_readable(queue.fd)
     queue.close()
 
 
@@ -144,7 +145,7 @@ def test_getters_and_discarders_at_once_lose_nothing_else() -> None:
         getter.join(PATIENCE_S)
     assert not any(getter.is_alive() for getter in getters)
     assert sorted(item for item in got if item % 2 == 0) == list(range(0, 2000, 2))
-    assert not select.select([queue.fd], [], [], 0)[0]
+    assert not is_readable(queue.fd)
     queue.close()
 
 

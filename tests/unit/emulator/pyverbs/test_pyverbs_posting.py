@@ -25,11 +25,11 @@ from tests.support.pyverbs_endpoints import (
     Endpoint,
     async_event,
     connected,
-    is_readable,
     poll,
     refused,
     to_error,
 )
+from tests.support.waiting import is_readable
 
 STATE = e.IBV_QP_STATE
 

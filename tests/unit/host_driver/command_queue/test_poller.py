@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import threading
 import time
 from collections.abc import Iterator
@@ -19,7 +18,7 @@ from kvlane.errors import SessionError, TransferError
 from kvlane.verbs.calls import VerbCalls
 from tests.support.loopback_verbs import LoopbackDevice
 from tests.support.scripted_agent import Received, Rig
-from tests.support.waiting import wait_until
+from tests.support.waiting import is_readable, wait_for_input, wait_until
 
 PATIENCE_S = 20.0
 FOR_EVER_S = 3 * PATIENCE_S
@@ -51,7 +50,7 @@ class DeepSleeper:
     def wait(self, timeout_ms: float, wake_fd: int = -1) -> None:
         self.asleep.add(threading.current_thread())
         watched = [fd for fd in (self._kick, wake_fd) if fd >= 0]
-        select.select(watched, [], [], FOR_EVER_S)
+        wait_for_input(watched, FOR_EVER_S)
         self.asleep.discard(threading.current_thread())
         if self.error is not None:
             raise self.error
@@ -88,7 +87,7 @@ def is_fast_asleep(poller: Poller, device: DeepSleeper) -> bool:
     """Whether the poller's thread sleeps, and no wake-up is under way to it."""
     if poller._thread not in device.asleep:
         return False
-    return not select.select([poller._wake_fd], [], [], 0)[0]
+    return not is_readable(poller._wake_fd)
 
 
 def exist() -> ExistOperation:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 from kvlane.system import descriptors
 from tests.support.repository import ROOT
+from tests.support.waiting import is_readable
 
 _AS_IN_CONDA = """
 import fcntl, os
@@ -46,8 +46,8 @@ def test_a_memfd_has_its_name_and_is_not_inherited() -> None:
 def test_a_pidfd_tells_of_the_end_and_a_missing_process_is_named() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         fd = descriptors.pidfd_open(child.pid)
-        assert select.select([fd], [], [], 0)[0] == []
-    assert select.select([fd], [], [], 0)[0] == [fd]
+        assert not is_readable(fd)
+    assert is_readable(fd)
     os.close(fd)
     with pytest.raises(ProcessLookupError):
         descriptors.pidfd_open(child.pid)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import threading
 from collections.abc import Callable
 
@@ -15,6 +14,7 @@ from host_driver.integrations.agent_link import LinkCall
 from host_driver.integrations.lmcache.lookups import Lookups
 from host_driver.integrations.lmcache.object_keys import KeyMaker
 from kvlane.capsule import KeyArray
+from tests.support.waiting import is_readable
 from tests.unit.host_driver.integrations.lmcache.test_object_keys import Key
 
 LIMIT_S = 60
@@ -58,7 +58,7 @@ def lookups(asked: Asked) -> Lookups:
 
 
 def is_told(lookups: Lookups, timeout_s: float = 0) -> bool:
-    return bool(select.select([lookups.results.event_fd], [], [], timeout_s)[0])
+    return is_readable(lookups.results.event_fd, timeout_s)
 
 
 def test_all_that_is_due_is_one_question(lookups: Lookups, asked: Asked) -> None:

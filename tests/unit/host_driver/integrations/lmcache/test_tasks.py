@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import select
 import threading
 from collections.abc import Callable, Sequence
 
 import pytest
 
 from host_driver.integrations.lmcache.tasks import Results, Worker
+from tests.support.waiting import is_readable
 
 LIMIT_S = 60
 
@@ -18,7 +18,7 @@ def wait_for(worker: Worker[int, int], count: int) -> dict[int, int]:
     """As LMCache does: sleep on the descriptor, then fetch."""
     fetched: dict[int, int] = {}
     while len(fetched) < count:
-        assert select.select([worker.results.event_fd], [], [], LIMIT_S)[0]
+        assert is_readable(worker.results.event_fd, LIMIT_S)
         fetched |= worker.results.fetch_all()
     return fetched
 
