@@ -188,6 +188,8 @@ class RdmaQueue:
             False,
         )
         self._free_slots = list(range(depth))
+        self._send_room = 2 * depth
+        """A SEND keeps its place until its acknowledgement, which may come after the answer."""
         self._comm_id = nic.dial(self.qp, port.port, request, self._note_end)
 
     def submit(self, command: NvmeCommand, nbytes: int) -> None:
@@ -203,13 +205,17 @@ class RdmaQueue:
         """Drive the NIC until a command has ended."""
         first, size, lkey = self._region.addr + self._answers_at, COMPLETION.size, self._region.lkey
         receives: list[Row] = [(slot, first + slot * size, size, lkey) for slot in self._free_slots]
-        self._pump.post(self.qp, receives, self._unsent)
-        self._free_slots, self._unsent, give_up_s = [], [], time.monotonic() + PATIENCE_S
+        self._post(receives)
+        self._free_slots, give_up_s = [], time.monotonic() + PATIENCE_S
         while True:
             done = self._pump.turn(_SPIN_NS)
             if any(row[1] for row in done or ()):
                 raise TransferError(_ENDED)
-            if slots := [row[0] for row in done or () if row[0] != _SEND_ID]:
+            slots = [row[0] for row in done or () if row[0] != _SEND_ID]
+            self._send_room += len(done or ()) - len(slots)
+            if self._unsent:
+                self._post([])
+            if slots:
                 self._free_slots = slots
                 starts = (self._answers_at + slot * size for slot in slots)
                 return [NvmeCompletion.parse(self._view[at : at + size]) for at in starts]
@@ -222,6 +228,11 @@ class RdmaQueue:
         """End the connection."""
         with closing(self._region), closing(self._cq), closing(self.qp):
             self._nic.abandon(self._comm_id)
+
+    def _post(self, receives: list[Row]) -> None:
+        sends, self._unsent = self._unsent[: self._send_room], self._unsent[self._send_room :]
+        self._send_room -= len(sends)
+        self._pump.post(self.qp, receives, sends)
 
     def _note_end(self) -> None:
         self._has_ended = True

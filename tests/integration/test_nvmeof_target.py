@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import shutil
 import struct
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -15,13 +16,16 @@ import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
+from emulator.link.faults import FaultLink
+from emulator.nic import assembly
+from emulator.wire.opcode import Opcode
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
 from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
-from tests.support.backups import run
+from tests.support.backups import disks, run
 from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
@@ -175,6 +179,32 @@ def test_a_wrong_remote_key_ends_only_its_rdma_connection(shared_agent):
         assert (other.retrieve(b"k"), other.delete(b"k")) == ((b"old", 3), True)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("direction", ["_outward", "_inward"])
+def test_a_short_rdma_queue_goes_on_while_acknowledgements_are_lost(
+    shared_agent, monkeypatch, direction
+):
+    links, lost = [], []
+
+    def keep_link(*arguments):
+        links.append(FaultLink(*arguments))
+        return links[-1]
+
+    def push(datagram, now):
+        if datagram.payload[0] == Opcode.RC_ACKNOWLEDGE and len(lost) < 4:  # of 7 retries
+            lost.append(datagram)
+        else:
+            type(path).push(path, datagram, now)
+
+    monkeypatch.setattr(assembly, "FaultLink", keep_link)
+    options = {"faults": "delay_ms=0.001"}
+    with NvmeHost(shared_agent.nvmeof[1], buffer_bytes=4096, device_options=options) as host:
+        path = getattr(links[0], direction)
+        path.push = push
+        assert not any(host.exist(b"absent") for _ in range(20))
+    assert len(lost) == 4
+
+
 def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
     with target("--set=nvmeof.profile=cmx") as agent, NvmeHost(agent.nvmeof[0]) as host:
         for value in b"first", bytes(8 << 20):
@@ -253,6 +283,28 @@ def test_an_old_value_never_returns_from_the_files(tmp_path, option):
         left = host.list_keys()
         assert left == keys[1:] or (option != PERSISTENT and keys[0] not in left)
         assert all(host.retrieve(key)[0] == key * 60_000 for key in left)
+
+
+@pytest.mark.slow
+def test_compressed_values_outlive_a_crash_and_a_lost_ssd_under_a_write_budget(tmp_path):
+    options = [*KeyPlace(tmp_path).agent_options, *disks(tmp_path / "files", 3, parity=1)]
+    options += "--capacity=1MiB", "--block-bytes=64KiB", "--set=nvme.drive_writes_per_day=0.01"
+    options += (f"--set=tenants.team={{pipeline: 'zstd,{AES}'}}",)
+    options += ("--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}",)
+    wanted = {bytes([number]): Random(number).randbytes(30_000) * 2 for number in range(80)}
+    with target(*options, RDMA) as agent:
+        with NvmeHost(agent.nvmeof[0]) as first, NvmeHost(agent.nvmeof[1]) as second:
+            for key, value in wanted.items():
+                first.store(key, value[::-1])
+                second.store(key, value)
+            assert first.delete(deleted := wanted.popitem()[0])
+        agent.process.kill()
+        agent.process.wait()
+    shutil.rmtree(lost := tmp_path / "files/disk-1")
+    lost.mkdir()
+    with target(*options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        assert (host.list_keys(), host.exist(deleted)) == (list(wanted), False)
+        assert all(host.retrieve(key)[0] == value for key, value in wanted.items())
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The way of an NVMe command from its arrival to its answer, in the lane's thread with its lock.
+"""The steps of an NVMe command from its arrival to its answer. All need the lock of its bridge.
 
 A lane runs valid Stores, Retrieves, Exists and Deletes. Python gets all other commands.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.config.nvmeof import MAX_NAMESPACES
+from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.features.nvmeof import wire
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data import _value_kernels as values
@@ -18,7 +19,6 @@ from dpu_agent.features.nvmeof.data.records import (
     Phase,
     State,
     controller_at,
-    offset_of,
     queue_at,
     session_at,
     target_at,
@@ -37,7 +37,7 @@ from kvlane.verbs.records import RECV_WR
 
 _LOW_HALF = 0xFFFFFFFF
 _BOTH_CONDITIONS = wire.ONLY_IF_PRESENT | wire.ONLY_IF_ABSENT
-_ZERO_AT = offset_of(COMMAND, "zero")
+(_ZERO_AT,) = offsets(COMMAND, "zero")
 _SERVED_AT = 8
 COMPLETION_WORDS = 3
 receive_at = record_accessor(RECV_WR)

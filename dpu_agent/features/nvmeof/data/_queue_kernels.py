@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.features.nvmeof.data import records
 from dpu_agent.features.nvmeof.data.records import (
     BRIDGE,
@@ -19,7 +20,6 @@ from dpu_agent.features.nvmeof.data.records import (
     State,
     bridge_at,
     command_at,
-    offset_of,
     stock_at,
     target_at,
 )
@@ -30,15 +30,12 @@ from kvlane.native._eventfd_kernels import ring
 from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.native.rawmem import copy, keep, stack_words, words_at
 
-RESPONDED, WAITING, READY, PASSED = (
-    offset_of(BRIDGE, name) for name in ("responded", "waiting", "ready", "passed")
-)
-FREE, OUTGOING, POSTED = (offset_of(QUEUE, name) for name in ("free", "outgoing", "posted"))
-HAS_NEWS, IS_ASLEEP = offset_of(BRIDGE, "has_news"), offset_of(BRIDGE, "is_asleep")
-IS_PYTHON_WANTED = offset_of(records.TARGET, "is_python_wanted")
-BUFFER_BYTES = offset_of(records.CONTROLLER, "buffer_bytes")
+RESPONDED, WAITING, READY, PASSED = offsets(BRIDGE, "responded waiting ready passed")
+FREE, OUTGOING, POSTED, _PHASE = offsets(QUEUE, "free outgoing posted phase")
+HAS_NEWS, IS_ASLEEP = offsets(BRIDGE, "has_news is_asleep")
+(IS_PYTHON_WANTED,) = offsets(records.TARGET, "is_python_wanted")
+(BUFFER_BYTES,) = offsets(records.CONTROLLER, "buffer_bytes")
 ENTRY_BYTES = COMMAND.size
-_PHASE = offset_of(QUEUE, "phase")
 _MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
 
 
@@ -102,8 +99,12 @@ def row_of(queue: Any, index: int) -> Any:
 
 @kernel
 def is_full(queue: Any) -> bool:
-    """Whether the host has overrun the queue. An answer counts until it is known to be sent."""
-    return bool(queue.open >= 2 * queue.entries)
+    """Whether the host has overrun the queue. An answer counts until it is known to be sent.
+
+    Over RDMA that takes an acknowledgement, which may be lost although the host has the answer.
+    """
+    unacknowledged = records.POSTED if queue.is_rdma else 0
+    return bool(queue.open >= min(2 * queue.entries + unacknowledged, COMMAND_COUNT))
 
 
 @kernel

@@ -176,11 +176,6 @@ class Cause(IntEnum):
     POSTING = auto()
 
 
-def offset_of(record: Any, field: str) -> int:
-    """Return a field's offset in bytes."""
-    return int(record.fields[field][1])
-
-
 @cache
 def structure_of(record: np.dtype[Any]) -> Any:
     """Return a record's ctypes structure, whose fields Python reaches faster than numpy's."""
