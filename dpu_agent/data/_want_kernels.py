@@ -111,8 +111,8 @@ def nearest_holders(board_addr: int, keys: Any) -> Any:
     enter(board.gate)
     count = len(keys) if board.directory_words != 0 else 0
     if count != 0:
-        table = words_at(board.directory, board.directory_words)
-        find(table, board.secret, fingerprints, words_at(board.costs, HOLDER_NUMBERS), found)
+        rows = words_at(board.directory, board.directory_words)
+        find(rows, board.secret, fingerprints, words_at(board.costs, HOLDER_NUMBERS), found)
     leave(board.gate)
     holders, boots = fingerprints[:count], words_at(board.boots, HOLDER_NUMBERS)
     for i in range(count):

@@ -39,7 +39,7 @@ class WantStage(IntEnum):
 
 BOARD = int_record(
     "gate",  # address of the lock that guards this record, all routes and all wants
-    "directory",  # address of the words of the directory's EntryTable
+    "directory",  # address of the rows of the directory's EntryTable
     "directory_words",  # 0 = this member does not have the whole directory
     "secret",
     "answers_lookups",  # 1 = MATCH and EXIST believe the directory
@@ -93,7 +93,7 @@ class WantBoard:
         self.costs = np.zeros(HOLDER_NUMBERS, np.int64)
         self.boots = np.zeros(HOLDER_NUMBERS, np.int64)
         self.directory: Any = None
-        """The array to which the record points."""
+        """The view of the table to which the record points."""
         self._gate = np.zeros(GATE_WORDS, np.int64)
         self.routes: Any = np.asarray(new_records(ROUTE, route_count))
         self.wants: Any = np.asarray(new_records(WANT, route_count * WANTS))

@@ -25,26 +25,33 @@ class Routes:
         """The holder's boot number and the owner of each route that the fetcher has opened."""
         self._due_at = 0
         node.on_placement = node.directory.on_holders = self._outdate
-        node.directory.table.on_rebuild = self._outdate
+        self._is_rebuilt = False
+        node.directory.table.on_rebuild = self._note_rebuild
 
     def _outdate(self) -> None:
         self._due_at = 0
+
+    def _note_rebuild(self) -> None:
+        self._is_rebuilt = True
+        if self.board.directory is not None:
+            self._outdate()
 
     def follow(self, now: int) -> None:
         """Show lanes the present table, holders and limits; call this before the node sends."""
         if now < self._due_at:
             return
         node, board, around = self._node, self.board, self._node.around()
-        self._due_at, table = now + _REFRESH_NS, node.directory.table
-        words = table.words if around.is_mirror else None
-        if words is not None:
+        self._due_at = now + _REFRESH_NS
+        if has_all := around.is_mirror:
             boots, costs = node.directory.costs(node.roster.me, around.distance)
             board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
             present = node.roster.by_boot.values()
             board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
         board.record["stall_ns"] = node.answer_timeout_ns
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
-        if words is not board.directory:
-            place = (0, 0) if words is None else (int(words.ctypes.data), len(words))
+        if self._is_rebuilt or has_all != (board.directory is not None):
+            self._is_rebuilt, table = False, node.directory.table
+            view = table.view() if has_all else None
+            place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
             use_directory(board.address, *place, table.secret)
-            board.directory = words
+            board.directory = view

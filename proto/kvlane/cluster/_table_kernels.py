@@ -1,6 +1,7 @@
-"""A hash table of entries with linear probing. An entry is one word: fingerprint, then number.
+"""Hash tables of entries with linear probing. An entry is one word: fingerprint, then number.
 
 Entries with one fingerprint start at the same place, so one run of words has all of them.
+``rows`` lists the tables, the shards, in the order of their ranges of fingerprints.
 """
 
 from __future__ import annotations
@@ -10,12 +11,27 @@ from numpy.typing import NDArray
 
 from kvlane.cluster.limits import FINGERPRINT_BITS, HOLDER_BITS
 from kvlane.jit import kernel
+from kvlane.native.rawmem import words_at
 
 Words = NDArray[np.int64]
 REMOVAL = 1 << FINGERPRINT_BITS
 NUMBER_MASK = (1 << HOLDER_BITS) - 1
 SECRET_BITS = 62
+FIRST, ADDRESS, WORDS, COUNT = range(SHARD_WORDS := 4)
+"""A shard's row: its lowest fingerprint, the place and length of its table, and its entries."""
+LEAST_WORDS = 64
 _LOW = 0x7FFFFFFF
+
+
+@kernel
+def shard_of(rows: Words, fingerprint: int) -> int:
+    """Return the shard whose range has a fingerprint."""
+    shard, count = 0, len(rows) // SHARD_WORDS
+    while count > 1:
+        half = count // 2
+        shard += half * int(rows[(shard + half) * SHARD_WORDS + FIRST] <= fingerprint)
+        count -= half
+    return shard
 
 
 @kernel
@@ -52,21 +68,35 @@ def _close_hole(table: Words, secret: int, hole: int) -> None:
 
 @kernel
 def apply_records(
-    table: Words, secret: int, records: Words, number: int, changed: NDArray[np.bool_]
-) -> int:
-    """Add and remove entries in order, mark the records that had an effect; the table's growth."""
+    rows: Words, secret: int, records: Words, number: int, changed: NDArray[np.bool_]
+) -> tuple[int, int, int]:
+    """Add and remove entries in order, and mark the records that had an effect.
+
+    Stop when a shard is more than 3/4 or less than 1/4 full. Return the number of records that
+    are done, the growth, and that shard or -1.
+    """
     growth = 0
     for i in range(len(records)):
-        entry = (records[i] & REMOVAL - 1) << HOLDER_BITS | number
+        fingerprint = records[i] & REMOVAL - 1
+        shard = shard_of(rows, fingerprint)
+        row, entry = shard * SHARD_WORDS, fingerprint << HOLDER_BITS | number
+        table = words_at(rows[row + ADDRESS], rows[row + WORDS])
         place = _place_of(table, secret, entry)
         changed[i] = (table[place] != 0) == (records[i] >= REMOVAL)
-        if changed[i] and table[place] == 0:
+        if not changed[i]:
+            continue
+        step = 1 if table[place] == 0 else -1
+        if step > 0:
             table[place] = entry
-            growth += 1
-        elif changed[i]:
+        else:
             _close_hole(table, secret, place)
-            growth -= 1
-    return growth
+        growth += step
+        rows[row + COUNT] += step
+        count = rows[row + COUNT]
+        is_sparse = 4 * count < len(table) and len(table) > LEAST_WORDS
+        if 4 * count > 3 * len(table) or is_sparse or (count == 0 and shard > 0):
+            return i + 1, growth, shard
+    return len(records), growth, -1
 
 
 @kernel
@@ -77,12 +107,14 @@ def refill(table: Words, secret: int, entries: Words) -> None:
 
 
 @kernel
-def find(table: Words, secret: int, fingerprints: Words, costs: Words, found: Words) -> None:
+def find(rows: Words, secret: int, fingerprints: Words, costs: Words, found: Words) -> None:
     """Fill each zeroed row of ``found`` with a fingerprint's numbers of the lowest costs.
 
     A number with a negative cost is left out.
     """
     for row in range(len(fingerprints)):
+        shard = shard_of(rows, fingerprints[row]) * SHARD_WORDS
+        table = words_at(rows[shard + ADDRESS], rows[shard + WORDS])
         place = _start(table, secret, fingerprints[row])
         while table[place] != 0:
             number = table[place] & NUMBER_MASK

@@ -8,15 +8,16 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.cluster.limits import HOLDERS_PER_ANSWER, HOLDERS_PER_DATAGRAM, NEVER, SECOND
+from kvlane.cluster.limits import HOLDERS_PER_ANSWER, HOLDERS_PER_DATAGRAM, MS, NEVER, SECOND
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import Words, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
-from kvlane.cluster.table import EntryTable
+from kvlane.cluster.table import END, EntryTable
 from kvlane.cluster.v1.gossip_pb2 import Holders, Packet, Position
 from kvlane.seams import Rng
 
-_UPKEEP_NS = SECOND
+_UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
+_DROPPED_WORDS_PER_STEP = 1 << 18
 _SHUFFLE = 0xFFFF
 
 
@@ -49,10 +50,18 @@ class Directory:
         self._zone_numbers: dict[str, int] = {}
         self._retired: list[int] = []
         self._free: list[int] = []
-        self.due_at = NEVER
+        self._dropping: list[int] = []
+        """The retired numbers whose entries are being removed, from ``_drop_start`` on."""
+        self._drop_start = 0
+        self._upkeep_at = self._drop_at = NEVER
         self.on_holders: Callable[[], None] = lambda: None
         """Is called when a holder has gained or lost its number."""
         self.handlers = {"changes": self._on_changes, "where": self._on_where}
+
+    @property
+    def due_at(self) -> int:
+        """The time of the next ``tick``."""
+        return min(self._upkeep_at, self._drop_at)
 
     def holders(self, fingerprints: Words, asker: Rumor, most: int) -> tuple[list[int], list[int]]:
         """Positions of fingerprints, and the boot number of another holder for each."""
@@ -89,21 +98,34 @@ class Directory:
         if stream is not None and (member.state >= DEAD or member.boot != stream.boot):
             self._retire(stream, now)
         elif stream is not None and not stream.number:
-            self.due_at = now
+            self._upkeep_at = now
 
     def tick(self, now: int) -> None:
-        """Remove retired entries in one pass, and ask members that are back for a new run."""
-        self.due_at = NEVER
-        if self._retired:
-            self.table.drop(self._retired)
-            self._free += self._retired
-            self._retired = []
+        """Remove some retired entries, and ask members that are back for a new run."""
+        if now >= self._drop_at:
+            self._drop_some(now)
+        if now >= self._upkeep_at:
+            self._ask_for_runs(now)
+
+    def _drop_some(self, now: int) -> None:
+        """Lookups pass retired entries over, so their removal only frees memory and numbers."""
+        if not self._dropping:
+            self._dropping, self._retired, self._drop_start = self._retired, [], 0
+        start = self._drop_start
+        self._drop_start = self.table.drop(self._dropping, start, _DROPPED_WORDS_PER_STEP)
+        if self._drop_start == END:
+            self._free += self._dropping
+            self._dropping = []
+        self._drop_at = now + _STEP_NS if self._dropping or self._retired else NEVER
+
+    def _ask_for_runs(self, now: int) -> None:
+        self._upkeep_at = NEVER
         for address, stream in list(self._streams.items()):
             if address not in self._roster.members:
                 del self._streams[address]
             elif not stream.number and stream.boot in self._roster.by_boot:
                 self._acknowledge(address, stream)
-                self.due_at = now + _UPKEEP_NS
+                self._upkeep_at = now + _UPKEEP_NS
 
     def _retire(self, stream: _HolderStream, now: int) -> None:
         if stream.number:
@@ -111,7 +133,8 @@ class Directory:
             self._retired.append(stream.number)
             stream.number = 0
             self.on_holders()
-            self.due_at = min(self.due_at, now + _UPKEEP_NS)
+            self._upkeep_at = min(self._upkeep_at, now + _UPKEEP_NS)
+            self._drop_at = min(self._drop_at, now + _UPKEEP_NS)
 
     def _new_number(self, holder: Rumor) -> int:
         if not self._free:

@@ -6,6 +6,7 @@ import math
 from random import Random
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,7 +14,7 @@ from kvlane.cluster._placement_kernels import _uniform, fingerprint_of
 from kvlane.cluster._table_kernels import REMOVAL
 from kvlane.cluster.placement import KeyPlacement, _seed_of, fingerprints_of, pack, unpack
 from kvlane.cluster.roster import Rumor, rumor_of
-from kvlane.cluster.table import EntryTable
+from kvlane.cluster.table import END, EntryTable
 from kvlane.cluster.v1.gossip_pb2 import Member
 
 SOME = [*range(12), REMOVAL - 1]
@@ -37,6 +38,42 @@ def test_the_table_is_a_set(seed: int, steps: list[tuple[int, list[int] | None]]
     cheapest = [[*(n for n in (2, 4, 1) if (each, n) in plain), 0, 0][:2] for each in SOME]
     assert table.find(np.array(SOME), COSTS, 2).tolist() == cheapest
     assert len(table) == len(plain)
+
+
+@pytest.mark.parametrize("bits", [47, 20], ids=["spread", "crowded"])
+def test_shards_split_and_shrink_with_their_entries(bits: int, monkeypatch) -> None:
+    monkeypatch.setattr("kvlane.cluster.table._SPLIT_ENTRIES", 128)
+    table, rng = EntryTable(Random(0)), np.random.default_rng(0)
+    all_of = rng.permutation(np.unique(rng.integers(1 << bits, size=3000)))
+    ones, twos = all_of[:2000], all_of[1000:]
+    assert table.apply(ones, 1).all()
+    assert table.apply(twos, 2).all()
+    assert table.nbytes <= 17 * len(table)
+
+    walked, start = [], 0
+    while start < END:
+        walked.append(np.sort(table.in_shard(start)))
+        start = table.shard_end(start)
+    assert max(map(len, walked)) <= 200
+    assert np.concatenate(walked).tolist() == sorted([*ones, *twos])
+
+    starts = [0]
+    while starts[-1] < END:
+        starts.append(table.drop([1], starts[-1], 1000))
+        assert (table.find(twos, COSTS, 1) == 2).all()
+    assert len(starts) > 4
+    assert (len(table), len(table.fingerprints(1))) == (len(twos), 0)
+
+    assert table.apply(twos | REMOVAL, 2).all()
+    assert table.nbytes == EntryTable(Random(0)).nbytes
+
+
+def test_one_fingerprint_may_have_more_holders_than_a_shard_has_room(monkeypatch) -> None:
+    monkeypatch.setattr("kvlane.cluster.table._SPLIT_ENTRIES", 16)
+    table, fingerprint = EntryTable(Random(0)), np.array([7])
+    for number in range(1, 200):
+        table.apply(fingerprint, number)
+    assert table.find(fingerprint, np.arange(200), 3).tolist() == [[1, 2, 3]]
 
 
 def members_of(weights: list[int]) -> list[Rumor]:
