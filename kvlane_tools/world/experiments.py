@@ -97,8 +97,8 @@ def balance(seed: int, nodes: int, keys: int, replicas: int) -> Figures:
     """The evenness of the placement, and the entries that one more member moves."""
     members = [rumor_of(Member(address=address_of(n), capacity_blocks=1)) for n in range(nodes + 1)]
     fingerprints = fingerprints_of(rows_of(np.random.default_rng(seed).bytes(keys * KEY_BYTES)))
-    before = KeyPlacement(members[:-1], replicas).homes(fingerprints)
-    after = KeyPlacement(members, replicas).homes(fingerprints)
+    before = KeyPlacement(members[:-1], replicas, has_partitions=True).homes(fingerprints)
+    after = KeyPlacement(members, replicas, has_partitions=True).homes(fingerprints)
     loads = np.bincount(before.ravel(), minlength=nodes)
     moved = ~(after[:, :, None] == before[:, None, :]).any(axis=2)
     return {

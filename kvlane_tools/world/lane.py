@@ -13,6 +13,7 @@ from dpu_agent.data.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard,
 from dpu_agent.features.cluster.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, WANTS
+from kvlane.cluster.node import WAYS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.search import Search
 from kvlane_tools.world.agent_view import SimulatedAgent
@@ -52,8 +53,9 @@ class SimulatedLane:
         elif opcode is not Opcode.DELETE and len(holders) and board.record["answers_lookups"]:
             done(np.where(holders != 0, KeyStatus.OK, KeyStatus.NOT_FOUND).tolist())
         else:
-            way = Search.delete if opcode is Opcode.DELETE else Search.exist
-            node.search(way, keys, 0, lambda search: done(search.statuses.tolist()), began_at)
+            node.search(
+                WAYS[opcode], keys, 0, lambda search: done(search.statuses.tolist()), began_at
+            )
 
     def open_route(self, boot: int) -> None:
         """Let wants reach a holder that has answered a search's fetch."""

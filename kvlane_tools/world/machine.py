@@ -132,6 +132,7 @@ class Machine:
     def announce_all(self) -> None:
         """Tell the directory of the blocks that the files have brought."""
         self.node.publish(key_rows(self.blocks), key_rows([]), self.now)
+        self.node.publisher.note_announcing(self.now, is_announcing=False)
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Delete blocks."""

@@ -19,6 +19,11 @@ from kvlane_tools.world.network import Network
 _SEEDS = 2
 _EPOCH_MS = 1 << 40
 """A start time with as many digits as a real one, so that rumors have their real size."""
+_FACTS: dict[str, Any] = {
+    "capacity_blocks": 1 << 10,
+    "learns_deletions": True,
+    "knows_partitions": True,
+}
 
 
 def address_of(number: int) -> str:
@@ -66,7 +71,7 @@ class World:
             control=address,
             block_bytes=1 << 20,
             started_ms=_EPOCH_MS + self.network.now // MS,
-            **{"capacity_blocks": 1 << 10, "learns_deletions": True, **facts},
+            **_FACTS | facts,
         )
         ring, seeds = KeyRing(self.secrets, rng, version), list(map(address_of, range(_SEEDS)))
         parts = ring, self.timing, seeds, machine.exist, rng, machine.now

@@ -58,7 +58,7 @@ def believe_every_fetch(request: Any, answers: Any = search._answers) -> Any:
         ("stream.Outbox._repeat", nothing, "directory has not converged"),
         ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
         ("search._answers", believe_every_fetch, "wrong bytes"),
-        ("search.Search._look_up_here", nothing, "longest prefix"),
+        ("lookup.Lookup._look_up_here", nothing, "longest prefix"),
         ("publisher.Publisher.may_be_listed", lambda _, keys: keys < 0, "after its DELETE"),
         ("deletions.DeletionJournal.missed", lambda *_: [], "a deleted block is back"),
         ("copies.CopyPlan.is_enough", lambda *_: True, "too few copies"),

@@ -34,6 +34,7 @@ class BlockAnnouncer:
         """Keys that the last look saw, and that were gone before their announcement."""
         self.is_withdrawn = False
         """True if the node has withdrawn all blocks, so that the next look announces them anew."""
+        self._node.publisher.note_announcing(self._looked_at, is_announcing=True)
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that some home lacks."""
@@ -73,6 +74,9 @@ class BlockAnnouncer:
                     await asyncio.sleep(0)
             if len(again):  # if they are back, no look has seen a change
                 self._publish(again, none)
+            if self._node.publisher.is_announcing and not self.is_withdrawn:
+                self._node.publisher.note_announcing(self._edge.now_ns(), is_announcing=False)
+                self._edge.flush()
 
     def _publish(self, stored: KeyArray, removed: KeyArray) -> KeyArray:
         """Return the stored keys that are gone by now: a DELETE of them may be confirmed."""

@@ -20,6 +20,7 @@ from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
+from kvlane.cluster.node import WAYS
 from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
@@ -53,7 +54,7 @@ class Commands:
         """Ask the homes of the missing keys. A task would take as long as that round trip."""
         asked = np.flatnonzero(self._own.exist(command.keys) != OK)
         elsewhere = np.full(len(command.keys), NOT_FOUND, np.uint8)
-        way = Search.name_holders if command.opcode is Opcode.RETRIEVE else Search.exist
+        way = Search.name_holders if command.opcode is Opcode.RETRIEVE else WAYS[command.opcode]
 
         def done(search: Search) -> None:
             holders = None

@@ -15,6 +15,10 @@ COUNTERS = FigureGroup(
     Gauge("directory_bytes", "memory of those entries and of the announced blocks"),
     Gauge("directory_replicas", "members that keep each entry"),
     Gauge("lag_seconds", "age of this member's oldest change that a home has not acknowledged"),
+    Gauge(
+        "filling_directory", "1 while other members have more entries to send to this one, else 0"
+    ),
+    Count("moved_entries_total", "entries of this member's blocks that it has sent to new homes"),
     Count("searches_total", "commands for which this member has searched the cluster"),
     Count("wants_total", "direct fetches: requests to one holder from compiled code"),
     Count("remote_lookups_total", "searches that had to ask another member's directory"),

@@ -177,6 +177,7 @@ class ClusterMember:
             keeps_conversations=True,
             learns_deletions=True,
             orders_writes=True,
+            knows_partitions=True,
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
@@ -321,6 +322,7 @@ class ClusterMember:
             "directory_entries": len(node.directory.table),
             "directory_bytes": node.directory.table.nbytes + node.publisher.held.nbytes,
             "directory_replicas": node.around().placement.replicas,
+            "filling_directory": int(node.directory.doubt(0) != frozenset()),
             "lag_seconds": self._announcer.lag_ns(now) / SECOND,
             "lacking_copies": node.repairs.lacking,
             "repairing": int(self._copies.is_repairing),

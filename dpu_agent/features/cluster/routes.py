@@ -42,7 +42,7 @@ class Routes:
             return
         node, board, around = self._node, self.board, self._node.around()
         self._due_at = now + _REFRESH_NS
-        if has_all := around.is_mirror:
+        if has_all := node.has_whole_directory(now):
             boots, costs = node.directory.costs(node.roster.me, around.distance)
             board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
             present = node.roster.by_boot.values()

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.cluster.limits import HOLDERS_PER_ANSWER, HOLDERS_PER_DATAGRAM, MS, NEVER, SECOND
+from kvlane.cluster.limits import (
+    HOLDERS_PER_ANSWER,
+    HOLDERS_PER_DATAGRAM,
+    MAX_ASKED_HOLDERS,
+    MAX_BODY_BYTES,
+    MS,
+    NEVER,
+    SECOND,
+)
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import Words, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
@@ -19,6 +28,10 @@ from kvlane.seams import Rng
 _UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
 _DROPPED_WORDS_PER_STEP = 1 << 18
 _SHUFFLE = 0xFFFF
+_HINT_BYTES = 9
+
+Doubt = frozenset[int] | None
+"""The holders whose entries a home may lack; None for many."""
 
 
 @dataclass(slots=True)
@@ -44,6 +57,8 @@ class Directory:
         self._roster, self._mail = roster, mail
         self.table = EntryTable(rng)
         self._streams: dict[str, _HolderStream] = {}
+        self._partial: dict[int, None] = {}
+        """The boot numbers of the present holders that have more entries to send."""
         self._boots = np.zeros(1, np.uint64)
         """The holder of each number; 0 for a number that is retired or free."""
         self._zones = np.zeros(1, np.int64)
@@ -55,7 +70,7 @@ class Directory:
         self._drop_start = 0
         self._upkeep_at = self._drop_at = NEVER
         self.on_holders: Callable[[], None] = lambda: None
-        """Is called when a holder has gained or lost its number."""
+        """Is called when a holder has gained or lost its number, or ``doubt`` may have changed."""
         self.handlers = {"changes": self._on_changes, "where": self._on_where}
 
     @property
@@ -63,11 +78,24 @@ class Directory:
         """The time of the next ``tick``."""
         return min(self._upkeep_at, self._drop_at)
 
+    @property
+    def is_filling(self) -> bool:
+        """True while some holder has more entries to send. Any thread may call."""
+        return bool(self._partial)
+
     def holders(self, fingerprints: Words, asker: Rumor, most: int) -> tuple[list[int], list[int]]:
         """Positions of fingerprints, and the boot number of another holder for each."""
         found = self.table.find(fingerprints, self._costs(asker), most)
         positions, columns = found.nonzero()
         return positions.tolist(), self._boots[found[positions, columns]].tolist()
+
+    def doubt(self, asker: int) -> Doubt:
+        """Return the holders other than the asker whose entries have not all come."""
+        present = self._roster.by_boot
+        others = (boot for boot in self._partial if boot != asker and boot in present)
+        serving = (boot for boot in others if not present[boot].member.withholds)
+        holders = frozenset(islice(serving, MAX_ASKED_HOLDERS + 1))
+        return holders if len(holders) <= MAX_ASKED_HOLDERS else None
 
     def costs(
         self, asker: Rumor, distance: Callable[[int], int | None]
@@ -92,13 +120,27 @@ class Directory:
         boots = enumerate(self._boots.tolist())
         return {boot: self.table.fingerprints(number) for number, boot in boots if boot}
 
-    def note_member(self, member: Rumor, now: int) -> None:
-        """Drop the entries of a member that is gone or has restarted."""
+    def note_member(self, old: Rumor | None, member: Rumor, now: int) -> None:
+        """Drop the entries of a member that is gone or has restarted, and await a newcomer's."""
         stream = self._streams.get(member.address)
         if stream is not None and (member.state >= DEAD or member.boot != stream.boot):
             self._retire(stream, now)
         elif stream is not None and not stream.number:
             self._upkeep_at = now
+        has_come = old is None or old.boot != member.boot or old.state >= DEAD
+        if old is not None and (has_come or member.state >= DEAD):
+            self._note_partial(old.boot, is_partial=False)
+        if has_come and member.state < DEAD and member.member.knows_partitions:
+            self._note_partial(member.boot, is_partial=True)
+            self._upkeep_at = min(self._upkeep_at, now + _UPKEEP_NS)
+
+    def _note_partial(self, boot: int, *, is_partial: bool) -> None:
+        if is_partial != (boot in self._partial):
+            if is_partial:
+                self._partial[boot] = None
+            else:
+                del self._partial[boot]
+            self.on_holders()
 
     def tick(self, now: int) -> None:
         """Remove some retired entries, and ask members that are back for a new run."""
@@ -125,6 +167,12 @@ class Directory:
                 del self._streams[address]
             elif not stream.number and stream.boot in self._roster.by_boot:
                 self._acknowledge(address, stream)
+                self._upkeep_at = now + _UPKEEP_NS
+        for holder in filter(None, map(self._roster.by_boot.get, self._partial)):
+            known = self._streams.get(holder.address)
+            if known is None or known.boot != holder.boot:  # it may not have seen this one come
+                lost = Packet(receiver=holder.boot, position=Position(is_lost=True))
+                self._mail.send(holder.address, lost)
                 self._upkeep_at = now + _UPKEEP_NS
 
     def _retire(self, stream: _HolderStream, now: int) -> None:
@@ -158,10 +206,12 @@ class Directory:
                 self._retire(stream, now)
             stream = _HolderStream(holder.boot, batch.run, self._new_number(holder))
             self._streams[holder.address] = stream
+            self._note_partial(holder.boot, is_partial=holder.member.knows_partitions)
         if batch.run == stream.run:
             if stream.number and batch.sequence == stream.sequence:
                 self.table.apply(unpack(batch.records), stream.number)
                 stream.sequence += 1
+                self._note_partial(holder.boot, is_partial=batch.is_partial)
             self._acknowledge(holder.address, stream, has_gap=batch.sequence > stream.sequence)
 
     def _acknowledge(self, address: str, stream: _HolderStream, *, has_gap: bool = False) -> None:
@@ -178,4 +228,9 @@ class Directory:
             )
             answer = Packet(receiver=asker.boot, number=packet.number)
             answer.holders.CopyFrom(Holders(positions=positions, boots=boots))
+            doubt, room = self.doubt(asker.boot), MAX_BODY_BYTES - _HINT_BYTES * len(boots)
+            if doubt is None or 8 * len(doubt) > room:
+                answer.holders.lacks_many = True
+            else:
+                answer.holders.lacks.extend(sorted(doubt))
             self._mail.send(asker.address, answer)

@@ -21,6 +21,9 @@ MAX_MESSAGE_BYTES = 4 << 20
 CONVERSATION_PIECE_BYTES, MAX_CONVERSATION_CALL_BYTES = 1 << 20, 256 << 20
 
 FINGERPRINT_BITS = 47
+PARTITION_BITS = 16
+"""A fingerprint's highest bits are its partition, whose keys all have the same homes."""
+PARTITIONS, PARTITION_SHIFT = 1 << PARTITION_BITS, FINGERPRINT_BITS - PARTITION_BITS
 HOLDER_BITS = 16
 RECORD_BYTES = 6
 RECORDS_PER_BATCH = MAX_BODY_BYTES // RECORD_BYTES
@@ -29,6 +32,8 @@ HOLDERS_PER_ANSWER = 4
 """A home names at most so many holders of one key, unless all are wanted."""
 
 HOLDERS_PER_DATAGRAM = KEYS_PER_QUESTION * HOLDERS_PER_ANSWER
+MAX_ASKED_HOLDERS = 32
+"""A lookup asks at most so many holders whose entries the homes still lack."""
 FETCH_BYTES = 32 << 20
 """Larger fetches are cut, so that their progress is seen and their first blocks come in time."""
 SEARCH_FETCHES = 8
@@ -37,7 +42,7 @@ WANTS = 8
 """Wants that are in flight in one peer session."""
 WANT_KEYS = 512
 SETTLING_NS = 30 * SECOND
-"""For so long after members have changed, a new home may lack entries, and all homes are asked."""
+"""For so long after members have changed, the directory does not prove that a key is absent."""
 
 MAX_MIRRORED_BLOCKS = 4 << 20
 """A cluster with more slots than this never keeps the whole directory on every member."""

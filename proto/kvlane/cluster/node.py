@@ -21,13 +21,14 @@ from kvlane.cluster.deletions import DeletionJournal, Inquiries
 from kvlane.cluster.directory import Directory
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MIRRORED_BLOCKS, MS, NEVER, SECOND, SETTLING_NS
+from kvlane.cluster.lookup import Surroundings
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.membership import Membership
-from kvlane.cluster.placement import KeyPlacement, fingerprints_of, rows_of
+from kvlane.cluster.placement import FormerHomes, KeyPlacement, fingerprints_of, rows_of
 from kvlane.cluster.publisher import Publisher
 from kvlane.cluster.requests import Requests, Rounds
 from kvlane.cluster.roster import DEAD, SUSPECT, Roster, Rumor
-from kvlane.cluster.search import Search, Surroundings
+from kvlane.cluster.search import Search
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.stamps import StampClock, Versions
 from kvlane.cluster.timing import TIMINGS, Timing
@@ -37,7 +38,7 @@ from kvlane.seams import Rng
 
 Way = Callable[[Search], Rounds]
 WAYS: dict[Opcode, Way] = {
-    Opcode.MATCH: Search.exist,
+    Opcode.MATCH: Search.match,
     Opcode.EXIST: Search.exist,
     Opcode.RETRIEVE: Search.retrieve,
     Opcode.DELETE: Search.delete,
@@ -75,7 +76,10 @@ class Node:
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)
-        self.publisher = Publisher(self.roster, self.mail, lambda: self.around().placement, rng)
+        self._spread_ns = timing.spread_ns
+        self.publisher = Publisher(
+            self.roster, self.mail, lambda: self.around().placement, rng, timing.spread_ns
+        )
         self.requests = Requests(self.mail)
         self.on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None
         self.on_placement: Callable[[], None] = lambda: None
@@ -90,7 +94,8 @@ class Node:
         self.has_exchanged = False
         """True once another member has told all members that it knows."""
         self._around: Surroundings | None = None
-        self._introduce_at = self._settled_at = now
+        self._introduce_at, self._changed_at = now, now - SETTLING_NS
+        self._was_mirror, self._unsure_until = True, -NEVER
         self._wan_factor = max(1, timing.probe_timeout_ns // TIMINGS["lan"].probe_timeout_ns)
         self._handlers: dict[str | None, Callable[[Packet, int], None]] = {"holds": self._on_holds}
         for part in (self.membership, self.directory, self.publisher, self.requests):
@@ -206,7 +211,13 @@ class Node:
 
     def is_settling(self, now: int) -> bool:
         """Return whether members have changed so lately that the directory may lack entries."""
-        return now < self._settled_at
+        return now < self._changed_at + SETTLING_NS or self.directory.is_filling
+
+    def has_whole_directory(self, now: int) -> bool:
+        """Return whether this member's own entries can answer every lookup."""
+        around = self.around()
+        is_sure = now >= around.unsure_until and self.directory.doubt(self.mail.boot) == frozenset()
+        return around.is_mirror and is_sure
 
     def confirms_deletions(self) -> bool:
         """Return whether a DELETE from here can be confirmed, as far as this member knows."""
@@ -290,16 +301,16 @@ class Node:
     ) -> None:
         """Ask other members about keys; ``done`` is called within the call timeout at most."""
         search, counts = (
-            Search(self.around(), keys, owner, self.is_settling(now), block_bytes),
+            Search(self.around(), keys, owner, now, block_bytes),
             self.mail.counts,
         )
 
         def end() -> None:
             if way != Search.count_keepers:
                 counts["searches_total"] += 1
-                counts["remote_lookups_total"] += search.has_asked_homes
-            if way in (Search.exist, Search.retrieve, Search.seek):
-                is_fetch = way != Search.exist
+                counts["remote_lookups_total"] += search.lookup.has_asked_homes
+            if way in (Search.match, Search.exist, Search.retrieve, Search.seek):
+                is_fetch = way in (Search.retrieve, Search.seek)
                 found = int(np.count_nonzero(search.statuses == int(KeyStatus.OK)))
                 new = max(found - search.unmoved, 0)
                 counts["fetched_blocks_total" if is_fetch else "hits_total"] += new
@@ -322,13 +333,22 @@ class Node:
             is_small = len(present) <= self.settings.mirror_members and (
                 sum(each.member.capacity_blocks for each in present) <= MAX_MIRRORED_BLOCKS
             )
-            placement = KeyPlacement(homes, len(homes) if is_small else self.settings.replicas)
+            replicas = self.settings.replicas
+            has_partitions = all(each.member.knows_partitions for each in present)
+            placement = KeyPlacement(
+                homes, len(homes) if is_small else replicas, has_partitions=has_partitions
+            )
             is_mirror = placement.replicas == len(homes) and self.roster.me in homes
+            if not (is_mirror and self._was_mirror):  # a mirror that stays one gains no key
+                self._unsure_until = self._changed_at + self._spread_ns
+            self._was_mirror = is_mirror
             self._around = Surroundings(
                 self.roster,
                 self.directory,
                 placement,
+                FormerHomes(present, replicas, has_partitions=has_partitions),
                 is_mirror,
+                self._unsure_until,
                 self._distance,
                 reduce(xor, self.roster.by_boot),
                 CopyPlan(present, self.settings.copies),
@@ -349,7 +369,7 @@ class Node:
         for old, new in changes:
             if old is None or _role_of(old) != _role_of(new):
                 self._note_placement(now)
-                self.directory.note_member(new, now)
+                self.directory.note_member(old, new, now)
                 self.publisher.note_member(new, now)
                 if old is not None:
                     self.requests.forget(old.boot)
@@ -357,6 +377,7 @@ class Node:
                     self.membership.loads.pop(old.boot, None)
             elif old.member.withholds != new.member.withholds:
                 self._around = None
+                self.on_placement()
             self.journal.note_farewell(new)
             self.inquiries.note_member(old, new)
             if not self._is_clone(new):  # repairs would wait for its restart
@@ -374,7 +395,7 @@ class Node:
         return any(each.member.files_id == rumor.member.files_id for each in keepers)
 
     def _note_placement(self, now: int) -> None:
-        self._around, self._settled_at = None, now + SETTLING_NS
+        self._around, self._changed_at = None, now
         self.publisher.note_placement(now)
         self.on_placement()
 

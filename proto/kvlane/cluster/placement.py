@@ -7,14 +7,18 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
 from kvlane.cluster._placement_kernels import FACTORS, choose_homes
 from kvlane.cluster._placement_kernels import Words as Words
-from kvlane.cluster.limits import FINGERPRINT_BITS, RECORD_BYTES
+from kvlane.cluster.limits import FINGERPRINT_BITS, PARTITION_SHIFT, PARTITIONS, RECORD_BYTES
 from kvlane.cluster.roster import Rumor
 from kvlane.errors import ProtocolError
 from kvlane.limits import KEY_BYTES
+
+_RANKED = 32
+"""After a cluster has doubled, one key in 2^32 has no former home among so many."""
 
 
 def fingerprints_of(keys: KeyArray) -> Words:
@@ -54,9 +58,13 @@ def _seed_of(address: str) -> int:
 class KeyPlacement:
     """Keys over members, by capacity. A member that restarts at its address keeps its keys."""
 
-    def __init__(self, members: Sequence[Rumor], replicas: int) -> None:
+    def __init__(
+        self, members: Sequence[Rumor], replicas: int, *, has_partitions: bool = False
+    ) -> None:
+        """Without partitions each key is placed by itself, as earlier releases place entries."""
         self.members = sorted(members, key=lambda member: member.address)
-        self.replicas = min(replicas, len(members))
+        self.replicas, self.has_partitions = min(replicas, len(members)), has_partitions
+        self.boots = np.array([each.boot for each in self.members], np.uint64)
         self._seeds = np.array([_seed_of(each.address) for each in self.members], np.int64)
         weights = [each.member.capacity_bytes for each in self.members]
         if not all(weights):  # a member of an earlier release places by blocks, so all must
@@ -65,7 +73,65 @@ class KeyPlacement:
 
     def homes(self, fingerprints: Words) -> Words:
         """Positions in ``members``: one row of ``replicas`` for each fingerprint, best first."""
-        homes = np.empty((len(fingerprints), self.replicas), np.int64)
-        if homes.size:
-            choose_homes(fingerprints, self._seeds, self._lightness, homes)
+        if not (self.has_partitions and self.replicas):
+            return self._draw(fingerprints)
+        partitions = fingerprints >> PARTITION_SHIFT
+        if len(new := np.unique(partitions[self._table[partitions, 0] == 0])):
+            self._table[new] = self._draw(new) + 1
+        homes: Words = self._table[partitions].astype(np.int64) - 1
         return homes
+
+    def covers(self, other: KeyPlacement) -> bool:
+        """Return whether a member of both placements has here all the keys that it has there."""
+        if self.replicas == len(self.members):
+            return True
+        is_alike = self.has_partitions == other.has_partitions and self.replicas >= other.replicas
+        return is_alike and self._rivals() <= other._rivals()
+
+    @functools.cached_property
+    def _table(self) -> NDArray[np.uint16]:
+        """Each partition's homes plus 1. A row is drawn when it is first needed."""
+        return np.zeros((PARTITIONS, self.replicas), np.uint16)
+
+    def _rivals(self) -> set[tuple[int, float]]:
+        return set(zip(self._seeds.tolist(), self._lightness.tolist(), strict=True))
+
+    def _draw(self, numbers: Words) -> Words:
+        homes = np.empty((len(numbers), self.replicas), np.int64)
+        if homes.size:
+            choose_homes(numbers, self._seeds, self._lightness, homes)
+        return homes
+
+
+class FormerHomes:
+    """The members that may have been a key's homes before others came or began to drain.
+
+    The first home among the members of some earlier time has only younger members ahead of it.
+    So a newcomer finds it too, without knowing the cluster's past.
+    """
+
+    def __init__(self, present: Sequence[Rumor], replicas: int, *, has_partitions: bool) -> None:
+        self._present, self._replicas, self._has_partitions = present, replicas, has_partitions
+
+    def of(self, fingerprints: Words) -> list[list[int]]:
+        """Return the boot numbers for each fingerprint."""
+        ranking, other = self._placements
+        ranked = ranking.homes(fingerprints)
+        started = np.array([each.member.started_ms for each in ranking.members])[ranked]
+        drains = np.array([each.member.draining for each in ranking.members])[ranked]
+        oldest = np.minimum.accumulate(np.where(drains, np.inf, started), axis=1)
+        is_chosen = np.ones(ranked.shape, np.bool_)
+        # The next ones are taken too, because members hear of starts in different orders.
+        first = 2 * self._replicas
+        is_chosen[:, first:] = started[:, first:] < oldest[:, first - 1 : -1]
+        others = other.boots[other.homes(fingerprints)].tolist()
+        rows = zip(ranking.boots[ranked], is_chosen, others, strict=True)
+        return [[*boots[chosen].tolist(), *rest] for boots, chosen, rest in rows]
+
+    @functools.cached_property
+    def _placements(self) -> tuple[KeyPlacement, KeyPlacement]:
+        """The second has the homes from before an upgrade began or ended."""
+        return (
+            KeyPlacement(self._present, _RANKED, has_partitions=self._has_partitions),
+            KeyPlacement(self._present, self._replicas, has_partitions=not self._has_partitions),
+        )

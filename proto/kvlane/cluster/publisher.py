@@ -1,23 +1,27 @@
 """A holder's part of the directory: it tells each key's homes that it has the block.
 
-When members change, a sweep moves the held keys from the old layout to the new one at a limited
-rate. A home that needs everything again gets a new run, which a sweep treats as a new home.
+When homes change, the holder copies the partitions concerned to their new homes, and keeps the
+former homes up to date until the new ones have all. A home that needs everything again gets a new
+run, which counts as a new home. Each home is told whether it still lacks entries.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
-from dataclasses import dataclass
+from enum import Enum, auto
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.capsule import KeyStatus
 from kvlane.cluster._table_kernels import REMOVAL
-from kvlane.cluster.limits import MS, NEVER, RECORD_BYTES
+from kvlane.cluster.limits import MS, NEVER, RECORD_BYTES, SECOND
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import KeyPlacement, Words, pack, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.stream import Outbox
+from kvlane.cluster.sweep import HELD, Layout, Sweep
 from kvlane.cluster.table import EntryTable
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.seams import Rng
@@ -25,58 +29,67 @@ from kvlane.seams import Rng
 _STEP_NS = 20 * MS
 _HOMES_PER_STEP = 32
 """In a large cluster changes wait for their home's turn, and then travel together."""
-_SWEPT_PER_STEP = 4096
-_DRAWS_PER_STEP = 1 << 20
-"""A key costs one draw for each member, so a large cluster sweeps fewer keys in a step."""
 _SPARE_RECORDS = 1 << 16
-_ANY_LAYOUT = np.zeros(3, np.int64)
+_PATIENCE_NS = 30 * SECOND
+"""A further change of homes waits so long for a new home that does not acknowledge."""
+_NO_COSTS = np.zeros(HELD + 1, np.int64)
 
 
-@dataclass(frozen=True, slots=True)
-class _Layout:
-    """A placement, with the run that leads to each of its members."""
-
-    number: int
-    """Held keys that were published under this layout have this number in the table."""
-    placement: KeyPlacement
-    runs: Words
-
-    def runs_of(self, fingerprints: Words) -> Words:
-        return self.runs[self.placement.homes(fingerprints)]
+class _Phase(Enum):
+    RESTING = auto()
+    COPYING = auto()
+    """A sweep gives the new homes their entries."""
+    LINGERING = auto()
+    """The former homes still get all changes, until every member asks the new ones."""
+    RELEASING = auto()
+    """A sweep takes the entries from the former homes, which get no new ones."""
 
 
 class Publisher:
     """The only writer of one member's directory entries."""
 
     def __init__(
-        self, roster: Roster, mail: Mail, placement: Callable[[], KeyPlacement], rng: Rng
+        self,
+        roster: Roster,
+        mail: Mail,
+        placement: Callable[[], KeyPlacement],
+        rng: Rng,
+        spread_ns: int,
     ) -> None:
+        """``spread_ns`` is the time in which all members hear of a change."""
         self._roster, self._mail, self._placement = roster, mail, placement
+        self._spread_ns = spread_ns
         self.held = EntryTable(rng)
-        self._layout = _Layout(1, KeyPlacement([], 0), np.zeros(0, np.int64))
-        self._old = _Layout(2, self._layout.placement, self._layout.runs)
-        self._is_stale = True
-        self._unswept = np.zeros(0, np.int64)
-        self._behind_since = 0
+        self._layout = self._former = Layout(KeyPlacement([], 0), np.zeros(0, np.int64))
+        self._phase = _Phase.RESTING
+        self._sweep: Sweep | None = None
+        self._is_stale, self._has_warned = True, False
+        self.is_announcing = roster.me.member.withholds
+        self._behind_since = self._copied_at = self._unconfirmed_at = 0
+        self._new_run = itertools.count(1).__next__
         self._runs: dict[str, int] = {}
         self._homes: dict[int, Rumor] = {}
         """The home of each run that still counts."""
         self._outboxes: dict[int, Outbox] = {}
         self._busy: dict[int, Outbox] = {}
         """Outboxes with work, in the order of their turns."""
+        self._partial: set[int] = set()
+        """The runs for which more entries are to be queued."""
         self._told: set[str] = set()
         """Addresses that may have entries of ours."""
         self._step_at = 0
-        self.handlers = {"position": self._on_position}
+        self.handlers = {"position": self._on_position, "lists": self._on_lists}
 
     @property
     def due_at(self) -> int:
         """The time of the next ``tick``."""
-        return self._step_at if self._busy or self._is_behind else NEVER
+        may_complete = self._partial and not self.is_announcing
+        is_moving = self._phase is not _Phase.RESTING or self._is_behind
+        return self._step_at if self._busy or may_complete or is_moving else NEVER
 
     @property
     def _is_behind(self) -> bool:
-        return bool(len(self._unswept) or (self._is_stale and len(self.held)))
+        return self._phase is _Phase.COPYING or bool(self._is_stale and len(self.held))
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that a home still lacks; 0 when all have everything."""
@@ -86,17 +99,25 @@ class Publisher:
 
     def change(self, stored: Words, removed: Words, now: int) -> None:
         """Publish that this member has gained and lost blocks."""
-        self._renew_layout()
-        for layout in (self._layout, self._old) if len(removed) else ():
-            gone = removed[self.held.apply(removed | REMOVAL, layout.number)]
-            self._queue(gone | REMOVAL, layout.runs_of(gone), now)
-        new = stored[self.held.apply(stored, self._layout.number)]
-        self._queue(new, self._layout.runs_of(new), now)
+        self._follow_placement(now)
+        if len(gone := removed[self.held.apply(removed | REMOVAL, HELD)]):
+            has_former = self._phase is not _Phase.RESTING
+            self._queue(gone | REMOVAL, self._runs_of(gone, with_former=has_former), now)
+        if len(new := stored[self.held.apply(stored, HELD)]):
+            has_former = self._phase in (_Phase.COPYING, _Phase.LINGERING)
+            self._queue(new, self._runs_of(new, with_former=has_former), now)
+
+    def note_announcing(self, now: int, *, is_announcing: bool) -> None:
+        """Say whether this member has blocks from before that ``change`` is still to get."""
+        if is_announcing and not self.is_announcing:
+            for home in self._roster.by_boot.values():
+                self._mark_partial(self._run_to(home), now)
+        self.is_announcing = is_announcing
 
     def withdraw_all(self, now: int) -> None:
         """Take all of this member's blocks out of the directory, by an empty run to each home."""
-        self.held.drop([self._layout.number, self._old.number])
-        self._unswept = self._unswept[:0]
+        self.held.clear()
+        self._phase, self._sweep, self.is_announcing = _Phase.RESTING, None, True
         for home in list(self._homes.values()):
             self._begin_again(home, now)
 
@@ -105,9 +126,9 @@ class Publisher:
         outboxes = self._busy.values()
         if any(each.replaces_run and not each.acknowledged for each in outboxes):
             return np.ones(len(fingerprints), np.bool_)
-        listed: NDArray[np.bool_] = self.held.find(fingerprints, _ANY_LAYOUT, 1)[:, 0] != 0
-        if records := b"".join(each.unacknowledged for each in outboxes):
-            listed |= np.isin(fingerprints, unpack(records) & REMOVAL - 1)
+        listed = self._holds(fingerprints)
+        if records := b"".join(each.unacknowledged_removals for each in outboxes):
+            listed |= np.isin(fingerprints | REMOVAL, unpack(records))
         return listed
 
     def hurry(self, now: int) -> None:
@@ -115,25 +136,31 @@ class Publisher:
         self._step_at = min(self._step_at, now)
 
     def note_placement(self, now: int) -> None:
-        """Sweep soon, because homes have changed."""
+        """Move entries soon, because homes have changed."""
         if not self._is_behind:
             self._behind_since = now
-        self._is_stale = True
+        self._is_stale, self._has_warned = True, False
 
     def note_member(self, member: Rumor, now: int) -> None:
-        """End the run to a member that is gone, and begin one to a member that is back."""
+        """End the run to a member that is gone, and begin one to a member that has come."""
         home = self._homes.get(self._runs.get(member.address, 0))
         if home is not None and (member.state >= DEAD or member.boot != home.boot):
             self._end_run(member.address)
-        elif home is None and member.state < DEAD and member.address in self._told:
+        if member.state < DEAD and self._runs.get(member.address) not in self._outboxes:
             self._begin_again(member, now)
 
     def tick(self, now: int) -> None:
-        """Sweep a few keys, and give some homes their turn."""
+        """Move a few entries, and give some homes their turn."""
         self._step_at = now + _STEP_NS
-        self._renew_layout()
-        if len(self._unswept):
-            self._sweep(now)
+        self._follow_placement(now)
+        self._move(now)
+        if not (self._is_stale or self.is_announcing or self._phase is _Phase.COPYING):
+            for run in sorted(self._partial):
+                self._outbox(run).mark_complete(now)
+            self._partial.clear()
+        self._give_turns(now)
+
+    def _give_turns(self, now: int) -> None:
         turns = _HOMES_PER_STEP
         for run, outbox in list(self._busy.items()):
             if outbox.waiting_since is None:
@@ -145,24 +172,59 @@ class Publisher:
                 if not (turns := turns - 1):
                     break
 
-    def _renew_layout(self) -> None:
-        if self._is_stale and not len(self._unswept):
-            self._is_stale = False
-            placement = self._placement()
-            runs = np.array([self._run_to(home) for home in placement.members], np.int64)
-            self._old, self._layout = self._layout, _Layout(self._old.number, placement, runs)
-            self._unswept = self.held.fingerprints(self._old.number)
-            self._told &= self._roster.members.keys()
+    # Changes of homes
 
-    def _sweep(self, now: int) -> None:
-        count = min(_SWEPT_PER_STEP, _DRAWS_PER_STEP // len(self._layout.runs))
-        keys, self._unswept = self._unswept[:count], self._unswept[count:]
-        keys = keys[self.held.apply(keys | REMOVAL, self._old.number)]
-        self.held.apply(keys, self._layout.number)
-        old, new = self._old.runs_of(keys), self._layout.runs_of(keys)
-        same = old[:, :, None] == new[:, None, :]
-        self._queue(keys, np.where(same.any(axis=1), 0, new), now)
-        self._queue(keys | REMOVAL, np.where(same.any(axis=2), 0, old), now)
+    def _follow_placement(self, now: int) -> None:
+        if not self._is_stale or (self._has_warned and self._phase is not _Phase.RESTING):
+            return
+        placement = self._placement()
+        layout = Layout(placement, np.array([*map(self._run_to, placement.members)], np.int64))
+        if len(self.held) or self.is_announcing:
+            for run in self._layout.gaining_runs(layout):
+                self._mark_partial(run, now)
+        self._has_warned = True
+        if self._phase is _Phase.RESTING:
+            self._is_stale, self._former, self._layout = False, self._layout, layout
+            self._told &= self._roster.members.keys()
+            if len(self.held):
+                self._phase, self._sweep = _Phase.COPYING, Sweep(self.held, layout, self._former)
+
+    def _move(self, now: int) -> None:
+        if self._phase is _Phase.LINGERING:
+            self._linger(now)
+        elif self._sweep is not None:
+            fingerprints, runs = self._sweep.step()
+            if self._phase is _Phase.RELEASING:
+                self._queue(fingerprints | REMOVAL, runs, now)
+            else:
+                self._queue(fingerprints, runs, now)
+                self._mail.counts["moved_entries_total"] += int(np.count_nonzero(runs))
+            if self._sweep.is_done:
+                self._end_sweep(now)
+
+    def _end_sweep(self, now: int) -> None:
+        former_runs = self._layout.gaining_runs(self._former)
+        lingers = self._phase is _Phase.COPYING and not self._homes.keys().isdisjoint(former_runs)
+        self._phase, self._sweep = _Phase.LINGERING if lingers else _Phase.RESTING, None
+        self._copied_at = self._unconfirmed_at = now
+        for outbox in self._busy.values():
+            outbox.mark_copied()
+
+    def _linger(self, now: int) -> None:
+        is_patient = not self._is_stale or now < self._copied_at + _PATIENCE_NS
+        if is_patient and any(each.is_copying for each in self._busy.values()):
+            self._unconfirmed_at = now
+        elif now >= self._unconfirmed_at + self._spread_ns:
+            self._phase = _Phase.RELEASING
+            self._sweep = Sweep(self.held, self._former, self._layout)
+
+    def _runs_of(self, fingerprints: Words, *, with_former: bool) -> Words:
+        runs = self._layout.runs_of(fingerprints)
+        if with_former:
+            return np.hstack([runs, self._former.runs_beyond(self._layout, fingerprints)])
+        return runs
+
+    # Runs
 
     def _queue(self, records: Words, runs: Words, now: int) -> None:
         """Add each record to the runs in its row; 0 stands for none."""
@@ -173,42 +235,64 @@ class Publisher:
         order = chosen.argsort(kind="stable")
         chosen, packed = chosen[order], pack(records[rows[order]])
         lasts = [*np.flatnonzero(chosen[1:] != chosen[:-1]).tolist(), len(chosen) - 1]
-        start = 0
+        start, are_removals = 0, bool(records[0] & REMOVAL)
         for run, last in zip(chosen[lasts].tolist(), lasts, strict=True):
             end = (last + 1) * RECORD_BYTES
-            self._add(run, packed[start:end], now)
+            if run in self._homes:
+                self._outbox(run).add(packed[start:end], now, are_removals=are_removals)
+                self._told.add(self._homes[run].address)
             start = end
 
-    def _add(self, run: int, records: bytes, now: int) -> None:
-        if (home := self._homes.get(run)) is not None:
-            if run not in self._outboxes:
-                self._outboxes[run] = Outbox(home, run, self._mail)
-                self._outboxes[run].replaces_run = home.address in self._told
-                self._told.add(home.address)
-            self._busy.setdefault(run, self._outboxes[run]).add(records, now)
+    def _outbox(self, run: int) -> Outbox:
+        """Return the outbox of a run that counts, and give it a turn."""
+        if run not in self._outboxes:
+            home = self._homes[run]
+            self._outboxes[run] = Outbox(home, run, self._mail)
+            self._outboxes[run].replaces_run = home.address in self._told
+        return self._busy.setdefault(run, self._outboxes[run])
+
+    def _mark_partial(self, run: int, now: int) -> None:
+        self._outbox(run).mark_partial(now)
+        self._partial.add(run)
 
     def _run_to(self, home: Rumor) -> int:
         if home.address not in self._runs:
-            run = self._runs[home.address] = self._mail.new_number()
+            run = self._runs[home.address] = self._new_run()
             self._homes[run] = home
         return self._runs[home.address]
 
     def _end_run(self, address: str) -> None:
         run = self._runs.pop(address, 0)
+        self._partial.discard(run)
         for table in (self._homes, self._outboxes, self._busy):
             table.pop(run, None)
 
     def _begin_again(self, home: Rumor, now: int) -> None:
         self._end_run(home.address)
-        self._add(self._run_to(home), b"", now)
+        self._mark_partial(self._run_to(home), now)
         self.note_placement(now)
 
     def _on_position(self, packet: Packet, now: int) -> None:
         position = packet.position
-        if (outbox := self._outboxes.get(position.run)) is None:
-            return
-        has_forgotten = position.has_gap and position.sequence == 0 < outbox.acknowledged
-        if position.is_lost or has_forgotten:
-            self._begin_again(outbox.home, now)
-        else:
-            outbox.take(position, now)
+        if not position.run and (home := self._roster.by_boot.get(packet.boot)) is not None:
+            outbox = self._outboxes.get(self._runs.get(home.address, 0))
+            if outbox is None or outbox.acknowledged:  # or else its first batch is under way
+                self._begin_again(home, now)
+        elif (outbox := self._outboxes.get(position.run)) is not None:
+            has_forgotten = position.has_gap and position.sequence == 0 < outbox.acknowledged
+            if position.is_lost or has_forgotten:
+                self._begin_again(outbox.home, now)
+            else:
+                outbox.take(position, now)
+
+    # Lookups
+
+    def _holds(self, fingerprints: Words) -> NDArray[np.bool_]:
+        are_held: NDArray[np.bool_] = self.held.find(fingerprints, _NO_COSTS, 1)[:, 0] != 0
+        return are_held
+
+    def _on_lists(self, packet: Packet, _now: int) -> None:
+        found = np.where(self._holds(unpack(packet.lists)), KeyStatus.OK, KeyStatus.NOT_FOUND)
+        answer = Packet(receiver=packet.boot, number=packet.number)
+        answer.found = found.astype(np.uint8).tobytes()
+        self._mail.send(packet.sender, answer)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from functools import reduce
 from itertools import islice
 from operator import xor
@@ -14,40 +13,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.copies import CopyPlan
-from kvlane.cluster.directory import Directory, most_holders
 from kvlane.cluster.limits import FETCH_BYTES, KEYS_PER_QUESTION
-from kvlane.cluster.placement import KeyPlacement, fingerprints_of, pack
+from kvlane.cluster.lookup import QUESTIONS_AT_ONCE, Groups, Lookup, Surroundings
 from kvlane.cluster.requests import MemberRequest, Rounds
-from kvlane.cluster.roster import Roster
 from kvlane.cluster.stamps import VERSION, Versions, versions_in
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 _OK, _NOT_FOUND, _ABORTED = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND), int(KeyStatus.ABORTED)
-_QUESTIONS_AT_ONCE = 256
 
 Statuses = NDArray[np.uint8]
-Groups = dict[int, list[int]]
-"""Positions of keys by a member's boot number."""
-
-
-@dataclass(frozen=True, slots=True)
-class Surroundings:
-    """The parts of a node that a search reads."""
-
-    roster: Roster
-    directory: Directory
-    placement: KeyPlacement
-    is_mirror: bool
-    """True when this node is a home of every key."""
-    distance: Callable[[int], int | None]
-    """A member's distance by its boot number; None for one that is gone or shunned."""
-    members_digest: int
-    """The XOR of the present members' boot numbers."""
-    copies: CopyPlan
-    new_deletion: Callable[[], Deletion]
-    """Gives a deletion with a new stamp."""
 
 
 class Search:
@@ -58,19 +33,13 @@ class Search:
         around: Surroundings,
         keys: KeyArray,
         owner: int,
-        is_settling: bool,
+        now: int,
         block_bytes: int = 0,
     ) -> None:
-        """``is_settling`` says that members have changed lately. ``block_bytes`` bounds the
-        blocks to fetch, where they may exceed this member's nominal size."""
+        """``block_bytes`` bounds the blocks to fetch, if they may exceed the nominal size here."""
         self._block_bytes = max(block_bytes, around.roster.me.member.block_bytes, 1)
-        self._is_settling, self._wants_all = is_settling, False
-        self._cut_short: set[int] = set()
-        """Positions that may have more holders than their hints."""
         self._around, self._keys, self._owner = around, keys, owner
-        self._fingerprints = fingerprints_of(keys)
-        self._hints: dict[int, list[int]] = {}
-        """The holders of each position that was looked up."""
+        self.lookup = Lookup(around, keys, now)
         self._tried: set[tuple[int, int]] = set()
         self._denied: set[tuple[int, int]] = set()
         """Each member and position for which a fetch was answered with NOT_FOUND."""
@@ -88,19 +57,27 @@ class Search:
         self.custodians = 0
         """After ``spread``: the journals that the members which are away will ask."""
         self._removed = np.full_like(self.statuses, _NOT_FOUND)
-        self.has_asked_homes = False
         self.unmoved = 0
         """The number of found blocks that this member had, or was writing, when they were sent."""
         self.without_room: set[int] = set()
         """The positions of blocks that exist, but have found no slot at their holder or here."""
 
+    def match(self) -> Rounds:
+        """Find the longest prefix of a chain. Later keys may stay NOT_FOUND although they exist."""
+        yield from self.lookup.along_chain(self._missing(), ends_at_miss=True)
+        yield from self._follow_hints(fetch=False)
+
     def exist(self) -> Rounds:
         """Find every key in the directory. Only holders of earlier releases are asked too."""
-        yield from self._find_all(fetch=False)
+        yield from self.lookup.at_homes(self._missing())
+        yield from self._follow_hints(fetch=False)
 
     def retrieve(self) -> Rounds:
         """Have every block stored into this member by its nearest holder."""
-        yield from self._find_all(fetch=True)
+        yield from self.lookup.along_chain(self._missing(), ends_at_miss=False)
+        yield from self._follow_hints(fetch=True)
+        yield from self.lookup.at_homes(self._missing())  # they know the other holders
+        yield from self._follow_hints(fetch=True)
 
     def seek(self) -> Rounds:
         """Retrieve a chain, although the directory may lag.
@@ -115,7 +92,7 @@ class Search:
             ]
             asked = {boot: [first] for boot in untried if around.distance(boot) is not None}
             holders: Groups = defaultdict(list)
-            questions = self._requests(asked, "holds")
+            questions = self._requests(asked)
             answers = self.statuses.copy()
             yield from self._ask_who_holds(questions, holders, answers)
             if not holders:
@@ -124,28 +101,29 @@ class Search:
                 self.is_conclusive = have_denied and bool(answers[first] != _ABORTED)
                 return
             for position in missing:
-                self._hints.setdefault(position, []).extend(holders)
-            yield from self.retrieve()
+                self.lookup.hints.setdefault(position, []).extend(holders)
+            yield from self._follow_hints(fetch=True)
 
     def name_holders(self) -> Rounds:
         """Put each key's nearest holder into ``holders``, without asking it."""
-        yield from self._look_up(everything := list(range(len(self._keys))))
+        everything = list(range(len(self._keys)))
+        yield from self.lookup.along_chain(everything, ends_at_miss=False)
         self.holders = self._nearest_holders(everything)
 
     def locate(self) -> Rounds:
         """Find every holder. ABORTED marks a key that an unreachable member may hold."""
-        everything, self._wants_all = list(range(len(self._keys))), True
+        everything = list(range(len(self._keys)))
         self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
         # All members are asked where that is cheap, and where hints are missing or cut short.
         if not self._around.is_mirror:
-            yield from self._look_up(everything)
-        sure = self._hints.keys() - self._cut_short
+            yield from self.lookup.at_all_homes(everything)
+        sure = set(filter(self.lookup.has_all_holders, everything))
         unsure, roster = sorted({*everything} - sure), self._around.roster
         groups = {boot: unsure.copy() for boot in roster.by_boot if boot != roster.me.boot}
         for position in sure:
-            for boot in self._hints[position]:
+            for boot in self.lookup.hints[position]:
                 groups.get(boot, []).append(position)
-        yield from self._ask_who_holds(self._requests(groups, "holds"), self.holders, final)
+        yield from self._ask_who_holds(self._requests(groups), self.holders, final)
         self.statuses[:] = final
 
     def count_keepers(self) -> Rounds:
@@ -153,21 +131,21 @@ class Search:
 
         ABORTED marks a key of which a holder has not answered.
         """
-        everything, self._wants_all = list(range(len(self._keys))), True
+        everything = list(range(len(self._keys)))
         self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
         plan, me = self._around.copies, self._around.roster.me.boot
         # A member of an earlier release would vouch for a block in its memory.
         able = [b for b, each in plan.members.items() if each.member.learns_deletions and b != me]
-        yield from self._look_up(everything)
+        yield from self.lookup.at_all_homes(everything)
         hinted = self._hinted()
         groups = {boot: hinted[boot] for boot in able}
-        questions = self._requests(groups, "holds", asks_kept=True, asks_versions=True)
+        questions = self._requests(groups, asks_kept=True, asks_versions=True)
         yield from self._ask_who_holds(questions, self.holders, final)
         if self._around.is_mirror:  # the directory may lag, and asking all is cheap here
             found = enumerate(self.keepers())
             lacking = {at for at, keepers in found if not plan.is_enough({me, *keepers})}
             groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in able}
-            questions = self._requests(groups, "holds", asks_kept=True, asks_versions=True)
+            questions = self._requests(groups, asks_kept=True, asks_versions=True)
             yield from self._ask_who_holds(questions, self.holders, final)
         self.statuses[:] = final
 
@@ -183,7 +161,7 @@ class Search:
         """Ask all other members for their versions. ``unheard`` has those that cannot tell."""
         roster, everything = self._around.roster, list(range(len(self._keys)))
         groups = {boot: everything for boot in roster.by_boot if boot != roster.me.boot}
-        questions = self._requests(groups, "holds", asks_versions=True)
+        questions = self._requests(groups, asks_versions=True)
         self.unheard = {*groups, *(away := self._away())}
         yield from self._ask_who_holds(questions, self.holders, self.statuses)
         self.unheard = self._doubtful | away
@@ -200,8 +178,8 @@ class Search:
         """
         present = list(self._around.roster.by_boot.values())
         self.unheard, self.custodians = {each.boot for each in present} | self._away(), 0
-        for first in range(0, len(present), _QUESTIONS_AT_ONCE):
-            peers = present[first : first + _QUESTIONS_AT_ONCE]
+        for first in range(0, len(present), QUESTIONS_AT_ONCE):
+            peers = present[first : first + QUESTIONS_AT_ONCE]
             positions = list(range(len(self._keys)))
             requests = [
                 MemberRequest(each, Packet(remove=former_keys, deletion=deletion), positions, 0)
@@ -239,7 +217,7 @@ class Search:
             holders: Groups = defaultdict(list)
             facts = {"asked_members": reduce(xor, boots)}
             facts["noted_members"] = reduce(xor, deletion.away, 0) * is_noted
-            questions = self._requests(dict.fromkeys(boots, left), "holds", **facts)
+            questions = self._requests(dict.fromkeys(boots, left), **facts)
             yield from self._ask_who_holds(questions, holders, final)
             left = sorted({p for held in holders.values() for p in held if final[p] != _ABORTED})
             self.statuses[:] = final
@@ -247,7 +225,7 @@ class Search:
 
     def _hinted(self) -> Groups:
         groups: Groups = defaultdict(list)
-        for position, boots in self._hints.items():
+        for position, boots in self.lookup.hints.items():
             for boot in boots:
                 groups[boot].append(position)
         return groups
@@ -256,7 +234,7 @@ class Search:
         self, questions: Iterator[MemberRequest], holders: Groups, final: Statuses
     ) -> Rounds:
         """Add to ``holders``, and mark the keys for which a member does not vouch as ABORTED."""
-        while requests := list(islice(questions, _QUESTIONS_AT_ONCE)):
+        while requests := list(islice(questions, QUESTIONS_AT_ONCE)):
             yield requests
             for request in requests:
                 for position, status in _answers(request):
@@ -277,8 +255,7 @@ class Search:
     def _missing(self) -> list[int]:
         return [position for position, status in enumerate(self._statuses) if status != _OK]
 
-    def _find_all(self, *, fetch: bool) -> Rounds:
-        yield from self._look_up(self._missing())
+    def _follow_hints(self, *, fetch: bool) -> Rounds:
         known = self._around.roster.by_boot
         while groups := self._nearest_holders(self._missing()):
             for boot in [b for b in groups if not fetch and known[b].member.learns_deletions]:
@@ -290,7 +267,7 @@ class Search:
         distances: dict[int, int | None] = {}
         for position in positions:
             best, least = 0, None
-            for boot in self._hints.get(position, ()):
+            for boot in self.lookup.hints.get(position, ()):
                 if boot not in distances:
                     distances[boot] = self._around.distance(boot)
                 distance = distances[boot]
@@ -304,7 +281,7 @@ class Search:
 
     def _ask(self, groups: Groups, *, fetch: bool) -> Rounds:
         self._tried.update((boot, each) for boot in groups for each in groups[boot])
-        requests = list(self._requests(groups, "fetch" if fetch else "holds"))
+        requests = list(self._fetches(groups) if fetch else self._requests(groups))
         yield requests
         for request in requests:
             self.unmoved += 0 if request.answer is None else request.answer.unmoved
@@ -316,71 +293,21 @@ class Search:
                 elif status == _NOT_FOUND:
                     self._denied.add((request.peer.boot, position))
 
-    def _look_up(self, positions: list[int]) -> Rounds:
-        """Get hints from this node where it is a home, else from the first home that answers."""
-        around, me = self._around, self._around.roster.me.boot
-        positions = [position for position in positions if position not in self._hints]
-        if around.is_mirror:
-            self._look_up_here(positions)
-            return
-        members = around.placement.members
-        rows = around.placement.homes(self._fingerprints[positions]).tolist()
-        homes = {p: [members[i].boot for i in row] for p, row in zip(positions, rows, strict=True)}
-        self._look_up_here([position for position in positions if me in homes[position]])
-        asks_all = self._is_settling or self._wants_all
-        for _ in range(around.placement.replicas):
-            if not (positions := [p for p in positions if asks_all or p not in self._hints]):
-                break
-            others = {boot for position in positions for boot in homes[position]} - {me}
-            reachable = {boot for boot in others if around.distance(boot) is not None}
-            groups: Groups = defaultdict(list)
-            for position in positions:
-                usable = [boot for boot in homes[position] if boot in reachable]
-                if not asks_all:  # a home that is asked anyway saves a datagram
-                    usable = ([boot for boot in usable if boot in groups] or usable)[:1]
-                for home in usable:
-                    homes[position].remove(home)
-                    groups[home].append(position)
-            requests = list(self._requests(groups, "where"))
-            self.has_asked_homes |= bool(requests)
-            yield requests
-            for request in requests:
-                if (answer := request.answer) is not None:
-                    self._note(request.positions, answer.holders.positions, answer.holders.boots)
+    def _requests(self, groups: Groups, **fields: Any) -> Iterator[MemberRequest]:
+        """Yield the datagrams that ask members whether they hold some keys."""
+        return self._around.requests(
+            groups,
+            KEYS_PER_QUESTION,
+            lambda part: Packet(holds=self._keys[part].tobytes(), **fields),
+        )
 
-    def _look_up_here(self, positions: list[int]) -> None:
-        if positions:
-            around, most = self._around, most_holders(len(positions), self._wants_all)
-            found = around.directory.holders(self._fingerprints[positions], around.roster.me, most)
-            self._note(positions, *found)
-
-    def _note(self, positions: list[int], indices: Iterable[int], boots: Iterable[int]) -> None:
-        """Add one home's answer to the hints."""
-        hints = [self._hints.setdefault(position, []) for position in positions]
-        most = most_holders(len(positions), self._wants_all)
-        for index, boot in zip(indices, boots, strict=False):
-            if index < len(hints):
-                if boot not in hints[index]:
-                    hints[index].append(boot)
-                if len(hints[index]) >= most:
-                    self._cut_short.add(positions[index])
-
-    def _requests(self, groups: Groups, kind: str, **fields: Any) -> Iterator[MemberRequest]:
-        """The requests of one kind of packet, cut to the size of a datagram or a capsule."""
-        roster, is_transfer = self._around.roster, kind == "fetch"
-        size = KEYS_PER_QUESTION
-        if is_transfer:
-            size = min(MAX_KEYS_PER_CAPSULE, FETCH_BYTES // self._block_bytes or 1)
-        for boot, positions in groups.items():
-            if (peer := roster.by_boot.get(boot)) is None:
-                continue
-            for start in range(0, len(positions), size):
-                part, packet = positions[start : start + size], Packet(**fields)
-                if kind == "where":
-                    packet.where, packet.wants_all = pack(self._fingerprints[part]), self._wants_all
-                else:
-                    setattr(packet, kind, self._keys[part].tobytes())
-                yield MemberRequest(peer, packet, part, self._owner if is_transfer else None)
+    def _fetches(self, groups: Groups) -> Iterator[MemberRequest]:
+        size = min(MAX_KEYS_PER_CAPSULE, FETCH_BYTES // self._block_bytes or 1)
+        for request in self._around.requests(
+            groups, size, lambda part: Packet(fetch=self._keys[part].tobytes())
+        ):
+            request.owner = self._owner
+            yield request
 
 
 def _answers(request: MemberRequest) -> Iterator[tuple[int, int]]:

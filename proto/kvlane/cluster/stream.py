@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
-from kvlane.cluster.limits import MS, RECORD_BYTES, RECORDS_PER_BATCH
+from kvlane.cluster.limits import MS, NEVER, RECORD_BYTES, RECORDS_PER_BATCH
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Changes, Packet, Position
@@ -14,8 +15,17 @@ _WINDOW = 8
 _FIRST_PATIENCE_NS, _MOST_PATIENCE_NS = 200 * MS, 1600 * MS
 
 
+class _Batch(NamedTuple):
+    since: int
+    """The time of its oldest change."""
+    changes: Changes
+
+
 class Outbox:
-    """The changes that one home has not acknowledged yet."""
+    """The changes that one home has not acknowledged yet.
+
+    Places in the run count the bytes of its records.
+    """
 
     def __init__(self, home: Rumor, run: int, mail: Mail) -> None:
         self.home, self.run, self._mail = home, run, mail
@@ -24,8 +34,13 @@ class Outbox:
         self.replaces_run = False
         """True if the home may have entries of a former run until it takes the first batch."""
         self._backlog_since = 0
-        self._flying: deque[tuple[int, bytes]] = deque()
-        """The batches under way, each with the time of its oldest change."""
+        self._flying: deque[_Batch] = deque()
+        self._sent_bytes = self._acknowledged_bytes = 0
+        self._complete_at = self._copied_at = 0
+        """The places from which the home lacks no entry, and has all of the last sweep."""
+        self._removals: deque[tuple[int, bytes]] = deque()
+        """The unacknowledged removals, each with the place of its end."""
+        self._told_partial: bool | None = None
         self._gap_at = -1
         self._sent_at = 0
         self._patience_ns = _FIRST_PATIENCE_NS
@@ -34,19 +49,39 @@ class Outbox:
     def waiting_since(self) -> int | None:
         """The time of the oldest change that is not acknowledged; None when there is none."""
         if self._flying:
-            return self._flying[0][0]
-        return self._backlog_since if self.backlog or not self.acknowledged else None
+            return self._flying[0].since
+        return self._backlog_since if self._has_news else None
 
     @property
-    def unacknowledged(self) -> bytes:
-        """The records that the home may lack."""
-        return b"".join([*(records for _, records in self._flying), self.backlog])
+    def unacknowledged_removals(self) -> bytes:
+        """The records that remove entries which the home may still list."""
+        return b"".join(records for _, records in self._removals)
 
-    def add(self, records: bytes, now: int) -> None:
+    @property
+    def is_copying(self) -> bool:
+        """True until the home has acknowledged all that was queued at ``mark_copied``."""
+        return self._acknowledged_bytes < self._copied_at
+
+    def add(self, records: bytes, now: int, *, are_removals: bool) -> None:
         """Queue changes."""
-        if not self.backlog:
-            self._backlog_since = now
+        self._note_news(now)
         self.backlog += records
+        if are_removals:
+            self._removals.append((self._queued_bytes, records))
+
+    def mark_partial(self, now: int) -> None:
+        """Tell the home that it lacks entries, until ``mark_complete``."""
+        self._note_news(now)
+        self._complete_at = NEVER
+
+    def mark_complete(self, now: int) -> None:
+        """Tell the home that it lacks no entry once it has all that is queued now."""
+        self._note_news(now)
+        self._complete_at = self._queued_bytes
+
+    def mark_copied(self) -> None:
+        """Note that a sweep has queued its last entry."""
+        self._copied_at = self._queued_bytes
 
     def flush(self, now: int) -> bool:
         """Send new batches as the window allows, or repeat overdue ones; True when any was sent.
@@ -59,18 +94,21 @@ class Outbox:
             self._repeat(now)
             return True
         before = len(self._flying)
-        while len(self._flying) < _WINDOW and (self.backlog or not self._sent_batches):
-            self._flying.append((self._backlog_since, bytes(self.backlog[:BATCH_BYTES])))
+        while len(self._flying) < _WINDOW and self._has_news:
+            records = bytes(self.backlog[:BATCH_BYTES])
             del self.backlog[:BATCH_BYTES]
-            self._send(len(self._flying) - 1, now)
+            self._sent_bytes += len(records)
+            self._launch(Changes(records=records), self._backlog_since, now)
         return len(self._flying) > before
 
     def take(self, position: Position, now: int) -> None:
         """Forget what the home has, and send again what it has missed."""
         while self._flying and self.acknowledged < position.sequence:
-            self._flying.popleft()
+            self._acknowledged_bytes += len(self._flying.popleft().changes.records)
             self.acknowledged += 1
             self._sent_at, self._patience_ns = now, _FIRST_PATIENCE_NS
+        while self._removals and self._removals[0][0] <= self._acknowledged_bytes:
+            self._removals.popleft()
         if position.has_gap and self._gap_at < position.sequence == self.acknowledged:
             self._gap_at = position.sequence
             self._repeat(now)
@@ -78,8 +116,26 @@ class Outbox:
             self.flush(now)
 
     @property
-    def _sent_batches(self) -> int:
-        return self.acknowledged + len(self._flying)
+    def _queued_bytes(self) -> int:
+        return self._sent_bytes + len(self.backlog)
+
+    @property
+    def _is_partial(self) -> bool:
+        return self._sent_bytes < self._complete_at
+
+    @property
+    def _has_news(self) -> bool:
+        return bool(self.backlog) or self._told_partial != self._is_partial
+
+    def _note_news(self, now: int) -> None:
+        if self._told_partial is None or not self._has_news:
+            self._backlog_since = now
+
+    def _launch(self, changes: Changes, since: int, now: int) -> None:
+        changes.run, changes.sequence = self.run, self.acknowledged + len(self._flying)
+        changes.is_partial = self._told_partial = self._is_partial
+        self._flying.append(_Batch(since, changes))
+        self._send(len(self._flying) - 1, now)
 
     def _repeat(self, now: int) -> None:
         for index in range(len(self._flying)):
@@ -88,6 +144,5 @@ class Outbox:
     def _send(self, index: int, now: int) -> None:
         if index == 0:
             self._sent_at = now
-        records = self._flying[index][1]
-        batch = Changes(run=self.run, sequence=self.acknowledged + index, records=records)
-        self._mail.send(self.home.address, Packet(receiver=self.home.boot, changes=batch))
+        packet = Packet(receiver=self.home.boot, changes=self._flying[index].changes)
+        self._mail.send(self.home.address, packet)

@@ -28,6 +28,11 @@ class Timing:
     lifeguard: bool = True
     """False gives plain SWIM, for comparisons."""
 
+    @property
+    def spread_ns(self) -> int:
+        """The time after which all members have heard of a change: four times what 1,024 need."""
+        return 25 * self.gossip_ns
+
     def transmissions(self, members: int) -> int:
         """The number of times that a member passes one rumor on."""
         return self.retransmit_factor * math.ceil(math.log10(members + 1))

@@ -132,6 +132,7 @@ def test_a_wrong_hint_costs_a_miss_or_leads_to_the_next_holder() -> None:
 def test_a_seek_finds_the_chain_that_the_directory_lacks(settings, way, found) -> None:
     world = World(0, settings=settings)
     asker, _, early, late, _ = world.start_settled(5)
+    world.network.run(world.timing.spread_ns)  # or else all members are asked anyway
     early.blocks |= {key: block_of(key) for key in KEYS[:20]}
     late.blocks |= {key: block_of(key) for key in KEYS[15:30] + KEYS[31:]}
     ended = []
