@@ -45,6 +45,10 @@ def directory_faults(world: World) -> Iterator[str]:
             for home in homes:
                 wanted[placement.members[home].address].add((holder.node.mail.boot, each))
     for machine in machines:
+        if machine.node.mail.counts["mended_buckets_total"]:  # no fault damages an entry
+            yield f"a digest of {machine.address} has differed"
+        if machine.node.directory.is_filling:
+            yield f"the directory of {machine.address} still awaits entries"
         entries = machine.node.directory.entries()
         listed = {(boot, each) for boot in entries for each in entries[boot].tolist()}
         if listed != (right := wanted[machine.address]):

@@ -19,6 +19,9 @@ COUNTERS = FigureGroup(
         "filling_directory", "1 while other members have more entries to send to this one, else 0"
     ),
     Count("moved_entries_total", "entries of this member's blocks that it has sent to new homes"),
+    Count(
+        "mended_buckets_total", "parts of its entries that it has sent again, as a digest differed"
+    ),
     Count("searches_total", "commands for which this member has searched the cluster"),
     Count("wants_total", "direct fetches: requests to one holder from compiled code"),
     Count("remote_lookups_total", "searches that had to ask another member's directory"),

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.cluster._table_kernels import REMOVAL
+from kvlane.cluster.digests import Digests
 from kvlane.cluster.limits import (
+    BUCKET_SHIFT,
+    BUCKETS,
     HOLDERS_PER_ANSWER,
     HOLDERS_PER_DATAGRAM,
     MAX_ASKED_HOLDERS,
@@ -22,7 +26,7 @@ from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import Words, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.table import END, EntryTable
-from kvlane.cluster.v1.gossip_pb2 import Holders, Packet, Position
+from kvlane.cluster.v1.gossip_pb2 import Changes, Holders, Packet, Position
 from kvlane.seams import Rng
 
 _UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
@@ -43,6 +47,7 @@ class _HolderStream:
     number: int
     """The holder's number in the table; 0 after its entries were dropped."""
     sequence: int = 0
+    digests: Digests = field(default_factory=lambda: Digests(BUCKET_SHIFT))
 
 
 def most_holders(keys: int, wants_all: bool) -> int:
@@ -166,7 +171,7 @@ class Directory:
             if address not in self._roster.members:
                 del self._streams[address]
             elif not stream.number and stream.boot in self._roster.by_boot:
-                self._acknowledge(address, stream)
+                self._acknowledge(address, stream, Position())
                 self._upkeep_at = now + _UPKEEP_NS
         for holder in filter(None, map(self._roster.by_boot.get, self._partial)):
             known = self._streams.get(holder.address)
@@ -208,16 +213,27 @@ class Directory:
             self._streams[holder.address] = stream
             self._note_partial(holder.boot, is_partial=holder.member.knows_partitions)
         if batch.run == stream.run:
+            position = Position(has_gap=batch.sequence > stream.sequence)
             if stream.number and batch.sequence == stream.sequence:
-                self.table.apply(unpack(batch.records), stream.number)
-                stream.sequence += 1
-                self._note_partial(holder.boot, is_partial=batch.is_partial)
-            self._acknowledge(holder.address, stream, has_gap=batch.sequence > stream.sequence)
+                position.differing_buckets.extend(self._take(stream, batch))
+            self._acknowledge(holder.address, stream, position)
 
-    def _acknowledge(self, address: str, stream: _HolderStream, *, has_gap: bool = False) -> None:
-        position = Position(
-            run=stream.run, sequence=stream.sequence, has_gap=has_gap, is_lost=not stream.number
-        )
+    def _take(self, stream: _HolderStream, batch: Changes) -> list[int]:
+        """Apply the next batch of a stream; return the buckets that its digests show as wrong."""
+        differing = stream.digests.differing(batch.digests) if batch.digests else []
+        if batch.HasField("cleared_bucket") and (bucket := batch.cleared_bucket) < BUCKETS:
+            self.table.drop_range(stream.number, bucket << BUCKET_SHIFT, bucket + 1 << BUCKET_SHIFT)
+            stream.digests.clear(bucket)
+        if batch.records:
+            records = unpack(batch.records)
+            stream.digests.toggle(records[self.table.apply(records, stream.number)] & REMOVAL - 1)
+        stream.sequence += 1
+        self._note_partial(stream.boot, is_partial=batch.is_partial)
+        return differing
+
+    def _acknowledge(self, address: str, stream: _HolderStream, position: Position) -> None:
+        position.run, position.sequence = stream.run, stream.sequence
+        position.is_lost = not stream.number
         self._mail.send(address, Packet(receiver=stream.boot, position=position))
 
     def _on_where(self, packet: Packet, _now: int) -> None:

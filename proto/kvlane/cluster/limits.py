@@ -24,6 +24,8 @@ FINGERPRINT_BITS = 47
 PARTITION_BITS = 16
 """A fingerprint's highest bits are its partition, whose keys all have the same homes."""
 PARTITIONS, PARTITION_SHIFT = 1 << PARTITION_BITS, FINGERPRINT_BITS - PARTITION_BITS
+BUCKETS, BUCKET_SHIFT = 256, FINGERPRINT_BITS - 8
+"""Holders and homes compare digests of so many ranges of partitions."""
 HOLDER_BITS = 16
 RECORD_BYTES = 6
 RECORDS_PER_BATCH = MAX_BODY_BYTES // RECORD_BYTES

@@ -16,14 +16,23 @@ from numpy.typing import NDArray
 
 from kvlane.capsule import KeyStatus
 from kvlane.cluster._table_kernels import REMOVAL
-from kvlane.cluster.limits import MS, NEVER, RECORD_BYTES, SECOND
+from kvlane.cluster.digests import Digests
+from kvlane.cluster.limits import (
+    BUCKET_SHIFT,
+    BUCKETS,
+    MS,
+    NEVER,
+    PARTITION_SHIFT,
+    RECORD_BYTES,
+    SECOND,
+)
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import KeyPlacement, Words, pack, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.stream import Outbox
-from kvlane.cluster.sweep import HELD, Layout, Sweep
+from kvlane.cluster.sweep import HELD, NO_HOMES, Layout, Sweep
 from kvlane.cluster.table import EntryTable
-from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.cluster.v1.gossip_pb2 import Changes, Packet
 from kvlane.seams import Rng
 
 _STEP_NS = 20 * MS
@@ -32,6 +41,7 @@ _HOMES_PER_STEP = 32
 _SPARE_RECORDS = 1 << 16
 _PATIENCE_NS = 30 * SECOND
 """A further change of homes waits so long for a new home that does not acknowledge."""
+_COMPARE_EVERY_NS = 5 * SECOND
 _NO_COSTS = np.zeros(HELD + 1, np.int64)
 
 
@@ -43,6 +53,8 @@ class _Phase(Enum):
     """The former homes still get all changes, until every member asks the new ones."""
     RELEASING = auto()
     """A sweep takes the entries from the former homes, which get no new ones."""
+    MENDING = auto()
+    """Sweeps send one home the buckets again whose digests differ."""
 
 
 class Publisher:
@@ -60,7 +72,10 @@ class Publisher:
         self._roster, self._mail, self._placement = roster, mail, placement
         self._spread_ns = spread_ns
         self.held = EntryTable(rng)
-        self._layout = self._former = Layout(KeyPlacement([], 0), np.zeros(0, np.int64))
+        self._digests = Digests(PARTITION_SHIFT)
+        self._compare_at = self._compared = self._mended_run = 0
+        self._wrong_buckets: list[int] = []
+        self._layout = self._former = NO_HOMES
         self._phase = _Phase.RESTING
         self._sweep: Sweep | None = None
         self._is_stale, self._has_warned = True, False
@@ -85,7 +100,9 @@ class Publisher:
         """The time of the next ``tick``."""
         may_complete = self._partial and not self.is_announcing
         is_moving = self._phase is not _Phase.RESTING or self._is_behind
-        return self._step_at if self._busy or may_complete or is_moving else NEVER
+        if self._busy or may_complete or is_moving:
+            return self._step_at
+        return self._compare_at if self._outboxes else NEVER
 
     @property
     def _is_behind(self) -> bool:
@@ -101,9 +118,11 @@ class Publisher:
         """Publish that this member has gained and lost blocks."""
         self._follow_placement(now)
         if len(gone := removed[self.held.apply(removed | REMOVAL, HELD)]):
-            has_former = self._phase is not _Phase.RESTING
+            self._digests.toggle(gone)
+            has_former = self._phase not in (_Phase.RESTING, _Phase.MENDING)
             self._queue(gone | REMOVAL, self._runs_of(gone, with_former=has_former), now)
         if len(new := stored[self.held.apply(stored, HELD)]):
+            self._digests.toggle(new)
             has_former = self._phase in (_Phase.COPYING, _Phase.LINGERING)
             self._queue(new, self._runs_of(new, with_former=has_former), now)
 
@@ -117,6 +136,7 @@ class Publisher:
     def withdraw_all(self, now: int) -> None:
         """Take all of this member's blocks out of the directory, by an empty run to each home."""
         self.held.clear()
+        self._digests = Digests(PARTITION_SHIFT)
         self._phase, self._sweep, self.is_announcing = _Phase.RESTING, None, True
         for home in list(self._homes.values()):
             self._begin_again(home, now)
@@ -154,11 +174,14 @@ class Publisher:
         self._step_at = now + _STEP_NS
         self._follow_placement(now)
         self._move(now)
-        if not (self._is_stale or self.is_announcing or self._phase is _Phase.COPYING):
+        is_sending = self._phase in (_Phase.COPYING, _Phase.MENDING)
+        if not (self._is_stale or self.is_announcing or is_sending):
             for run in sorted(self._partial):
                 self._outbox(run).mark_complete(now)
             self._partial.clear()
         self._give_turns(now)
+        if now >= self._compare_at:
+            self._compare_next(now)
 
     def _give_turns(self, now: int) -> None:
         turns = _HOMES_PER_STEP
@@ -192,6 +215,8 @@ class Publisher:
     def _move(self, now: int) -> None:
         if self._phase is _Phase.LINGERING:
             self._linger(now)
+        elif self._phase is _Phase.MENDING:
+            self._mend(now)
         elif self._sweep is not None:
             fingerprints, runs = self._sweep.step()
             if self._phase is _Phase.RELEASING:
@@ -223,6 +248,45 @@ class Publisher:
         if with_former:
             return np.hstack([runs, self._former.runs_beyond(self._layout, fingerprints)])
         return runs
+
+    # Digests
+
+    @property
+    def _may_compare(self) -> bool:
+        is_resting = self._phase is _Phase.RESTING and not self._is_stale
+        return is_resting and self._layout.placement.has_partitions
+
+    def _compare_next(self, now: int) -> None:
+        """Send the next home its digests, unless changes wait that they would count already."""
+        self._compare_at, self._compared = now + _COMPARE_EVERY_NS, self._compared + 1
+        if not self._may_compare:
+            return
+        run = int(self._layout.runs[self._compared % len(self._layout.runs)])
+        if (outbox := self._outboxes.get(run)) is not None and outbox.is_open:
+            partitions = self._digests.used()
+            its = partitions[(self._layout.runs_of(partitions) == run).any(axis=1)]
+            self._outbox(run).send_at_once(Changes(digests=self._digests.of_buckets(its)), now)
+
+    def _begin_mending(self, run: int, buckets: list[int], now: int) -> None:
+        if self._may_compare:  # or else a later comparison finds them again
+            self._phase, self._mended_run, self._wrong_buckets = _Phase.MENDING, run, buckets
+            self._mark_partial(run, now)
+
+    def _mend(self, now: int) -> None:
+        run = self._mended_run
+        if run not in self._homes or (self._sweep is None and not self._wrong_buckets):
+            self._phase, self._sweep = _Phase.RESTING, None
+            return
+        if self._sweep is None:
+            bucket = self._wrong_buckets.pop()
+            self._mail.counts["mended_buckets_total"] += 1
+            self._outbox(run).send_at_once(Changes(cleared_bucket=bucket), now)
+            bounds = bucket << BUCKET_SHIFT, bucket + 1 << BUCKET_SHIFT
+            self._sweep = Sweep(self.held, self._layout, NO_HOMES, *bounds)
+        fingerprints, runs = self._sweep.step()
+        self._queue(fingerprints, np.where(runs == run, run, 0), now)
+        if self._sweep.is_done:
+            self._sweep = None
 
     # Runs
 
@@ -284,6 +348,8 @@ class Publisher:
                 self._begin_again(outbox.home, now)
             else:
                 outbox.take(position, now)
+                if buckets := [each for each in position.differing_buckets if each < BUCKETS]:
+                    self._begin_mending(position.run, buckets, now)
 
     # Lookups
 

@@ -58,6 +58,11 @@ class Outbox:
         return b"".join(records for _, records in self._removals)
 
     @property
+    def is_open(self) -> bool:
+        """True if all changes are sent, and the window has room for another batch."""
+        return not self._has_news and len(self._flying) < _WINDOW
+
+    @property
     def is_copying(self) -> bool:
         """True until the home has acknowledged all that was queued at ``mark_copied``."""
         return self._acknowledged_bytes < self._copied_at
@@ -82,6 +87,10 @@ class Outbox:
     def mark_copied(self) -> None:
         """Note that a sweep has queued its last entry."""
         self._copied_at = self._queued_bytes
+
+    def send_at_once(self, changes: Changes, now: int) -> None:
+        """Send a batch without records, ahead of the backlog."""
+        self._launch(changes, now, now)
 
     def flush(self, now: int) -> bool:
         """Send new batches as the window allows, or repeat overdue ones; True when any was sent.

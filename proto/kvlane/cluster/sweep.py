@@ -39,12 +39,17 @@ class Layout:
         return [run for run in other.runs.tolist() if run not in kept]
 
 
+NO_HOMES = Layout(KeyPlacement([], 0), np.zeros(0, np.int64))
+
+
 class Sweep:
     """Walks the held keys in the order of their shards. It may miss a key that comes meanwhile."""
 
-    def __init__(self, held: EntryTable, layout: Layout, other: Layout) -> None:
+    def __init__(
+        self, held: EntryTable, layout: Layout, other: Layout, start: int = 0, end: int = END
+    ) -> None:
         self._held, self._layout, self._other = held, layout, other
-        self._start, self._end = 0, END
+        self._start, self._end = start, end
         self._unswept = np.zeros(0, np.int64)
         members = max(len(layout.runs), len(other.runs), 1)
         self._placed_at_once = max(1, _DRAWS_PER_STEP // members)

@@ -18,6 +18,7 @@ from kvlane.cluster._table_kernels import (
     FIRST,
     LEAST_WORDS,
     NUMBER_MASK,
+    REMOVAL,
     SECRET_BITS,
     SHARD_WORDS,
     WORDS,
@@ -115,6 +116,14 @@ class EntryTable:
                 self._count -= dropped
                 self._rebuild(shard, kept)
         return start
+
+    def drop_range(self, number: int, start: int, end: int) -> None:
+        """Remove the entries of one number whose fingerprints lie in a range."""
+        while start < end:
+            entries, following = self._entries(self._shard_of(start)), self.shard_end(start)
+            found = entries[entries & NUMBER_MASK == number] >> HOLDER_BITS
+            self.apply(found[(start <= found) & (found < end)] | REMOVAL, number)
+            start = following
 
     def _shard_of(self, fingerprint: int) -> int:
         return int(kernels.shard_of(self._rows.ravel(), fingerprint))

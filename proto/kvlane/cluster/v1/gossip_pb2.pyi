@@ -257,28 +257,34 @@ class Packet(_message.Message):
     def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ...) -> None: ...
 
 class Changes(_message.Message):
-    __slots__ = ("run", "sequence", "records", "is_partial")
+    __slots__ = ("run", "sequence", "records", "is_partial", "digests", "cleared_bucket")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    CLEARED_BUCKET_FIELD_NUMBER: _ClassVar[int]
     run: int
     sequence: int
     records: bytes
     is_partial: bool
-    def __init__(self, run: _Optional[int] = ..., sequence: _Optional[int] = ..., records: _Optional[bytes] = ..., is_partial: bool = ...) -> None: ...
+    digests: bytes
+    cleared_bucket: int
+    def __init__(self, run: _Optional[int] = ..., sequence: _Optional[int] = ..., records: _Optional[bytes] = ..., is_partial: bool = ..., digests: _Optional[bytes] = ..., cleared_bucket: _Optional[int] = ...) -> None: ...
 
 class Position(_message.Message):
-    __slots__ = ("run", "sequence", "has_gap", "is_lost")
+    __slots__ = ("run", "sequence", "has_gap", "is_lost", "differing_buckets")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     HAS_GAP_FIELD_NUMBER: _ClassVar[int]
     IS_LOST_FIELD_NUMBER: _ClassVar[int]
+    DIFFERING_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     run: int
     sequence: int
     has_gap: bool
     is_lost: bool
-    def __init__(self, run: _Optional[int] = ..., sequence: _Optional[int] = ..., has_gap: bool = ..., is_lost: bool = ...) -> None: ...
+    differing_buckets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, run: _Optional[int] = ..., sequence: _Optional[int] = ..., has_gap: bool = ..., is_lost: bool = ..., differing_buckets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Holders(_message.Message):
     __slots__ = ("positions", "boots", "lacks", "lacks_many")
