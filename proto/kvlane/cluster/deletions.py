@@ -198,6 +198,11 @@ class DeletionJournal:
         for name, its in by_member.items():
             self._forgotten_for[name] = max(self._forgotten_for.get(name, 0), its)
 
+    def keys_of(self, deletion_id: int) -> bytes | None:
+        """Return the keys of a deletion, or None if it is not noted."""
+        deletion = self._deletions.get(deletion_id)
+        return None if deletion is None else deletion.keys
+
     def has_successor(self, places: bytes) -> bool:
         """Return whether the last change of an NVMe key was a Store. Any thread may call."""
         newest = self._of_values.get(places)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
 MS = 1_000_000
 SECOND = 1000 * MS
@@ -63,3 +63,4 @@ CLAIM_NS = 30 * SECOND
 assert FINGERPRINT_BITS + HOLDER_BITS < 64
 assert FINGERPRINT_BITS < 8 * RECORD_BYTES
 assert KEYS_PER_QUESTION * max(KEY_BYTES, 9 * HOLDERS_PER_ANSWER) <= MAX_BODY_BYTES
+assert max(MAX_KEYS_PER_CAPSULE, 4 * BUCKETS) <= MAX_BODY_BYTES

@@ -34,6 +34,7 @@ from kvlane.cluster.stamps import StampClock, Versions
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import ConfigError
+from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.seams import Rng
 
 Way = Callable[[Search], Rounds]
@@ -400,7 +401,15 @@ class Node:
         self.on_placement()
 
     def _on_holds(self, packet: Packet, _now: int) -> None:
-        found = self._exist(keys := rows_of(packet.holds))
+        asked = packet.holds
+        if packet.HasField("asked_deletion"):
+            asked = self.journal.keys_of(packet.asked_deletion) or b""
+            if not 0 < len(asked) <= MAX_KEYS_PER_CAPSULE * KEY_BYTES:  # the DELETE is repeated
+                found_all = bytes([KeyStatus.OK]) * MAX_KEYS_PER_CAPSULE
+                unsure = Packet(receiver=packet.boot, number=packet.number, found=found_all)
+                self.mail.send(packet.sender, unsure)
+                return
+        found = self._exist(keys := rows_of(asked))
         if packet.HasField("asked_members"):
             if self.may_return is not None:
                 found[self.may_return(keys)] = KeyStatus.OK

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import reduce
-from itertools import islice
+from itertools import chain, islice
 from operator import xor
 from typing import Any
 
@@ -217,11 +217,23 @@ class Search:
             holders: Groups = defaultdict(list)
             facts = {"asked_members": reduce(xor, boots)}
             facts["noted_members"] = reduce(xor, deletion.away, 0) * is_noted
-            questions = self._requests(dict.fromkeys(boots, left), **facts)
+            questions = chain.from_iterable(self._checks(b, left, deletion, facts) for b in boots)
             yield from self._ask_who_holds(questions, holders, final)
-            left = sorted({p for held in holders.values() for p in held if final[p] != _ABORTED})
+            are_held = set[int]().union(*holders.values())
+            left = [each for each in left if each in are_held and final[each] != _ABORTED]
             self.statuses[:] = final
             self.statuses[left] = _ABORTED
+
+    def _checks(
+        self, boot: int, left: list[int], deletion: Deletion, facts: dict[str, Any]
+    ) -> Iterator[MemberRequest]:
+        """Ask a member for a deletion's keys, which it has just got, without sending them again."""
+        peer, count = self._around.roster.by_boot.get(boot), len(self._keys)
+        has_keys = peer is not None and peer.member.knows_partitions and boot not in self.unheard
+        if has_keys and len(left) > KEYS_PER_QUESTION and count <= MAX_KEYS_PER_CAPSULE:
+            packet = Packet(holds=b"", asked_deletion=deletion.id, **facts)
+            return self._around.requests({boot: list(range(count))}, count, lambda _: packet)
+        return self._requests({boot: left}, **facts)
 
     def _hinted(self) -> Groups:
         groups: Groups = defaultdict(list)
