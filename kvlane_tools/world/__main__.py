@@ -6,10 +6,13 @@ import gc
 import json
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
+from itertools import islice
+from pathlib import Path
 
 import click
 
-from kvlane_tools.world import experiments
+from kvlane.trace import read_trace
+from kvlane_tools.world import experiments, scale
 from kvlane_tools.world.fault_mix import run_seed
 
 _seed = click.option("--seed", default=0, show_default=True, help="The first seed.")
@@ -101,6 +104,43 @@ def placement(seed: int, nodes: int, replicas: int) -> None:
 def directory(seed: int, nodes: int, blocks_per_s: int) -> None:
     """Measure traffic, staleness and hops of the directory."""
     _show(experiments.directory_costs(seed, nodes, blocks_per_s))
+
+
+@main.command()
+@_seed
+@_nodes
+@click.option("--keys", type=click.IntRange(10, 1 << 16), default=6250, show_default=True)
+def calls(seed: int, nodes: int, keys: int) -> None:
+    """Count the requests of a long MATCH, and of a DELETE of 1,024 keys."""
+    _show(scale.long_calls(seed, nodes, keys))
+
+
+@main.command()
+@_seed
+@click.option("--nodes", type=click.IntRange(3, 9999), default=3, show_default=True)
+@click.option("--blocks", type=click.IntRange(4096, 1 << 27), default=8_000_000, show_default=True)
+def join(seed: int, nodes: int, blocks: int) -> None:
+    """Count the misses and the moved entries while a member joins beside a large one."""
+    _show(scale.join(seed, nodes, blocks))
+
+
+@main.command()
+@_seed
+@click.option("--entries", type=click.IntRange(8192), default=12_800_000, show_default=True)
+def death(seed: int, entries: int) -> None:
+    """Measure the longest step of homes with so many entries, before and after a death."""
+    _show(scale.death(seed, entries))
+
+
+@main.command()
+@_seed
+@_nodes
+@click.argument("path", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--requests", type=click.IntRange(1), help="The first so many.  [default: all]")
+@click.option("--speed", type=click.FloatRange(1e-3, 1e6), default=30, show_default=True)
+def trace(seed: int, nodes: int, path: Path, requests: int | None, speed: float) -> None:
+    """Compare a trace's hits with those of a perfect directory; it runs SPEED times as fast."""
+    _show(scale.replay(seed, nodes, islice(read_trace(path), requests), speed))
 
 
 if __name__ == "__main__":

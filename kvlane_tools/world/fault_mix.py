@@ -61,6 +61,8 @@ class _Story:
             mirror_members=rng.choice((0, 0, 5, 16)),
             copies=rng.choice((1, 2, 2, 3)),
         )
+        self._is_upgrade = seed % 4 == 3
+        """The two seeds are of an earlier release until they restart."""
         self._part_with_files = rng.choice((0, 0.6, 1, 1))
         self._world = World(rng.getrandbits(64), settings=settings)
         self._rng, self._network = self._world.rng, self._world.network
@@ -97,6 +99,7 @@ class _Story:
             version=PROTOCOL_VERSION + rng.randrange(2),
             capacity_blocks=rng.choice((50, 100, 400)),
             zone=rng.choice("ab"),
+            knows_partitions=not self._is_upgrade or former is not None or number > 1,
         )
         return f"{machine.address} starts"
 

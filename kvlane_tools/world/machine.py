@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
 from kvlane.cluster.node import Node
-from kvlane.cluster.placement import rows_of
+from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
@@ -244,7 +244,15 @@ class Machine:
         if packet.HasField("deletion"):
             packet.deletion.keys = packet.remove
             answer.has_custody = self.keeping.note(packet.deletion)
-        self._tell(asker, "_settle", packet.number, answer)
+        until = self.now + self.node.answer_timeout_ns
+
+        def answer_once_unlisted() -> None:
+            if self.now < until and self.node.publisher.may_be_listed(fingerprints_of(rows)).any():
+                self.after(5 * MS, answer_once_unlisted)
+            else:
+                self._tell(asker, "_settle", packet.number, answer)
+
+        answer_once_unlisted()
 
     def _read(self, holder: Machine, rows: KeyArray, done: Callable[[Packet], None]) -> None:
         """Copy blocks in one instant, so that no send is under way when a holder deletes."""

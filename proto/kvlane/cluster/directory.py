@@ -24,9 +24,9 @@ from kvlane.cluster.limits import (
 )
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import Words, unpack
-from kvlane.cluster.roster import DEAD, Roster, Rumor
+from kvlane.cluster.roster import DEAD, Roster, Rumor, rumor_of
 from kvlane.cluster.table import END, EntryTable
-from kvlane.cluster.v1.gossip_pb2 import Changes, Holders, Packet, Position
+from kvlane.cluster.v1.gossip_pb2 import Changes, Holders, Member, Packet, Position
 from kvlane.seams import Rng
 
 _UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
@@ -237,16 +237,15 @@ class Directory:
         self._mail.send(address, Packet(receiver=stream.boot, position=position))
 
     def _on_where(self, packet: Packet, _now: int) -> None:
-        if (asker := self._roster.by_boot.get(packet.boot)) is not None:
-            asked = unpack(packet.where)
-            positions, boots = self.holders(
-                asked, asker, most_holders(len(asked), packet.wants_all)
-            )
-            answer = Packet(receiver=asker.boot, number=packet.number)
-            answer.holders.CopyFrom(Holders(positions=positions, boots=boots))
-            doubt, room = self.doubt(asker.boot), MAX_BODY_BYTES - _HINT_BYTES * len(boots)
-            if doubt is None or 8 * len(doubt) > room:
-                answer.holders.lacks_many = True
-            else:
-                answer.holders.lacks.extend(sorted(doubt))
-            self._mail.send(asker.address, answer)
+        """A member that has just started is answered before gossip has named it."""
+        asker = self._roster.by_boot.get(packet.boot) or rumor_of(Member(boot=packet.boot))
+        asked = unpack(packet.where)
+        positions, boots = self.holders(asked, asker, most_holders(len(asked), packet.wants_all))
+        answer = Holders(positions=positions, boots=boots)
+        doubt, room = self.doubt(asker.boot), MAX_BODY_BYTES - _HINT_BYTES * len(boots)
+        if doubt is None or 8 * len(doubt) > room:
+            answer.lacks_many = True
+        else:
+            answer.lacks.extend(sorted(doubt))
+        reply = Packet(receiver=packet.boot, number=packet.number, holders=answer)
+        self._mail.send(packet.sender, reply)

@@ -152,7 +152,10 @@ class Publisher:
         return listed
 
     def hurry(self, now: int) -> None:
-        """Take the next step at once, because a DELETE waits for it."""
+        """Send all removals without waiting for their homes' turns, because a DELETE waits."""
+        for outbox in self._busy.values():
+            if outbox.has_removals:
+                outbox.flush(now)
         self._step_at = min(self._step_at, now)
 
     def note_placement(self, now: int) -> None:
@@ -343,8 +346,7 @@ class Publisher:
             if outbox is None or outbox.acknowledged:  # or else its first batch is under way
                 self._begin_again(home, now)
         elif (outbox := self._outboxes.get(position.run)) is not None:
-            has_forgotten = position.has_gap and position.sequence == 0 < outbox.acknowledged
-            if position.is_lost or has_forgotten:
+            if outbox.is_lost(position, now):
                 self._begin_again(outbox.home, now)
             else:
                 outbox.take(position, now)

@@ -42,7 +42,7 @@ class Outbox:
         """The unacknowledged removals, each with the place of its end."""
         self._told_partial: bool | None = None
         self._gap_at = -1
-        self._sent_at = 0
+        self._sent_at = self._progress_at = 0
         self._patience_ns = _FIRST_PATIENCE_NS
 
     @property
@@ -56,6 +56,11 @@ class Outbox:
     def unacknowledged_removals(self) -> bytes:
         """The records that remove entries which the home may still list."""
         return b"".join(records for _, records in self._removals)
+
+    @property
+    def has_removals(self) -> bool:
+        """True while there are ``unacknowledged_removals``."""
+        return bool(self._removals)
 
     @property
     def is_open(self) -> bool:
@@ -110,12 +115,19 @@ class Outbox:
             self._launch(Changes(records=records), self._backlog_since, now)
         return len(self._flying) > before
 
+    def is_lost(self, position: Position, now: int) -> bool:
+        """Return whether the home has dropped this run, or has forgotten its first batches."""
+        lacks_first = position.has_gap and position.sequence == 0 < self.acknowledged
+        is_overtaken = now < self._progress_at + _FIRST_PATIENCE_NS  # by the later answers
+        return position.is_lost or (lacks_first and not is_overtaken)
+
     def take(self, position: Position, now: int) -> None:
         """Forget what the home has, and send again what it has missed."""
         while self._flying and self.acknowledged < position.sequence:
             self._acknowledged_bytes += len(self._flying.popleft().changes.records)
             self.acknowledged += 1
-            self._sent_at, self._patience_ns = now, _FIRST_PATIENCE_NS
+            self._sent_at = self._progress_at = now
+            self._patience_ns = _FIRST_PATIENCE_NS
         while self._removals and self._removals[0][0] <= self._acknowledged_bytes:
             self._removals.popleft()
         if position.has_gap and self._gap_at < position.sequence == self.acknowledged:
