@@ -22,9 +22,10 @@ from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._isolation_kernels import isolate
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
+from dpu_agent.data._query_kernels import begin_query
 from dpu_agent.data._task_queue_kernels import call_ciphers
 from dpu_agent.data.cipher_state import CipherCall
-from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE
+from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE, CommandState
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
@@ -81,7 +82,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.DISPATCH.value:
         event = _KINDS[command.opcode]
     elif action == Action.ASK_CLUSTER.value:
-        tiers.hand_over(server, connection, command)
+        _ask_cluster(serving, connection, command)
     elif action in (Action.ASK_TIERS.value, Action.ASK_COPIES.value):
         command.waited_for = tiers.awaited_depth(server, command)
         if not tiers.join_waiters(server, connection, command, now):
@@ -244,6 +245,17 @@ def _board_answers(server: Any, opcode: int) -> bool:
     board = board_at(server.board, 0)
     is_believed = opcode == Opcode.RETRIEVE.value or board.answers_lookups != 0
     return bool(board.directory_words != 0 and is_believed)
+
+
+@kernel
+def _ask_cluster(serving: Serving, connection: Any, command: Any) -> None:
+    server, keys = server_at(serving.server, 0), capsules.keys_of(command)
+    is_first = command.state == CommandState.AWAITING_CLUSTER.value
+    if server.board != 0 and is_first and command.opcode != Opcode.DELETE.value:
+        depths = tiers.depths_of(serving, keys, Depth.HOT.value)
+        command.query = begin_query(server.board, server.bell, command.opcode, keys, depths)
+    if command.query == 0:
+        tiers.hand_over(server, connection, command)
 
 
 @kernel

@@ -22,14 +22,17 @@ from dpu_agent.data._posting_kernels import (
     post_receives,
     unpack_work_id,
 )
+from dpu_agent.data._query_kernels import column_address, is_running, leave_query
 from dpu_agent.data._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data._task_queue_kernels import call_ciphers
 from dpu_agent.data._terms_kernels import ask_quota
+from dpu_agent.data._tier_kernels import hand_over
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
 from dpu_agent.data._want_kernels import answers_want, has_rung
 from dpu_agent.data.cipher_state import CipherCall, ciphers_at
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
+from dpu_agent.data.queries import Column, QueryStage, query_at
 from dpu_agent.data.ssd_state import reader_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from kvlane.capsule import Opcode
@@ -235,8 +238,26 @@ def _take_moved(serving: Serving, now: int) -> None:
 
 
 @kernel
+def _take_query(serving: Serving, connection: Any, command: Any, now: int) -> None:
+    """Execute a command whose query is answered, or have the cluster searched."""
+    server, address = server_at(serving.server, 0), command.query
+    query, event = query_at(address, 0), CommandInput.CLUSTER_DONE.value
+    command.query, connection.touched = 0, 1
+    if query.stage == QueryStage.GIVEN_UP.value:
+        hand_over(server, connection, command)
+    else:
+        if command.opcode == Opcode.RETRIEVE.value:
+            server.named_holders = column_address(query, Column.HOLDERS.value)
+            event = CommandInput.HOLDER_FOUND.value
+        reported = 0 if server.named_holders else column_address(query, Column.TARGETS.value)
+        advance(serving, connection, command, event, reported, now)
+    leave_query(address)
+
+
+@kernel
 def _attend_wants(serving: Serving, now: int) -> bool:
-    """Look at all wants if the bell has rung or one may be overdue; return whether it looked."""
+    """Look at all wants and queries if the bell has rung or a want may be overdue; return whether
+    it looked."""
     server = server_at(serving.server, 0)
     is_time = server.wanting > 0 and now - server.wants_checked_at >= _CHECK_WANTS_NS
     if not has_rung(server.bell) and not is_time:
@@ -249,7 +270,9 @@ def _attend_wants(serving: Serving, now: int) -> bool:
         is_sound = connection.in_use != 0 and connection.trouble == _NO_TROUBLE
         for row in range(connection.row_count if is_sound and connection.in_flight else 0):
             command = command_at(connection.commands, row)
-            if command.want != 0:
+            if command.query != 0 and not is_running(command.query):
+                _take_query(serving, connection, command, now)
+            elif command.want != 0:
                 advance(serving, connection, command, CommandInput.WANT_NEWS.value, 0, now)
                 connection.touched = 1
     return True

@@ -17,6 +17,7 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
+from dpu_agent.data._query_kernels import leave_query
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data._task_queue_kernels import cancel_tasks
 from dpu_agent.data._want_kernels import answers_want, close_route, give_up_wants, note_blocks
@@ -309,6 +310,9 @@ def give_up_transfers(serving: Serving, connection: Any) -> None:
         command = command_at(connection.commands, row)
         if command.want != 0:
             give_up_wants(server, command)
+        if command.query != 0:
+            leave_query(command.query)
+            command.query = 0
         if command.quota != 0:
             settle(quota_at(command.quota, 0), np.int64(0), command.arrived_at)
             command.quota = 0

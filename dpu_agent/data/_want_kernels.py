@@ -38,7 +38,8 @@ _ROUTE_BYTES, _WANT_RECORD_BYTES = ROUTE.itemsize, WANT.itemsize
 
 
 @kernel
-def _ring(bell: int) -> None:
+def ring_bell(bell: int) -> None:
+    """Wake the thread of a bell, unless the address is 0."""
     if bell != 0:
         scratch = stack_words(1)
         store_release(bell, 1)
@@ -95,7 +96,7 @@ def _ring_all(route: Any) -> None:
     for row in range(WANTS):
         bell = want_at(route.wants, row).bell
         if bell not in (0, last):
-            _ring(last := bell)
+            ring_bell(last := bell)
 
 
 @kernel
@@ -202,7 +203,7 @@ def make_wants(
             routes[i] = 0
             left -= lengths[i]
     leave(board.gate)
-    _ring(fetching_bell)
+    ring_bell(fetching_bell)
     return int(first)
 
 
@@ -280,7 +281,7 @@ def note_blocks(server: Any, connection: Any, command: Any, count: int, now: int
     bell = want_at(route.wants, command.command_id - FIRST_WANT_ID).bell
     leave(board.gate)
     if count > 0:
-        _ring(bell)
+        ring_bell(bell)
 
 
 @kernel

@@ -84,7 +84,7 @@ class CommandAction(IntEnum):
     START = auto()  # Count the command. Returns what it must wait for, or the kind of command.
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
-    ASK_CLUSTER = auto()  # Hand the keys to the cluster member.
+    ASK_CLUSTER = auto()  # Hand the keys to the lookup thread, or to the cluster member.
     ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
     ASK_TIERS = auto()  # Hand the awaited keys to the lane's waiters, or the tier thread.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.

@@ -208,6 +208,7 @@ COMMAND = int_record(
     "open_tasks",  # cipher tasks, and 1 more while the command is in the ring for them
     "task_has_failed",
     "want",  # address of the first WANT that fetches this RETRIEVE's missing blocks, or 0
+    "query",  # address of the QUERY that looks this command's keys up at other members, or 0
     "open_readings",  # blocks that the lane is reading from SSD for this RETRIEVE
     "has_read",  # 1 = they have ended, and the input TIERS_DONE is due
     "needs_tier_thread",  # 1 = such a read has failed

@@ -14,8 +14,9 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.data.queries import QUERIES, QUERY, Column
 from kvlane.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.native._ticket_kernels import GATE_WORDS
 from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.records import new_records
@@ -51,6 +52,9 @@ BOARD = int_record(
     "block_bytes",  # the length assumed for a block of which only a part is read
     "stall_ns",  # a want is given up when its route brings nothing for so long
     "patience_ns",  # a want is also given up when its command has waited so long
+    "queries",  # address of QUERIES records
+    "takes_queries",  # 1 = the lookup thread runs, and may believe the homes
+    "query_bell",  # address of that thread's BELL
     "sent_wants",
     "fetched_blocks",
     "hits",  # keys that lanes have found in the directory for MATCH and EXIST
@@ -97,11 +101,14 @@ class WantBoard:
         self._gate = np.zeros(GATE_WORDS, np.int64)
         self.routes: Any = np.asarray(new_records(ROUTE, route_count))
         self.wants: Any = np.asarray(new_records(WANT, route_count * WANTS))
+        self.queries: Any = np.asarray(new_records(QUERY, QUERIES))
+        self.columns = np.zeros((QUERIES, len(Column), MAX_KEYS_PER_CAPSULE), np.int64)
+        self.queries["columns"] = [each.ctypes.data for each in self.columns]
         self._bells: list[Any] = []
         record, places = self.record, np.arange(route_count)
         record["gate"], record["costs"] = self._gate.ctypes.data, self.costs.ctypes.data
         record["boots"], record["routes"] = self.boots.ctypes.data, self.routes.ctypes.data
-        record["route_count"] = route_count
+        record["route_count"], record["queries"] = route_count, self.queries.ctypes.data
         self.routes["wants"] = self.wants.ctypes.data + places * WANTS * WANT.itemsize
         self.wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
 

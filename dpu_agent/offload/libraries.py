@@ -129,12 +129,25 @@ class Libraries:
         """Return the functions and new contexts, which ``resources`` frees; may raise OSError."""
         fields = {"statx": system_calls().statx}
         for library in self._usable:
-            addresses = _addresses_in(library)
-            fields |= {name: addresses[symbol] for name, symbol in library.functions.items()}
-            for name, (make, *frees) in library.objects.items():
-                fields[name] = _MAKE(addresses[make])()
-                if not fields[name]:
-                    raise OSError(errno.ENOMEM, f"{make} has found no memory")
-                for free in frees:
-                    resources.callback(_FREE(addresses[free]), fields[name])
+            fields |= _fields_of(library, resources)
         return fields
+
+
+def aes_fields(resources: ExitStack) -> dict[str, int]:
+    """Do as ``fields_of_thread`` for AES-GCM alone; ``OSError`` also if its library is missing."""
+    library = next(each for each in _LIBRARIES if "aes-256-gcm" in each.algorithms)
+    if not _addresses_in(library):
+        raise OSError(errno.ENOSYS, f"this Python exposes no libcrypto; {library.remedy}")
+    return _fields_of(library, resources)
+
+
+def _fields_of(library: _Library, resources: ExitStack) -> dict[str, int]:
+    addresses = _addresses_in(library)
+    fields = {name: addresses[symbol] for name, symbol in library.functions.items()}
+    for name, (make, *frees) in library.objects.items():
+        fields[name] = _MAKE(addresses[make])()
+        if not fields[name]:
+            raise OSError(errno.ENOMEM, f"{make} has found no memory")
+        for free in frees:
+            resources.callback(_FREE(addresses[free]), fields[name])
+    return fields

@@ -115,7 +115,7 @@ class LocalCluster:
             states = {(e["alive_members"], e["suspect_members"], e["lag_seconds"]) for e in figures}
             wanted = sum(each["held_blocks"] * each["directory_replicas"] for each in figures)
             listed = sum(each["directory_entries"] for each in figures)
-            serve = not any(each.get("withholding") for each in figures)
+            serve = not any(e.get("withholding") or e.get("filling_directory") for e in figures)
             return states == {(len(figures), 0, 0)} and listed == wanted and serve
 
         self.wait_for(is_settled)

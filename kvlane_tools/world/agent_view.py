@@ -29,6 +29,9 @@ class SimulatedAgent(Protocol):
     def tell(self, member: Rumor, method: Callable[..., None], *arguments: Any) -> None:
         """Call a method for another member."""
 
+    def look_up_at(self, boot: int, message: NDArray[np.int64]) -> None:
+        """Send a datagram of the lookup thread."""
+
     def fetch(self, boot: int, keys: KeyArray, done: Callable[[], None]) -> None:
         """Copy the blocks that a member has."""
 

@@ -17,6 +17,7 @@ from kvlane.cluster.node import WAYS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.search import Search
 from kvlane_tools.world.agent_view import SimulatedAgent
+from kvlane_tools.world.queries import SimulatedQueries
 
 _ROUTES, _BLOCK_BYTES, _LOOK_EVERY_NS = 16, 1 << 20, 5 * MS
 Done = Callable[[Sequence[int]], None]
@@ -33,29 +34,42 @@ class SimulatedLane:
         self._messages = np.zeros((_ROUTES * WANTS, WANT_BYTES), np.uint8)
         self._board.routes["messages"] = [each.ctypes.data for each in self._messages[::WANTS]]
         self._bell = self._board.add_bell(-1)
+        self.queries = SimulatedQueries(machine, self.routes, self._bell)
 
     def call(self, opcode: Opcode, keys: KeyArray, done: Done) -> None:
         """Start a command whose keys the machine lacks."""
-        machine, node, board = self._machine, self._node, self._board
-        self.routes.follow(began_at := machine.now)
+        board = self._board
+        self.routes.follow(began_at := self._machine.now)
         holders = kernels.nearest_holders(board.address, key_words(keys))
-        if opcode is Opcode.RETRIEVE and len(holders):
-            self._want(keys, holders, began_at, done)
-        elif opcode is Opcode.RETRIEVE:
 
-            def want(search: Search) -> None:
-                named = np.zeros(len(keys), np.uint64)
-                for boot, positions in search.holders.items():
-                    named[positions] = boot
-                self._want(keys, named.view(np.int64), began_at, done)
+        def go_on(named: Any) -> None:
+            if named is None:
+                self._search(opcode, keys, began_at, done)
+            elif opcode is Opcode.RETRIEVE:
+                self._want(keys, named, began_at, done)
+            else:
+                done(np.where(named != 0, KeyStatus.OK, KeyStatus.NOT_FOUND).tolist())
 
-            node.search(Search.name_holders, keys, 0, want, began_at)
-        elif opcode is not Opcode.DELETE and len(holders) and board.record["answers_lookups"]:
-            done(np.where(holders != 0, KeyStatus.OK, KeyStatus.NOT_FOUND).tolist())
+        if opcode is Opcode.DELETE:
+            go_on(None)
+        elif len(holders) and (opcode is Opcode.RETRIEVE or board.record["answers_lookups"]):
+            go_on(holders)
         else:
-            node.search(
-                WAYS[opcode], keys, 0, lambda search: done(search.statuses.tolist()), began_at
-            )
+            self.queries.begin(opcode, keys, go_on)
+
+    def _search(self, opcode: Opcode, keys: KeyArray, began_at: int, done: Done) -> None:
+        def end(search: Search) -> None:
+            if opcode is not Opcode.RETRIEVE:
+                done(search.statuses.tolist())
+                return
+            named = np.zeros(len(keys), np.uint64)
+            for boot, positions in search.holders.items():
+                named[positions] = boot
+            self._want(keys, named.view(np.int64), began_at, done)
+
+        way = Search.name_holders if opcode is Opcode.RETRIEVE else WAYS[opcode]
+        deadline = began_at + self._node.settings.call_timeout_ms * MS
+        self._node.search(way, keys, 0, end, self._machine.now, deadline)
 
     def open_route(self, boot: int) -> None:
         """Let wants reach a holder that has answered a search's fetch."""

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.key_ring import SEAL_BYTES
 from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
 from kvlane.cluster.node import Node
 from kvlane.cluster.placement import fingerprints_of, rows_of
@@ -103,6 +104,20 @@ class Machine:
         """Copy the blocks that a member has; if it does not answer, ``done`` is never called."""
         if (holder := self._machine_of(self.node.roster.by_boot.get(boot))) is not None:
             self._tell(holder, "_tell", self, "_read", holder, keys, lambda _answer: done())
+
+    def look_up_at(self, boot: int, message: NDArray[np.int64]) -> None:
+        """Send a datagram of the lookup thread."""
+        if (peer := self._machine_of(self.node.roster.by_boot.get(boot))) is not None:
+            self._send_lookup(peer, message)
+
+    def _send_lookup(self, peer: Machine, message: NDArray[np.int64]) -> None:
+        self.traffic_bytes += message.nbytes + SEAL_BYTES + _IP_AND_UDP_BYTES
+        self._network.datagram(self.address, peer.address, peer._run, peer._look_up, self, message)
+
+    def _look_up(self, sender: Machine, message: NDArray[np.int64]) -> None:
+        self.traffic_bytes += message.nbytes + SEAL_BYTES + _IP_AND_UDP_BYTES
+        if self.lane.queries.take(answer := message.copy()):
+            self._send_lookup(sender, answer)
 
     def _machine_of(self, member: Rumor | None) -> Machine | None:
         machine = self._machines.get(member.address) if member else None

@@ -23,6 +23,7 @@ _FACTS: dict[str, Any] = {
     "capacity_blocks": 1 << 10,
     "learns_deletions": True,
     "knows_partitions": True,
+    "answers_lookups": True,
 }
 
 

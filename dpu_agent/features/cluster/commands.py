@@ -68,7 +68,10 @@ class Commands:
             with contextlib.suppress(WorkerDeadError):
                 execute(command, elsewhere, holders)
 
-        self._edge.node.search(way, command.keys[asked], command.owner, done, self._edge.now_ns())
+        node, now = self._edge.node, self._edge.now_ns()
+        node.mail.counts["slow_lookups_total"] += 1
+        deadline = command.arrived_at + node.settings.call_timeout_ms * MS
+        node.search(way, command.keys[asked], command.owner, done, now, deadline)
         self._edge.flush()
 
     async def _run(self, command: DeferredCommand, execute: Execute) -> None:

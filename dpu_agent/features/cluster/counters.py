@@ -15,14 +15,13 @@ COUNTERS = FigureGroup(
     Gauge("directory_bytes", "memory of those entries and of the announced blocks"),
     Gauge("directory_replicas", "members that keep each entry"),
     Gauge("lag_seconds", "age of this member's oldest change that a home has not acknowledged"),
-    Gauge(
-        "filling_directory", "1 while other members have more entries to send to this one, else 0"
-    ),
+    Gauge("filling_directory", "1 while entries may still be on their way to this member, else 0"),
     Count("moved_entries_total", "entries of this member's blocks that it has sent to new homes"),
     Count(
         "mended_buckets_total", "parts of its entries that it has sent again, as a digest differed"
     ),
     Count("searches_total", "commands for which this member has searched the cluster"),
+    Count("slow_lookups_total", "lookups that ran in Python, as a home was silent or unsure"),
     Count("wants_total", "direct fetches: requests to one holder from compiled code"),
     Count("remote_lookups_total", "searches that had to ask another member's directory"),
     Count("hops_total", "rounds of requests to other members, of all searches"),

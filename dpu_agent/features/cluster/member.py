@@ -322,7 +322,7 @@ class ClusterMember:
             "directory_entries": len(node.directory.table),
             "directory_bytes": node.directory.table.nbytes + node.publisher.held.nbytes,
             "directory_replicas": node.around().placement.replicas,
-            "filling_directory": int(node.directory.doubt(0) != frozenset()),
+            "filling_directory": int(node.is_unsure(now)),
             "lag_seconds": self._announcer.lag_ns(now) / SECOND,
             "lacking_copies": node.repairs.lacking,
             "repairing": int(self._copies.is_repairing),

@@ -1,4 +1,4 @@
-"""Keep the want board's view of the directory and of the members up to date."""
+"""Keep the compiled code's view of the directory and of the members up to date."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import numpy as np
 
 from dpu_agent.data._want_kernels import use_directory
 from dpu_agent.data.wants import WantBoard
+from dpu_agent.features.cluster.lookups.service import LookupService
 from kvlane.cluster.limits import MS
 from kvlane.cluster.node import Node
+from kvlane.cluster.table import TableView
 
 _REFRESH_NS = 100 * MS
 _ROUNDS_IN_MEMORY = 4
@@ -25,16 +27,15 @@ class Routes:
         """The holder's boot number and the owner of each route that the fetcher has opened."""
         self._due_at = 0
         node.on_placement = node.directory.on_holders = self._outdate
-        self._is_rebuilt = False
-        node.directory.table.on_rebuild = self._note_rebuild
+        self.lookups = LookupService(node, board)
+        self._views: tuple[TableView, TableView] | None = None
+        node.directory.table.on_rebuild = node.publisher.held.on_rebuild = self._note_rebuild
 
     def _outdate(self) -> None:
         self._due_at = 0
 
     def _note_rebuild(self) -> None:
-        self._is_rebuilt = True
-        if self.board.directory is not None:
-            self._outdate()
+        self._views, self._due_at = None, 0
 
     def follow(self, now: int) -> None:
         """Show lanes the present table, holders and limits; call this before the node sends."""
@@ -49,9 +50,10 @@ class Routes:
             board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
         board.record["stall_ns"] = node.answer_timeout_ns
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
-        if self._is_rebuilt or has_all != (board.directory is not None):
-            self._is_rebuilt, table = False, node.directory.table
-            view = table.view() if has_all else None
+        table = node.directory.table
+        self._views = self._views or (table.view(), node.publisher.held.view())
+        self.lookups.follow(*self._views, now)
+        if (view := self._views[0] if has_all else None) is not board.directory:
             place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
             use_directory(board.address, *place, table.secret)
             board.directory = view

@@ -20,6 +20,8 @@ SECRET_BITS = 62
 FIRST, ADDRESS, WORDS, COUNT = range(SHARD_WORDS := 4)
 """A shard's row: its lowest fingerprint, the place and length of its table, and its entries."""
 LEAST_WORDS = 64
+OTHER_ZONE = 1 << 16
+"""The cost of a holder in another zone. Those in the asker's own cost less."""
 _LOW = 0x7FFFFFFF
 
 
@@ -124,3 +126,14 @@ def find(rows: Words, secret: int, fingerprints: Words, costs: Words, found: Wor
                     if number != 0 and (other == 0 or costs[number] < costs[other]):
                         found[row, column], number = number, other
             place = _next(table, place)
+
+
+@kernel
+def fill_costs(boots: Words, zones: Words, asker: int, zone: int, costs: Words) -> None:
+    """Write the cost of each holder's number for an asker; -1 for itself and for a boot of 0.
+
+    Each asker has an order of its own, which spreads the requests for a popular block.
+    """
+    for number in range(len(boots)):
+        cost = (boots[number] ^ asker) % OTHER_ZONE + OTHER_ZONE * int(zones[number] != zone)
+        costs[number] = -1 if boots[number] in (0, asker) else cost

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -9,7 +10,7 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.cluster._table_kernels import REMOVAL
+from kvlane.cluster._table_kernels import OTHER_ZONE, REMOVAL, fill_costs
 from kvlane.cluster.digests import Digests
 from kvlane.cluster.limits import (
     BUCKET_SHIFT,
@@ -31,7 +32,6 @@ from kvlane.seams import Rng
 
 _UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
 _DROPPED_WORDS_PER_STEP = 1 << 18
-_SHUFFLE = 0xFFFF
 _HINT_BYTES = 9
 
 Doubt = frozenset[int] | None
@@ -48,6 +48,11 @@ class _HolderStream:
     """The holder's number in the table; 0 after its entries were dropped."""
     sequence: int = 0
     digests: Digests = field(default_factory=lambda: Digests(BUCKET_SHIFT))
+
+
+def zone_number(zone: str) -> int:
+    """The number that stands for a zone on all members."""
+    return zlib.crc32(zone.encode())
 
 
 def most_holders(keys: int, wants_all: bool) -> int:
@@ -67,7 +72,6 @@ class Directory:
         self._boots = np.zeros(1, np.uint64)
         """The holder of each number; 0 for a number that is retired or free."""
         self._zones = np.zeros(1, np.int64)
-        self._zone_numbers: dict[str, int] = {}
         self._retired: list[int] = []
         self._free: list[int] = []
         self._dropping: list[int] = []
@@ -109,15 +113,17 @@ class Directory:
         costs = self._costs(asker)
         for number in np.flatnonzero(costs >= 0).tolist():
             far = distance(int(self._boots[number]))
-            costs[number] = -1 if far is None else costs[number] + far * 2 * (_SHUFFLE + 1)
+            costs[number] = -1 if far is None else costs[number] + far * 2 * OTHER_ZONE
         return self._boots, costs
 
+    def holder_arrays(self) -> tuple[NDArray[np.uint64], Words]:
+        """Return copies of the boot number and the zone of each holder's number."""
+        return self._boots.copy(), self._zones.copy()
+
     def _costs(self, asker: Rumor) -> Words:
-        """Holders in the asker's zone come first. Among equals each asker has an order of its own,
-        which spreads the requests for a popular block over its copies."""
-        costs: Words = ((self._boots ^ np.uint64(asker.boot)) & np.uint64(_SHUFFLE)).view(np.int64)
-        costs[self._zones != self._zone_numbers.get(asker.member.zone)] += _SHUFFLE + 1
-        costs[(self._boots == 0) | (self._boots == asker.boot)] = -1
+        costs, boots = np.empty(len(self._boots), np.int64), self._boots.view(np.int64)
+        boot = int(np.uint64(asker.boot).view(np.int64))
+        fill_costs(boots, self._zones, boot, zone_number(asker.member.zone), costs)
         return costs
 
     def entries(self) -> dict[int, Words]:
@@ -195,9 +201,9 @@ class Directory:
             self._free = list(range(size, 2 * size))
             self._boots = np.concatenate([self._boots, np.zeros(size, np.uint64)])
             self._zones = np.concatenate([self._zones, np.zeros(size, np.int64)])
-        number, zones = self._free.pop(), self._zone_numbers
+        number = self._free.pop()
         self._boots[number] = holder.boot
-        self._zones[number] = zones.setdefault(holder.member.zone, len(zones))
+        self._zones[number] = zone_number(holder.member.zone)
         self.on_holders()
         return number
 

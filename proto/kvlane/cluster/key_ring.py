@@ -43,6 +43,7 @@ class KeyRing:
 
     def change(self, secrets: Mapping[int, bytes], epoch: int = 0) -> None:
         """Seal with the key of ``epoch``; without such a key, with the first one."""
+        self.secrets = dict(secrets)
         self._ciphers = {each: AESGCM(secret) for each, secret in secrets.items()}
         self.epoch = epoch if epoch in secrets else next(iter(secrets))
         self._head = _HEAD.pack(self._version, self.epoch)

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import count, islice
 
 import numpy as np
 
 from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster import _chain_kernels as chains
 from kvlane.cluster.copies import CopyPlan
 from kvlane.cluster.directory import Directory, Doubt, most_holders
 from kvlane.cluster.limits import KEYS_PER_QUESTION, MAX_ASKED_HOLDERS, RECORDS_PER_BATCH
@@ -23,10 +24,6 @@ from kvlane.cluster.roster import Roster
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 
 QUESTIONS_AT_ONCE = 256
-_FEW_QUESTIONS = 12
-"""Up to so many datagrams cost less than a further round trip."""
-_SAMPLES = 4, 1, 4, 32
-"""The keys of a chain whose homes are asked in each turn. The second turn mostly finds the end."""
 
 Groups = dict[int, list[int]]
 """Positions of keys by a member's boot number."""
@@ -88,33 +85,32 @@ class Lookup:
 
     def along_chain(self, positions: list[int], *, ends_at_miss: bool) -> Rounds:
         """Ask the homes of a few keys, and their holders for the keys in between."""
-        homes, count = len(self._around.placement.members), len(positions)
-        is_cheap = min(count, homes) + count // KEYS_PER_QUESTION <= _FEW_QUESTIONS
-        turns = _SAMPLES if ends_at_miss else _SAMPLES[:1]
-        for samples in () if is_cheap or self._around.is_mirror else turns:
-            if not positions:
+        if self._around.is_mirror:
+            yield from self.at_homes(positions)
+            return
+        kind = chains.PREFIX if ends_at_miss else chains.CHAIN
+        homes = len(self._around.placement.members)
+        states = np.full(len(self._keys), chains.HERE)
+        states[positions] = chains.UNKNOWN
+        holders, targets = np.zeros((2, len(states)), np.uint64)
+        for turn in count():
+            if not chains.choose_samples(states, kind, turn, homes):
                 return
-            places = np.unique(np.linspace(0, len(positions) - 1, samples).astype(int)).tolist()
-            yield from self.at_homes([positions[place] for place in places])
-            misses = [place for place in places if not self._usable(positions[place])]
-            if ends_at_miss and misses:
-                positions = positions[: misses[0]]
-            yield from self._at_holders(positions, [p for p in places if p < len(positions)])
-            positions = [p for p in positions if p not in self._doubts and p not in self.hints]
-        yield from self.at_homes(positions)
+            samples = np.flatnonzero(states == chains.CHOSEN).tolist()
+            yield from self.at_homes(samples)
+            holders[samples] = [(self._usable(position) or [0])[0] for position in samples]
+            states[samples] = np.where(holders[samples] != 0, chains.SAMPLED, chains.MISSING)
+            chains.choose_holders(states, kind, holders.view(np.int64), targets.view(np.int64))
+            asked = np.flatnonzero(targets).tolist()
+            yield from self._at_holders(dict(zip(asked, targets[asked].tolist(), strict=True)))
+            states[[position for position in asked if position in self.hints]] = chains.FOUND
 
-    def _at_holders(self, positions: list[int], places: list[int]) -> Rounds:
-        """A member that has a block mostly has those before it, so the later sample counts."""
+    def _at_holders(self, targets: dict[int, int]) -> Rounds:
         groups: Groups = defaultdict(list)
-        for place, following in pairwise([*places, len(positions)]):
-            between = positions[place + 1 : following]
-            holders = self._usable(positions[following])[:1] if following < len(positions) else []
-            if not holders:
-                holders = self._usable(positions[place])
-                holders = holders if len(between) <= RECORDS_PER_BATCH else holders[:1]
-            for boot in holders:
-                if self._around.roster.by_boot[boot].member.knows_partitions:
-                    groups[boot] += between
+        present = self._around.roster.by_boot
+        for position, boot in targets.items():
+            if present[boot].member.knows_partitions:
+                groups[boot].append(position)
         yield from self._ask_holders(
             groups, RECORDS_PER_BATCH, lambda part: Packet(lists=pack(self._fingerprints[part]))
         )

@@ -216,9 +216,11 @@ class Node:
 
     def has_whole_directory(self, now: int) -> bool:
         """Return whether this member's own entries can answer every lookup."""
-        around = self.around()
-        is_sure = now >= around.unsure_until and self.directory.doubt(self.mail.boot) == frozenset()
-        return around.is_mirror and is_sure
+        return self.around().is_mirror and not self.is_unsure(now, self.mail.boot)
+
+    def is_unsure(self, now: int, asker: int = 0) -> bool:
+        """Return whether entries of holders other than the asker may still be on their way."""
+        return now < self.around().unsure_until or self.directory.doubt(asker) != frozenset()
 
     def confirms_deletions(self) -> bool:
         """Return whether a DELETE from here can be confirmed, as far as this member knows."""

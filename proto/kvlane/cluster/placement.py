@@ -65,11 +65,11 @@ class KeyPlacement:
         self.members = sorted(members, key=lambda member: member.address)
         self.replicas, self.has_partitions = min(replicas, len(members)), has_partitions
         self.boots = np.array([each.boot for each in self.members], np.uint64)
-        self._seeds = np.array([_seed_of(each.address) for each in self.members], np.int64)
+        self.seeds = np.array([_seed_of(each.address) for each in self.members], np.int64)
         weights = [each.member.capacity_bytes for each in self.members]
         if not all(weights):  # a member of an earlier release places by blocks, so all must
             weights = [max(each.member.capacity_blocks, 1) for each in self.members]
-        self._lightness = 1 / np.array(weights)
+        self.lightness = 1 / np.array(weights)
 
     def homes(self, fingerprints: Words) -> Words:
         """Positions in ``members``: one row of ``replicas`` for each fingerprint, best first."""
@@ -94,12 +94,12 @@ class KeyPlacement:
         return np.zeros((PARTITIONS, self.replicas), np.uint16)
 
     def _rivals(self) -> set[tuple[int, float]]:
-        return set(zip(self._seeds.tolist(), self._lightness.tolist(), strict=True))
+        return set(zip(self.seeds.tolist(), self.lightness.tolist(), strict=True))
 
     def _draw(self, numbers: Words) -> Words:
         homes = np.empty((len(numbers), self.replicas), np.int64)
         if homes.size:
-            choose_homes(numbers, self._seeds, self._lightness, homes)
+            choose_homes(numbers, self.seeds, self.lightness, homes)
         return homes
 
 

@@ -75,6 +75,10 @@ class Requests:
         """True while calls pass a member over, so that only the first one waits for it."""
         return max(self.silent.get(boot, -NEVER), self._failed.get(boot, -NEVER)) > self._now
 
+    def shunned(self) -> list[int]:
+        """Return the members for which ``is_shunned`` is true."""
+        return [boot for boot in self.silent | self._failed if self.is_shunned(boot)]
+
     def note_time(self, now: int) -> None:
         """Let shunning end without a call, because wants ask ``is_shunned`` and are no calls."""
         self._now = now

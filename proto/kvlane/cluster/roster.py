@@ -225,6 +225,10 @@ class Roster:
                 self.apply(self.members[address].but(state=DEAD, accuser=self.me.boot), now)
         self.verdict_at = min((s.verdict_at for s in self._suspicions.values()), default=NEVER)
 
+    def suspects(self) -> list[int]:
+        """The boot numbers of the members that are suspected."""
+        return [self.members[address].boot for address in self._suspicions]
+
     def away(self) -> list[str]:
         """The addresses of the members that are away, unless their files are back elsewhere."""
         rumors = [rumor for address in self.gone if (rumor := self.members[address]).is_away]

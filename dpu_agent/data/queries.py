@@ -1,0 +1,49 @@
+"""Queries, by which a lane has the member's lookup thread find the holders of a command's keys.
+
+The thread gives a query up when a home is silent or unsure. The cluster is then searched.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from kvlane.native.rawmem import int_record, record_accessor
+
+QUERIES = 128
+"""The queries of all lanes at one time. The cluster is searched for any further command."""
+
+
+class QueryStage(IntEnum):
+    """The lookup thread's progress with a query."""
+
+    IDLE = 0
+    DUE = 1
+    RUNNING = 2
+    ANSWERED = 3
+    GIVEN_UP = 4
+
+
+class Column(IntEnum):
+    """A query's arrays, with a word for each key."""
+
+    FINGERPRINTS = 0
+    STATES = 1  # as in kvlane.cluster._chain_kernels
+    HOLDERS = 2  # a boot number, or 0
+    TARGETS = 3  # the boot number of the member to ask next; in the end, a KeyStatus byte each
+    QUESTIONS = 4  # the number of the question that awaits its answer, or 0
+
+
+QUERY = int_record(
+    "stage",  # first, so that the record's address is that of this word
+    "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
+    "columns",  # address of MAX_KEYS_PER_CAPSULE words for each Column
+    "key_count",
+    "kind",  # as in kvlane.cluster._chain_kernels
+    "turn",
+    "asks_homes",  # 1 = this round asks homes, 0 = it asks holders
+    "unsent_keys",
+    "open_questions",
+    "hops",
+    "deadline",
+)
+query_at = record_accessor(QUERY)

@@ -1,0 +1,1 @@
+"""Lookups at other members in compiled code: asking for the lanes, and answering the others."""
