@@ -29,7 +29,7 @@ from kvlane.cluster.limits import (
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.placement import KeyPlacement, Words, pack, unpack
 from kvlane.cluster.roster import DEAD, Roster, Rumor
-from kvlane.cluster.stream import Outbox
+from kvlane.cluster.stream import BATCH_BYTES, Outbox
 from kvlane.cluster.sweep import HELD, NO_HOMES, Layout, Sweep
 from kvlane.cluster.table import EntryTable
 from kvlane.cluster.v1.gossip_pb2 import Changes, Packet
@@ -39,6 +39,8 @@ _STEP_NS = 20 * MS
 _HOMES_PER_STEP = 32
 """In a large cluster changes wait for their home's turn, and then travel together."""
 _SPARE_RECORDS = 1 << 16
+_CROWDED_BYTES = 8192 * RECORD_BYTES
+"""The homes share so much backlog beyond two batches each. A DELETE waits behind it."""
 _PATIENCE_NS = 30 * SECOND
 """A further change of homes waits so long for a new home that does not acknowledge."""
 _COMPARE_EVERY_NS = 5 * SECOND
@@ -114,6 +116,12 @@ class Publisher:
         times.append(self._behind_since if self._is_behind else None)
         return max((max(now - since, 1) for since in times if since is not None), default=0)
 
+    def crowded_positions(self) -> list[tuple[int, int]]:
+        """Return the run and the acknowledged batches of each home with a long backlog."""
+        most_bytes = 2 * BATCH_BYTES + _CROWDED_BYTES // max(len(self._busy), 1)
+        crowded = (each for each in self._busy.values() if len(each.backlog) > most_bytes)
+        return [(each.run, each.acknowledged) for each in crowded]
+
     def change(self, stored: Words, removed: Words, now: int) -> None:
         """Publish that this member has gained and lost blocks."""
         self._follow_placement(now)
@@ -146,7 +154,7 @@ class Publisher:
         outboxes = self._busy.values()
         if any(each.replaces_run and not each.acknowledged for each in outboxes):
             return np.ones(len(fingerprints), np.bool_)
-        listed = self._holds(fingerprints)
+        listed = self.holds(fingerprints)
         if records := b"".join(each.unacknowledged_removals for each in outboxes):
             listed |= np.isin(fingerprints | REMOVAL, unpack(records))
         return listed
@@ -355,12 +363,13 @@ class Publisher:
 
     # Lookups
 
-    def _holds(self, fingerprints: Words) -> NDArray[np.bool_]:
+    def holds(self, fingerprints: Words) -> NDArray[np.bool_]:
+        """True for each fingerprint that is published."""
         are_held: NDArray[np.bool_] = self.held.find(fingerprints, _NO_COSTS, 1)[:, 0] != 0
         return are_held
 
     def _on_lists(self, packet: Packet, _now: int) -> None:
-        found = np.where(self._holds(unpack(packet.lists)), KeyStatus.OK, KeyStatus.NOT_FOUND)
+        found = np.where(self.holds(unpack(packet.lists)), KeyStatus.OK, KeyStatus.NOT_FOUND)
         answer = Packet(receiver=packet.boot, number=packet.number)
         answer.found = found.astype(np.uint8).tobytes()
         self._mail.send(packet.sender, answer)
