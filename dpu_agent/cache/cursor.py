@@ -101,4 +101,5 @@ class ChangedSlots:
         slots = ring[np.arange(first, self._taken) % len(ring)]
         with self._store.quiet():
             has_wrapped = self._count() - first > len(ring)
-        return None if has_wrapped else np.unique(slots).astype(np.int64)
+        slots = np.sort(slots).astype(np.int64)  # np.unique hashes, too slowly for an event loop
+        return None if has_wrapped else slots[np.diff(slots, prepend=-1) != 0]
