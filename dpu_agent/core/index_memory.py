@@ -16,8 +16,10 @@ _LOG_BYTES = 49
 """A record's place and its fingerprint."""
 _START_BYTES = 70
 """The list of a start. Dead records and tombstones take less than that in a running agent."""
-_MEMBER_BYTES = 16
-"""A stamp."""
+_MEMBER_BYTES = 24
+"""A stamp, and the slot's fingerprint as it was announced."""
+_ENTRY_BYTES = 16
+"""An entry in a table of fingerprints that has just grown."""
 _BUDGET_BYTES, _RECODER_BYTES = 4, 8
 """The history of a key, and the time of a block's last use."""
 
@@ -28,15 +30,21 @@ def block_index_bytes(policies: list[str]) -> int:
     return _STORE_BYTES + _LOG_BYTES + _START_BYTES + owners_bytes
 
 
+def member_block_bytes(replicas: int) -> int:
+    """Return the most that a cluster adds for a block: the holder's entry and those of homes."""
+    return _MEMBER_BYTES + _ENTRY_BYTES * (1 + replicas)
+
+
 def full_index_bytes(config: AgentConfig) -> int:
-    """Return the memory for all slots at its peak, which is at a start; 0 without files."""
+    """Return the memory for all slots at its peak; 0 without files."""
     nvme = config.nvme
     if not nvme.directories:
         return 0
     shape = index_shape_of(nvme, top_shape(config), is_compressed=nvme.compression != "none")
     shares = config.tenant_table().shares.values()
     policies = [nvme.policy, *(each.policy_in("nvme") or nvme.policy for each in shares)]
-    slot_bytes = block_index_bytes(policies) + _MEMBER_BYTES * bool(config.cluster.listen)
+    slot_bytes = block_index_bytes(policies)
+    slot_bytes += member_block_bytes(config.cluster.shared.replicas) * bool(config.cluster.listen)
     slot_bytes += _BUDGET_BYTES * bool(nvme.drive_writes_per_day)
     slot_bytes += _RECODER_BYTES * any(each.cold_step for each in config.tenants.values())
     return shape.slots * slot_bytes

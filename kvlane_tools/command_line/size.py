@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import click
 
-from dpu_agent.core.index_memory import block_index_bytes
+from dpu_agent.core.index_memory import block_index_bytes, member_block_bytes
 from dpu_agent.segments.layout import padded
+from kvlane.cluster.settings import SharedSettings
 from kvlane.errors import ConfigError
 from kvlane.report.terminal import pairs_table, terminal_text
 from kvlane.report.units import bytes_text
@@ -33,6 +34,7 @@ class _Files(NamedTuple):
     mean_block_bytes: int
     blocks: int
     index_bytes: int
+    member_index_bytes: int
 
 
 @click.command()
@@ -112,6 +114,7 @@ def size(  # noqa: PLR0913 - one for each option
         rows += [
             (f"blocks in {bytes_text(nvme_bytes)} of SSD", f"{files.blocks:,}"),
             ("memory of their index with lru", bytes_text(files.index_bytes)),
+            ("the same in a cluster", bytes_text(files.member_index_bytes)),
         ]
     click.echo(terminal_text(pairs_table(title, rows)), nl=False)
     if cache.stored is None:
@@ -136,7 +139,9 @@ def _files_for(stored: StoredBlocks, capacity_bytes: int) -> _Files:
     """Count with the shortest kind of block, so that the slots never run out."""
     block_bytes = min(stored.slot_bytes, *(padded(each.block_bytes) for each in stored.groups))
     blocks = capacity_bytes // block_bytes
-    return _Files(block_bytes, blocks, blocks * block_index_bytes(["lru"]))
+    alone_bytes = block_index_bytes(["lru"])
+    member_bytes = alone_bytes + member_block_bytes(SharedSettings().replicas)
+    return _Files(block_bytes, blocks, blocks * alone_bytes, blocks * member_bytes)
 
 
 def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tuple[str, str]]:

@@ -15,10 +15,10 @@ from kvlane.settings.config import load_mapping
 DPU_BYTES = 30 << 30
 
 
-def large(store=None, tenants=None, **nvme):
+def large(store=None, tenants=None, cluster=None, **nvme):
     files = {"directories": [f"/nowhere/{n}" for n in range(8)], "capacity_bytes": "16TB", **nvme}
     sections = {"nvme": files, "store": store or {}, "tenants": tenants or {}}
-    return load_mapping(AgentConfig, sections, "the test")
+    return load_mapping(AgentConfig, sections | {"cluster": cluster or {}}, "the test")
 
 
 @pytest.mark.parametrize("name", POLICIES)
@@ -46,6 +46,18 @@ def test_a_long_limit_for_blocks_does_not_raise_the_least_room():
     config = large({"block_bytes": "32MiB"})
     shape = index_shape_of(config.nvme, top_shape(config), is_compressed=False)
     assert shape.room_of(2 << 20) == 2 << 20
+
+
+def test_a_member_counts_an_entry_for_each_replica_and_fits_a_dpu_with_blocks_of_2_mib():
+    def member(replicas):
+        cluster = {"listen": "127.0.0.1:0", "key_file": "keys", "shared": {"replicas": replicas}}
+        return large(cluster=cluster, mean_block_bytes="2MiB")
+
+    alone = large(mean_block_bytes="2MiB")
+    slots = index_shape_of(alone.nvme, top_shape(alone), is_compressed=False).slots
+    assert full_index_bytes(member(2)) - full_index_bytes(alone) == 72 * slots
+    assert full_index_bytes(member(3)) - full_index_bytes(member(2)) == 16 * slots
+    assert index_causes(member(2), DPU_BYTES) == {}
 
 
 def test_policies_shares_and_compression_count_and_longer_blocks_help():
