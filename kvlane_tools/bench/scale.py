@@ -19,11 +19,13 @@ import numpy as np
 import host_driver
 from dpu_agent.segments.config import fitting_segment_bytes
 from host_driver.emulated import LaunchedAgent
+from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.bench.idle import cpu_seconds
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
+from kvlane_tools.bench.scale_members import member_bytes
 from kvlane_tools.bench.scale_walks import memory_bytes, walks
 from kvlane_tools.bench.sparse_log import SparseLog, keys_of
 from kvlane_tools.bench.workload import MIB
@@ -90,10 +92,16 @@ def _start_cost(folder: Path, capacity_bytes: int, segments: int, *, kills: bool
     return cost
 
 
-def _starts(rounds: int, progress: Progress, blocks: int) -> list[BenchResult]:
+def _tier_for(blocks: int) -> tuple[int, int]:
+    """Return the capacity in bytes, and the blocks of a segment."""
     capacity_bytes = int(_CAPACITY_PER_BYTE * blocks * _BLOCK_BYTES)
     usual_bytes = fitting_segment_bytes(capacity_bytes, _BLOCK_BYTES, _BLOCK_BYTES, 0)
-    log = SparseLog(_BLOCK_BYTES, usual_bytes // _BLOCK_BYTES)
+    return capacity_bytes, usual_bytes // _BLOCK_BYTES
+
+
+def _starts(rounds: int, progress: Progress, blocks: int) -> list[BenchResult]:
+    capacity_bytes, segment_blocks = _tier_for(blocks)
+    log = SparseLog(_BLOCK_BYTES, segment_blocks)
     segments = blocks // log.blocks_per_segment
     progress(f"writing {segments} files for a tier of {capacity_bytes / 1e12:.3g} TB")
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-scale-") as name:
@@ -120,6 +128,33 @@ def _starts(rounds: int, progress: Progress, blocks: int) -> list[BenchResult]:
         summarise(f"{NAME}-{row}-{blocks}", unit, values, "the budget", [most] * rounds, _AT_MOST)
         for row, unit, values, most in rows
     ]
+
+
+def _members_bytes(capacity_bytes: int, segment_blocks: int, segments: int) -> float:
+    """The files are new each time, because members remember each other in them."""
+    with tempfile.TemporaryDirectory(prefix="kvlane-bench-scale-") as name:
+        folders = [Path(name, "first"), Path(name, "second")]
+        for at, folder in enumerate(folders):
+            keys = partial(_later_keys, at * segments)
+            SparseLog(_BLOCK_BYTES, segment_blocks, keys).write(folder, segments)
+        setting = f"nvme.capacity_bytes={capacity_bytes}"
+        return member_bytes(_agent, folders, setting, segments * segment_blocks)
+
+
+def _later_keys(skipped_segments: int, segment: int, count: int) -> KeyArray:
+    return keys_of(skipped_segments + segment, count)
+
+
+def _members(rounds: int, progress: Progress, blocks: int) -> BenchResult:
+    capacity_bytes, segment_blocks = _tier_for(blocks)
+    measure = partial(_members_bytes, capacity_bytes, segment_blocks)
+    segments, values = blocks // segment_blocks, []
+    measure(0)  # it may compile kernels
+    for number in range(rounds):
+        progress(f"round {number + 1} of {rounds}: two members with {blocks} blocks each")
+        values.append((measure(segments) - measure(0)) / (segments * segment_blocks))
+    name = f"{NAME}-member-memory-{blocks}"
+    return summarise(name, "B a block", values, "the budget", [180] * rounds, _AT_MOST)
 
 
 def _step_cost(root: Path, segments: int) -> _StepCost:
@@ -171,8 +206,9 @@ def run(
     blocks: Sequence[int] = BLOCKS,
     segments: Sequence[int] = SEGMENTS,
 ) -> Report:
-    """Measure starts with each number of blocks, walks, and steps with two numbers of segments."""
+    """Measure starts and members by blocks, walks, and steps with two numbers of segments."""
     report = Report([result for each in blocks for result in _starts(rounds, progress, each)])
+    report.results += [_members(rounds, progress, each) for each in blocks]
     report.results += walks(NAME, _agent, progress, min(max(blocks), BLOCKS[-1]))
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-scale-") as name:
         sizes = {f"{each} segments": partial(_step_cost, Path(name), each) for each in segments}

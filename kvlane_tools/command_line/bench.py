@@ -48,7 +48,7 @@ _TRACED: dict[str, Callable[..., Report]] = {
     "--blocks",
     multiple=True,
     type=click.IntRange(*scale.BLOCKS_RANGE),
-    help="Blocks of 2 MiB for scale; each takes 200 bytes of disk and of memory.  "
+    help="Blocks of 2 MiB for scale; each takes 400 bytes of disk and of memory.  "
     "[default: 200000, 2000000]",
 )
 @options.as_json

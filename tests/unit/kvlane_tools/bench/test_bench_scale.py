@@ -24,5 +24,5 @@ def test_a_sparse_log_has_its_keys_and_passes_a_scrub(tmp_path):
 @pytest.mark.long
 def test_each_figure_has_a_target_and_a_restart_keeps_the_hits():
     results = scale.run(1, lambda _: None, [2000], [10, 20]).results
-    assert [each.target is not None for each in results] == [True] * 12
+    assert [each.target is not None for each in results] == [True] * 13
     assert (results[-1].name, results[-1].met) == ("scale-restart-hits", True)
