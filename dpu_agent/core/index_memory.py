@@ -19,7 +19,7 @@ _START_BYTES = 70
 _MEMBER_BYTES = 24
 """A stamp, and the slot's fingerprint as it was announced."""
 _ENTRY_BYTES = 16
-"""An entry in a table of fingerprints that has just grown."""
+"""An entry in a table of fingerprints that has just grown, with the allocator's waste."""
 _BUDGET_BYTES, _RECODER_BYTES = 4, 8
 """The history of a key, and the time of a block's last use."""
 

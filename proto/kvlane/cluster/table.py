@@ -30,6 +30,8 @@ from kvlane.seams import Rng
 END = 1 << FINGERPRINT_BITS
 """The end of the last range."""
 _SPLIT_ENTRIES = 1 << 13
+_SMALL_ENTRIES = 1 << 10
+"""A smaller shard doubles, which saves rebuilds. A larger one grows less, which saves memory."""
 
 
 class TableView(NamedTuple):
@@ -41,7 +43,7 @@ class TableView(NamedTuple):
 
 
 class EntryTable:
-    """Numbers are 1 to 65,535. An entry of a growing table takes 11 to 16 bytes."""
+    """Numbers are 1 to 65,535. An entry of a large, growing table takes 11 to 13 bytes."""
 
     def __init__(self, rng: Rng) -> None:
         self.secret = rng.getrandbits(SECRET_BITS)
@@ -142,7 +144,8 @@ class EntryTable:
                 parts = dict.fromkeys(parts, entries[is_lower]) | {middle: entries[~is_lower]}
         rows, shards = np.empty((len(parts), SHARD_WORDS), np.int64), []
         for row, (first, some) in zip(rows, parts.items(), strict=True):
-            words = np.zeros(max(2 * len(some), LEAST_WORDS), np.int64)
+            spare = max(len(some) * 3 // 5, min(len(some), _SMALL_ENTRIES))
+            words = np.zeros(max(len(some) + spare, LEAST_WORDS), np.int64)
             kernels.refill(words, self.secret, some)
             row[:] = first, words.ctypes.data, len(words), len(some)
             shards.append(words)
