@@ -124,6 +124,7 @@ class ClusterMember:
         self.on_withholding: Callable[[], object] = lambda: None
         self.count_sessions = agent.load.count_sessions
         agent.await_admission = deletions.await_admission
+        self._base_stamp = 0
         self._stamp_unstamped()
 
     def _saved_journal(self, file: JournalFile | None) -> list[Journal]:
@@ -153,8 +154,10 @@ class ClusterMember:
         return self._environment.wall_ms() if is_alone else self.node.clock.agreed_ms()
 
     def _stamp_unstamped(self) -> None:
-        if base_stamp := self.node.journal.base_stamp:
+        """This walks all blocks, so the loop does it again only for another stamp."""
+        if (base_stamp := self.node.journal.base_stamp) != self._base_stamp:
             self.own.stamp_unstamped(base_stamp)
+            self._base_stamp = base_stamp
 
     async def _prepare_serving(self) -> None:
         self._stamp_unstamped()
