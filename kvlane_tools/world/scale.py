@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.node import Way
 from kvlane.cluster.placement import rows_of
@@ -37,6 +37,10 @@ class Asked:
     round_trips: int = 0
     members: set[int] = field(default_factory=set)
     statuses: list[int] | None = None
+
+    def has_ended(self) -> bool:
+        """Return whether ``statuses`` is there."""
+        return self.statuses is not None
 
     @property
     def prefix(self) -> int:
@@ -89,20 +93,21 @@ def long_calls(seed: int, nodes: int, keys: int) -> Figures:
     Hosts(world).store(holder, chain[: (held := keys - keys // 10)])
     _await_directory(world)
     whole = ask(asker, Search.match, rows := key_rows(chain))
-    starts = range(0, keys, MAX_KEYS_PER_CAPSULE)
-    commands = [ask(asker, Search.match, rows[at : at + MAX_KEYS_PER_CAPSULE]) for at in starts]
+    starts, statuses = range(0, keys, MAX_KEYS_PER_CAPSULE), list[int]()
+    for at in starts:  # as the driver cuts it, and as a lane has it looked up
+        asker.lane.call(Opcode.MATCH, rows[at : at + MAX_KEYS_PER_CAPSULE], statuses.extend)
     world.network.run(SECOND)
     sent_bytes = asker.node.mail.counts["sent_bytes_total"]
     delete = ask(asker, Search.delete, rows[:MAX_KEYS_PER_CAPSULE])
-    world.run_until(lambda: delete.statuses, 3 * SECOND, MS)
+    world.network.run_until(delete.has_ended)
     sent_bytes = asker.node.mail.counts["sent_bytes_total"] - sent_bytes
     return {
         "match_found_part": whole.prefix / held,
         "match_questions": whole.questions,
         "match_members_asked": len(whole.members),
         "match_round_trips": whole.round_trips,
-        "match_questions_in_commands": sum(each.questions for each in commands),
-        "match_round_trips_in_commands": max(each.round_trips for each in commands),
+        "commands_found_part": statuses.count(KeyStatus.OK) / held,
+        "commands_questions": asker.lane.queries.questions,
         "delete_confirmed_part": delete.prefix / min(held, MAX_KEYS_PER_CAPSULE),
         "delete_requests": delete.questions,
         "delete_datagram_bytes": sent_bytes,
@@ -153,7 +158,7 @@ def death(seed: int, entries: int) -> Figures:
     world, machines = _settled(seed, 3)
     steps_ms: list[float] = []
 
-    def timed(step: partial[object], *arguments: object) -> object:
+    def timed(step: Callable[..., object], *arguments: object) -> object:
         began_s = time.thread_time()
         result = step(*arguments)
         steps_ms.append(1000 * (time.thread_time() - began_s))
@@ -161,7 +166,7 @@ def death(seed: int, entries: int) -> Figures:
 
     for node in (each.node for each in machines):
         for name in ("tick", "receive", "publish"):
-            setattr(node, name, partial(timed, partial(getattr(node, name))))
+            setattr(node, name, partial(timed, getattr(node, name)))
     for number, holder in enumerate(machines):
         _announce(world, holder, entries // world.settings.replicas, seed + (number << 32))
     _await_directory(world)
@@ -190,7 +195,7 @@ def replay(seed: int, nodes: int, requests: Iterable[Request], speed: float) -> 
         keys = [each.to_bytes(KEY_BYTES, "little") for each in request.block_ids]
         lacking = [at for at, key in enumerate(keys) if key not in machine.blocks]
         asked = ask(machine, Search.match, key_rows(keys[at] for at in lacking))
-        network.run_until(lambda asked=asked: asked.statuses is not None)  # type: ignore[misc]
+        network.run_until(asked.has_ended)
         perfect = [*(key in stored for key in keys), False].index(False)
         calls.append((lacking, len(keys), perfect, asked))
         machine.store(dict.fromkeys(keys, b""))

@@ -7,10 +7,11 @@ from random import Random
 import numpy as np
 import pytest
 
-from kvlane.capsule import KeyStatus
+from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster._table_kernels import REMOVAL
 from kvlane.cluster.limits import BUCKET_SHIFT, MAX_ASKED_HOLDERS, MS, SECOND
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of
+from kvlane.cluster.roster import DEAD
 from kvlane.cluster.search import Search
 from kvlane.cluster.settings import SharedSettings
 from kvlane_tools.world import scale
@@ -40,17 +41,25 @@ def hold(world, machine, keys=KEYS):
 
 def answered(world, machine, way, keys):
     asked = ask(machine, way, key_rows(keys))
-    world.network.run_until(lambda: asked.statuses is not None)
+    world.network.run_until(asked.has_ended)
     return asked
+
+
+def by_lane(world, machine, opcode, keys):
+    statuses = []
+    machine.lane.call(opcode, key_rows(keys), statuses.extend)
+    machine.flush()
+    world.network.run_until(lambda: statuses)
+    return statuses
 
 
 def watch(world, askers, seconds, keys=KEYS[::10]):
     """Look keys up twice a second, and return the number of misses."""
     misses = 0
     for _ in range(2 * seconds):
-        searches = [ask(each, Search.exist, key_rows(keys)) for each in askers]
+        for asker in askers:
+            misses += len(keys) - by_lane(world, asker, Opcode.EXIST, keys).count(KeyStatus.OK)
         world.network.run(500 * MS)
-        misses += sum(len(keys) - each.statuses.count(KeyStatus.OK) for each in searches)
     return misses
 
 
@@ -158,7 +167,7 @@ def test_the_end_of_an_upgrade_hides_no_block():
 
 def test_a_holder_that_has_missed_a_return_is_asked_for_a_run():
     world, (home, holder, _) = cluster(3)
-    dead = holder.node.roster.me.but(state=3)
+    dead = holder.node.roster.me.but(state=DEAD)
     home.node.directory.note_member(dead, holder.node.roster.me, home.now)
     home.flush()
     assert home.node.directory.is_filling
@@ -203,6 +212,8 @@ def test_a_match_asks_few_members_however_long_the_chain_is():
     figures = scale.long_calls(0, LARGE, 3000)
     assert (figures["match_found_part"], figures["match_round_trips"]) == (1, 3)
     assert figures["match_members_asked"] <= 6
+    assert figures["commands_found_part"] == 1
+    assert 3000 // 200 < figures["commands_questions"] <= 3000 // 80
     assert figures["delete_confirmed_part"] == 1
     assert figures["delete_requests"] == 2 * LARGE
 
@@ -221,9 +232,22 @@ def test_a_match_is_exact_wherever_the_blocks_lie(seed):
     asked = answered(world, asker, Search.match, KEYS)
     assert asked.prefix == min(hole, len(KEYS))
     assert asked.round_trips <= 9
-    assert answered(world, asker, Search.retrieve, KEYS).statuses.count(KeyStatus.OK) == len(
-        KEYS
-    ) - (hole < len(KEYS))
+    exists = [KeyStatus.NOT_FOUND if at == hole else KeyStatus.OK for at in range(len(KEYS))]
+    assert by_lane(world, asker, Opcode.MATCH, KEYS)[: hole + 1] == exists[: hole + 1]
+    assert by_lane(world, asker, Opcode.EXIST, KEYS) == exists
+    assert asker.node.mail.counts["searches_total"] == 1, "the lane has needed no search"
+    fetched = by_lane(world, asker, Opcode.RETRIEVE, KEYS)
+    assert fetched == exists
+
+
+@pytest.mark.parametrize(("loss", "duplication"), [(0.03, 0), (0, 0.5)])
+def test_lost_and_repeated_datagrams_change_no_answer_of_a_lane(loss, duplication):
+    world, (asker, holder, *_) = cluster(16)
+    hold(world, holder, KEYS[:500])
+    world.network.loss, world.network.duplication = loss, duplication
+    for _ in range(10):
+        assert by_lane(world, asker, Opcode.MATCH, KEYS).index(KeyStatus.NOT_FOUND) == 500
+    assert bool(asker.node.mail.counts["searches_total"]) == bool(loss)
 
 
 def test_an_exist_asks_each_home_once():
