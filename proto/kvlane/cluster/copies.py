@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import filterfalse
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +15,7 @@ from kvlane.cluster.roster import DEAD, LEFT, Rumor
 
 _SPARE_OFFERS = 3
 """A block is offered to so many more members than it needs, if some refuse."""
+_FIRST_RANKED = 16
 _SOON_NS, _FIRST_RETRY_NS, _LAST_RETRY_NS = 2 * SECOND, 4 * SECOND, 600 * SECOND
 _ROUTINE_NS = 3600 * SECOND
 
@@ -33,7 +35,7 @@ class CopyPlan:
         self.copies = copies
         self.members = {each.boot: each for each in present if keeps_copies(each)}
         self._zones = min(copies, len(self._zones_of(self.members)))
-        self._placement: KeyPlacement | None = None
+        self._placements: dict[int, KeyPlacement] = {}
 
     def _zones_of(self, boots: Iterable[int]) -> set[str]:
         return {self.members[boot].member.zone for boot in boots}
@@ -45,41 +47,59 @@ class CopyPlan:
 
     def ranked(self, fingerprint: int) -> list[int]:
         """All members in the order in which they get a batch, by weighted rendezvous."""
-        placement = self._placement or KeyPlacement(list(self.members.values()), len(self.members))
-        self._placement, (places,) = placement, placement.homes(np.array([fingerprint], np.int64))
-        return [placement.members[place].boot for place in places.tolist()]
+        return self._first(len(self.members), fingerprint)
 
-    def takers(self, keepers: Iterable[int], candidates: Sequence[int]) -> list[int]:
+    def in_order(self, fingerprint: int) -> Iterator[int]:
+        """Yield ``ranked``, of which most batches need only the first few."""
+        yield from self._first(_FIRST_RANKED, fingerprint)
+        if len(self.members) > _FIRST_RANKED:
+            yield from self.ranked(fingerprint)[_FIRST_RANKED:]
+
+    def _first(self, count: int, fingerprint: int) -> list[int]:
+        if count not in self._placements:
+            self._placements[count] = KeyPlacement(list(self.members.values()), count)
+        placement = self._placements[count]
+        boots: list[int] = placement.boots[placement.homes(np.array([fingerprint]))[0]].tolist()
+        return boots
+
+    def takers(self, keepers: Iterable[int], candidates: Iterable[int]) -> list[int]:
         """The first candidates that fill what the keepers lack: new zones, and then the count."""
         counted = self.members.keys() & keepers
-        zones, chosen = self._zones_of(counted), []
-        for boot in candidates:
+        zones, lacking = self._zones_of(counted), self.copies - len(counted)
+        chosen, rest, remaining = list[int](), list[int](), iter(candidates)
+        while len(zones) < self._zones or len(chosen) + len(rest) < lacking:
+            if (boot := next(remaining, None)) is None:
+                break
             if len(zones) < self._zones and (zone := self.members[boot].member.zone) not in zones:
                 zones.add(zone)
                 chosen.append(boot)
-        rest = [boot for boot in candidates if boot not in chosen and boot not in counted]
-        return chosen + rest[: max(0, self.copies - len(counted) - len(chosen))]
+            elif boot not in counted:
+                rest.append(boot)
+        return chosen + rest[: max(0, lacking - len(chosen))]
 
 
 class Copying:
     """One batch on its way to enough members. The edge makes ``offers`` until there are none."""
 
     def __init__(
-        self, plan: CopyPlan, candidates: Sequence[int], keepers: Sequence[Collection[int]]
+        self, plan: CopyPlan, candidates: Iterable[int], keepers: Sequence[Collection[int]]
     ) -> None:
-        """``keepers`` has the members that have synced each block; ``candidates`` are in order."""
-        self._plan, self._candidates = plan, list(candidates)
+        """``keepers`` has the members that have synced each block.
+
+        ``candidates`` are in order. They are iterated anew for all ``offers``, as far as needed.
+        """
+        self._plan, self._candidates, self._silent = plan, candidates, set[int]()
         self.keepers = list(map(frozenset, keepers))
         self._tried = [frozenset[int]()] * len(keepers)
 
     def offers(self) -> dict[int, list[int]]:
-        """The positions to offer next, by the taker's boot number; ``note`` must follow."""
+        """The positions to offer next, by the taker's boot number; ``note`` ends each offer."""
         groups, offers = defaultdict(list), defaultdict[int, list[int]](list)
         for position, state in enumerate(zip(self.keepers, self._tried, strict=True)):
             groups[state].append(position)
         for (keepers, tried), positions in groups.items():
             if len(tried) < self._plan.copies + _SPARE_OFFERS:
-                untried = [boot for boot in self._candidates if boot not in tried]
+                untried = filterfalse((tried | self._silent).__contains__, self._candidates)
                 for boot in self._plan.takers(keepers, untried):
                     offers[boot] += positions
         return offers
@@ -87,7 +107,7 @@ class Copying:
     def note(self, boot: int, positions: Sequence[int], synced: Iterable[object] | None) -> None:
         """Count a member's answer for each position; None stands for no answer."""
         if synced is None:
-            self._candidates = [each for each in self._candidates if each != boot]
+            self._silent.add(boot)
             synced = [False] * len(positions)
         only = frozenset([boot])
         for position, is_synced in zip(positions, synced, strict=True):

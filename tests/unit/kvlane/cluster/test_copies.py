@@ -80,3 +80,13 @@ def test_a_repair_that_is_stuck_is_tried_ever_more_rarely():
         pauses.append((schedule.due_at - now) // SECOND)
         now = schedule.due_at
     assert (pauses[:3], pauses[-1], schedule.is_patient) == ([4, 8, 16], 600, False)
+
+
+def test_a_batch_looks_at_few_of_many_members_and_still_finds_a_rare_zone():
+    plan, seen = plan_of("ab" * 512, 2), []
+    assert list(plan.in_order(7)) == plan.ranked(7)
+    candidates = (seen.append(boot) or boot for boot in plan.in_order(7))
+    assert plan.takers({1}, candidates) == [next(e for e in plan.ranked(7) if e % 2 == 0)]
+    assert len(seen) <= 16
+    plan = plan_of("a" * 1023 + "b", 2)
+    assert plan.takers({1}, plan.in_order(7)) == [1024]
