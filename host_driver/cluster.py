@@ -12,7 +12,8 @@ from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.settings.config import parse_endpoint
 
 _JOIN_TIMEOUT_MS = 15_000
-_HANDOVER_TIMEOUT_MS = 24 * 3_600_000
+_HANDOVER_TIMEOUT_MS = 1000 * 24 * 3_600_000
+"""About the longest time that gRPC can state. Its keepalive finds an agent that is gone."""
 
 
 class ClusterClient:
@@ -49,7 +50,10 @@ class ClusterClient:
         return int(self._call("Admit", request, _HANDOVER_TIMEOUT_MS).blocks)
 
     def drain(self, *, leaves: bool = False) -> messages.HandOverResponse:
-        """Drain the agent, and wait for its handover. With ``leaves`` it is gone for good."""
+        """Drain the agent, and wait for its handover. With ``leaves`` it is gone for good.
+
+        The drain outlasts this call, and a second call waits for the same one.
+        """
         request = messages.HandOverRequest(leaves=leaves)
         answer: messages.HandOverResponse = self._call("HandOver", request, _HANDOVER_TIMEOUT_MS)
         return answer

@@ -24,6 +24,7 @@ from kvlane.settings.config import parse_endpoint
 from kvlane.settings.key_file import add_key
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
+from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain
 
 _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "
@@ -89,6 +90,11 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
         ),
         *(("condition", f"{name}: {text}") for name, text in conditions.items()),
         *((name, line.format(**figures)) for name, line in _STATUS.items()),
+        *(
+            row
+            for row in (("drain", drain_text(figures)), ("repair", repair_text(figures)))
+            if row[1]
+        ),
         *[("advice", f"{figures.get('recommended_members')} members: {view.advice}")][
             : bool(view.advice)
         ],
@@ -152,14 +158,16 @@ def drain(cancel: bool, target: str, tls_directory: str, as_json: bool) -> None:
     """Hand an agent's blocks and conversations to the others; exit 1 when some are left.
 
     The agent refuses new sessions until --cancel or a restart. Blocks that its hosts store during
-    the handover stay behind.
+    the handover stay behind. The drain outlasts this command: `status` shows it, and a second
+    `drain` waits for it.
     """
     if cancel:
         with closing(ControlClient(target, tls_directory=tls_directory)) as control:
             control.cancel_drain()
         _show({"state": "serving"}, as_json)
         return
-    done = ClusterClient(target, tls_directory=tls_directory).drain()
+    with showing_drain(client := ClusterClient(target, tls_directory=tls_directory)):
+        done = client.drain()
     _tell_handover(done, as_json)
     raise click.exceptions.Exit(1 if done.left_blocks or done.left_conversations else 0)
 
@@ -179,7 +187,9 @@ def leave(if_surplus: bool, target: str, tls_directory: str, as_json: bool) -> N
         if view.figures.get("recommended_members", len(serving)) >= len(serving):
             _show({"state": "staying", "advice": view.advice}, as_json)
             return
-    _tell_handover(done := client.drain(leaves=True), as_json)
+    with showing_drain(client):
+        done = client.drain(leaves=True)
+    _tell_handover(done, as_json)
     raise click.exceptions.Exit(1 if done.left_persistent_blocks or done.left_conversations else 0)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,8 +15,10 @@ from host_driver.cluster import ClusterClient
 from kvlane.errors import CapacityError, TransferError
 from tests.support.clusters import (
     BLOCK_BYTES,
+    await_repair,
     cluster_of,
     command,
+    destroy,
     files_in,
     host_of,
     keys_of,
@@ -26,6 +30,7 @@ from tests.support.clusters import (
 from tests.support.waiting import wait_until
 
 PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
+LOSES_ALL = "--set=cluster.device_options={faults: drop=1}"
 
 
 @pytest.mark.sampled(1)
@@ -132,8 +137,86 @@ def test_a_drain_charges_large_blocks_their_own_bytes() -> None:
             cluster.settle()
             began_s = time.monotonic()
             draining = threads.submit(ClusterClient(giver.control).drain)
-            wait_until(lambda: at_heir.stats().store.blocks >= 32)
+            wait_until(lambda: at_heir.stats().store.blocks >= 8)
             command(giver, "drain", "--cancel")
             assert draining.exception() is not None
-            batch_bytes, paid_bytes = 8 << 20, (time.monotonic() - began_s) * (1 << 18)
+            batch_bytes, paid_bytes = 2 << 20, (time.monotonic() - began_s) * (1 << 18)
             assert at_heir.stats().store.bytes <= batch_bytes + paid_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("persistent", [False, True])
+def test_a_silent_member_holds_up_only_its_own_batch(tmp_path: Path, persistent: bool) -> None:
+    keys = keys_of(1, 1200)
+    patient = shared(call_timeout_ms=60_000), "--capacity=64MiB"
+    with cluster_of(0, *patient) as cluster, ThreadPoolExecutor(1) as threads:
+        # It still gossips, so it stays a member; only its fetches are lost.
+        silent = cluster.add(*files_in(tmp_path / "silent"), LOSES_ALL)
+        heir, giver = (cluster.add(*files_in(tmp_path / name)) for name in ("heir", "giver"))
+        cluster.settle()
+        with host_of(giver) as dpu:
+            store(dpu, keys, persistent=persistent)
+        cluster.settle()
+        draining = threads.submit(ClusterClient(giver.control).hand_over)
+        wait_until(lambda: heir.figures()["held_blocks"] >= len(keys) - 256)
+        silent.kill()
+        assert draining.result() == (len(keys), 0)
+        giver.kill()
+        with host_of(heir) as dpu:
+            assert all(retrieved(dpu, keys))
+
+
+@pytest.mark.slow
+def test_a_drain_outlasts_its_command_and_the_status_shows_its_end() -> None:
+    keys = keys_of(1, 200)
+    with cluster_of(3, shared(handover_bytes_per_s=1 << 20)) as cluster:
+        giver = cluster.agents[-1]
+        with host_of(giver) as dpu:
+            store(dpu, keys)
+        words = "-m", "kvlane_tools.command_line.main", "cluster", "drain", giver.control
+        with subprocess.Popen([sys.executable, *words]) as first:
+            wait_until(lambda: giver.figures()["drain_running"])
+            first.kill()
+        wait_until(lambda: giver.figures()["drain_finished"])
+        result = "finished; 200 blocks handed over; left: 0 blocks (0 persistent), 0 conversations"
+        assert result in " ".join(command(giver, "status").split())
+        command(giver, "drain", "--cancel")
+        assert not giver.figures()["drain_finished"]
+
+
+@pytest.mark.slow
+def test_a_leave_takes_over_a_running_drain_and_a_cancellation_ends_both() -> None:
+    with (
+        cluster_of(2, shared(handover_bytes_per_s=1024), "--capacity=64MiB") as cluster,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        giver = cluster.agents[-1]
+        with host_of(giver) as dpu:
+            store(dpu, keys_of(1, 200))
+        first = threads.submit(ClusterClient(giver.control).drain)
+        wait_until(lambda: giver.figures()["sent_blocks_total"])
+        assert "running; 200 blocks to go" in command(giver, "status")
+        second = threads.submit(ClusterClient(giver.control).drain, leaves=True)
+        wait_until(lambda: any(e.leaves for e in ClusterClient(giver.control).view().members))
+        assert not first.done()
+        command(giver, "drain", "--cancel")
+        assert {type(each.exception()) for each in (first, second)} == {TransferError}
+        assert not giver.figures()["drain_remaining_blocks"]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_repair_shows_its_time_and_restores_every_copy(tmp_path: Path) -> None:
+    keys = keys_of(1, 640)
+    with cluster_of(0, shared(copies=2, handover_bytes_per_s=4 << 20)) as cluster:
+        keeper, lost = (cluster.add(*files_in(tmp_path / name)) for name in "ab")
+        cluster.settle()
+        with host_of(keeper) as dpu:
+            store(dpu, keys, persistent=True)
+        destroy(lost, tmp_path / "b")
+        takers = cluster.add_together(files_in(tmp_path / name) for name in "cd")
+        wait_until(lambda: keeper.figures()["repair_remaining_seconds"])
+        await_repair(cluster)
+        assert keeper.figures()["repaired_blocks_total"] >= len(keys)
+        assert not keeper.figures()["repair_remaining_blocks"]
+        assert sum(each.figures()["held_blocks"] for each in takers) >= len(keys)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from itertools import compress
 
 import numpy as np
@@ -15,18 +15,23 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import Intake
+from dpu_agent.features.cluster.jobs import Jobs
+from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
+from dpu_agent.features.cluster.progress import Progress
+from dpu_agent.features.cluster.takers import Takers
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
-from kvlane.cluster.placement import fingerprints_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import are_equal
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
+RESTORES_AT_ONCE = 4
+"""Each ``restore`` asks other members for up to ``MAX_KEYS_PER_CAPSULE`` keys, in datagrams."""
 _FOR_A_STORE = OfferTerms(persistent=True, spares_persistent=True, is_paced=False)
 _FOR_A_REPAIR = OfferTerms(persistent=True, spares_persistent=True)
 _LOOK_EVERY_S = 0.1
@@ -51,6 +56,8 @@ class Copies:
         self._intake, self._is_running = intake, False
         self._tell_at = 0
         self._other_losses = 0
+        self.progress = Progress(edge.now_s)
+        """That of the running repair, in blocks of the files."""
 
     async def keep(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them."""
@@ -89,12 +96,11 @@ class Copies:
                 return is_synced
         here = self._edge.spawn(self._intake.persist(keys, spares_persistent=True))
         size, source = self._offers.batch_blocks(block_bytes), owner >> SHARE_BITS
-        takers, done = self._takers(keys, with_failed=True), []
+        takers, done = Takers(self._node, self._offers, keys, is_store=True), []
         for start in range(0, len(keys), size):
             batch = keys[start : start + size]
-            copying = Copying(
-                self._node.around().copies, self._present(takers), [[self._me]] * len(batch)
-            )
+            takers.plan = self._node.around().copies
+            copying = Copying(takers.plan, takers, [[self._me]] * len(batch))
             await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
             if len(unsynced := np.flatnonzero((await here)[start : start + size] != OK)):
                 copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))
@@ -102,19 +108,12 @@ class Copies:
             done.append(copying.are_enough())
         return np.concatenate(done)
 
-    def _takers(self, keys: KeyArray, *, with_failed: bool) -> list[int]:
-        takers = self._node.copy_takers(int(fingerprints_of(keys[:1])[0]))
-        sound = [boot for boot in takers if not self._offers.has_failed(boot)]
-        return sound + [boot for boot in takers if with_failed and boot not in sound]
-
-    def _present(self, boots: Sequence[int]) -> list[int]:
-        members = self._node.around().copies.members
-        return [boot for boot in boots if boot in members]
-
     async def _spread(
         self, copying: Copying, source: int, keys: KeyArray, terms: OfferTerms, counter: str
     ) -> None:
         async def offer(boot: int, positions: list[int]) -> None:
+            if terms.is_paced and not await self._offers.await_turn(boot):
+                return  # the next round chooses again
             taker = self._node.roster.by_boot.get(boot)
             taken = (
                 await self._offers.make(taker, source, keys[positions], terms) if taker else None
@@ -126,7 +125,13 @@ class Copies:
             await asyncio.gather(*map(offer, offers, offers.values()))
 
     async def restore(
-        self, source: int, keys: KeyArray, terms: OfferTerms, *, leaves: bool = False
+        self,
+        source: int,
+        keys: KeyArray,
+        terms: OfferTerms,
+        progress: Progress,
+        *,
+        leaves: bool = False,
     ) -> list[Collection[int]]:
         """Count the copies of persistent blocks, make the missing ones, and return the keepers.
 
@@ -140,14 +145,21 @@ class Copies:
             due = [at for at, keepers in enumerate(found) if not plan.is_enough(keepers)]
         else:
             due = self._node.to_repair(found, search)
-        size = self._offers.batch_blocks()
-        for positions in (due[start : start + size] for start in range(0, len(due), size)):
-            takers = self._takers(batch := keys[positions], with_failed=False)
-            copying = Copying(self._node.around().copies, takers, [found[at] for at in positions])
+        progress.advance(len(keys) - len(due))
+
+        async def copy(positions: list[int]) -> None:
+            takers = Takers(self._node, self._offers, batch := keys[positions], is_store=False)
+            copying = Copying(takers.plan, takers, [found[at] for at in positions])
             counter = "handed_blocks_total" if leaves else "repaired_blocks_total"
             await self._spread(copying, source, batch, terms, counter)
             for at, keepers in zip(positions, copying.keepers, strict=True):
                 found[at] = keepers
+            progress.advance(len(positions))
+
+        size = self._offers.batch_blocks()
+        async with Jobs(MOST_OFFERS) as jobs:
+            for start in range(0, len(due), size):
+                await jobs.start(copy, due[start : start + size])
         return found
 
     async def _replace_older(
@@ -207,6 +219,7 @@ class Copies:
                 continue
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1
+            self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)
             lacking = max(schedule.lacking, 1)  # after any failure
             try:
                 lacking = await repair_conversations() + await self._repair_blocks()
@@ -214,21 +227,35 @@ class Copies:
                 _log.warning("a repair has failed, and is tried again: %s", error)
             finally:
                 self._is_running = False
+                self.progress.reset(0)
                 schedule.end(lacking, self._edge.now_ns())
 
+    @property
+    def _repairs_blocks(self) -> bool:
+        return self._node.settings.copies > 1 and keeps_copies(self._node.roster.me)
+
     async def _repair_blocks(self) -> int:
-        if self._node.settings.copies == 1 or not keeps_copies(self._node.roster.me):
+        if not self._repairs_blocks:
             return 0
         await self._announcer.announce()
-        lacking = 0
-        for piece in pieces(self._own.stores[-1:]):
-            persistent = piece.only(self._own.keeps(piece.keys))
-            for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
-                if not len(keys := listed[self._own.keeps(listed)]):  # they may have gone since
-                    continue
-                found = await self.restore(source, keys, _FOR_A_REPAIR)
+        own, lacking = self._own, 0
+
+        async def repair(source: int, listed: KeyArray) -> None:
+            nonlocal lacking
+            keys = listed[own.keeps(listed)]  # they may have gone since
+            self.progress.advance(len(listed) - len(keys))
+            if len(keys):
+                found = await self.restore(source, keys, _FOR_A_REPAIR, self.progress)
                 plan = self._node.around().copies
                 is_short = np.array([not plan.is_enough(keepers) for keepers in found])
-                lacking += int(self._own.keeps(keys[is_short]).sum())
-            await asyncio.sleep(0)
+                lacking += int(own.keeps(keys[is_short]).sum())
+
+        self.progress.reset(own.stores[-1].stats().blocks)
+        async with Jobs(RESTORES_AT_ONCE) as jobs:
+            for piece in pieces(own.stores[-1:]):
+                persistent = piece.only(own.keeps(piece.keys))
+                self.progress.advance(len(piece.keys) - len(persistent.keys))
+                for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
+                    await jobs.start(repair, source, listed)
+                await asyncio.sleep(0)
         return lacking

@@ -1,4 +1,4 @@
-"""Blocks for other members at a limited rate: a newcomer's share, or all when this agent drains.
+"""Blocks for other members at a limited rate, when this agent drains.
 
 Blocks travel in batches of neighbours, placed by the first key, so that a chain stays together.
 """
@@ -6,24 +6,34 @@ Blocks travel in batches of neighbours, placed by the first key, so that a chain
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 
-from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
-from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.copies import RESTORES_AT_ONCE, Copies
 from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.jobs import Jobs
+from dpu_agent.features.cluster.key_marks import KeyMarks
+from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
+from dpu_agent.features.cluster.progress import Progress
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
+from kvlane.cluster.node import Node
 from kvlane.cluster.placement import KeyPlacement, fingerprints_of
 from kvlane.cluster.roster import Rumor
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
+BATCHES_AT_ONCE = 2 * MOST_OFFERS
+"""Some batches wait for a busy taker, and the others must still fill the window."""
 _BATCH_BLOCKS = 64
-_CANDIDATES = 3
+_TRIES, _CANDIDATES = 3, 8
+
+# The marks of a drain. Only blocks that its first walk has listed are offered.
+_LISTED, _SECURED, _UNKEPT, _OFFERED, _LEFT = 1, 2, 4, 8, 16
 
 
 @dataclass(slots=True)
@@ -44,15 +54,33 @@ class HandedOver:
 
 
 class _Heirs:
-    """The members that still take blocks."""
+    """The members that still take blocks. A drain of days sees members come and go."""
 
-    def __init__(self, members: Iterable[Rumor]) -> None:
-        self.members = list(members)
-        self.placement = KeyPlacement(self.members, _CANDIDATES)
+    def __init__(self, node: Node) -> None:
+        self._node, self._removed = node, set[int]()
+        self._around: object = None
+        self._placement = KeyPlacement([], _CANDIDATES)
+
+    def of(self, keys: KeyArray) -> list[Rumor]:
+        if self._around is not (around := self._node.around()):
+            present = (e for e in self._node.roster.by_boot.values() if e.boot not in self._removed)
+            members = [e for e in present if not (e.member.draining or e.member.withholds)]
+            self._around, self._placement = around, KeyPlacement(members, _CANDIDATES)
+        return ranked_for(self._placement, keys)
 
     def remove(self, member: Rumor) -> None:
-        self.members = [each for each in self.members if each is not member]
-        self.placement = KeyPlacement(self.members, _CANDIDATES)
+        self._removed.add(member.boot)
+        self._around = None
+
+
+@dataclass(slots=True)
+class _Handing:
+    """The state that the jobs of one handover share."""
+
+    terms: OfferTerms
+    heirs: _Heirs
+    marks: KeyMarks
+    counts: HandedOver = field(default_factory=HandedOver)
 
 
 class Handover:
@@ -68,79 +96,95 @@ class Handover:
     ) -> None:
         self._edge, self._own, self._offers, self._copies = edge, own, offers, copies
         self._announcer = announcer
-        self._newcomers: set[int] = set()
         self._turn = asyncio.Lock()
+        self.progress = Progress(edge.now_s)
 
-    def welcome(self, newcomer: Rumor) -> None:
-        """Copy a new member's share to it in the background, as far as it has free slots."""
-        if not self._newcomers:
-            self._edge.spawn(self._share())
-        self._newcomers.add(newcomer.boot)
+    @property
+    def is_running(self) -> bool:
+        """True while ``hand_over_all`` runs."""
+        return self._turn.locked()
 
     async def hand_over_all(self, terms: OfferTerms) -> HandedOver:
         """Offer every block, and the persistent ones first."""
-        own, counts = self._own, HandedOver()
-        listed, unkept, offered, left = (KeySet() for _ in range(4))
+        node = self._edge.node
         async with self._turn:
-            await self._announcer.announce()
-            async for source, keys in self._batches():
-                listed.add(keys)
-                if len(promised := keys[own.may_be_persistent(keys)]):
-                    unkept.add(await self._secure(source, promised, terms))
-            present = self._edge.node.roster.by_boot.values()
-            heirs = _Heirs(e for e in present if not (e.member.draining or e.member.withholds))
-            async for source, found in self._batches():
-                keys = found[listed.has(found) & offered.add(found)]
-                is_unkept = unkept.has(keys)
-                is_cache = ~(own.may_be_persistent(keys) | is_unkept)
-                rest = await self._give(heirs, source, keys[is_cache], terms)
-                await self._give(heirs, source, keys[is_unkept], terms)  # they still give hits
-                counts.taken += len(keys) - len(rest) - int(is_unkept.sum())
-                counts.leave(own.may_be_persistent(rest[left.add(rest)]))
-            # This walk also finds the blocks that have come since the first.
-            for keys in (piece.keys for piece in pieces(own.stores, once=False)):
-                stay = keys[~listed.has(keys) | unkept.has(keys)]
-                counts.leave(own.may_be_persistent(stay[left.add(stay)]))
-                await asyncio.sleep(0)
-        return counts
+            try:
+                self.progress.reset(len(node.publisher.held))
+                await self._announcer.announce()
+                self.progress.reset(blocks := len(node.publisher.held))
+                handing = _Handing(terms, _Heirs(node), await asyncio.to_thread(KeyMarks, blocks))
+                await self._secure_all(handing)
+                async with Jobs(BATCHES_AT_ONCE) as jobs:
+                    async for source, keys in self.batches():
+                        await jobs.start(self._hand, handing, source, keys)
+                # This walk also finds the blocks that have come since the first.
+                for keys in (piece.keys for piece in pieces(self._own.stores, once=False)):
+                    self._leave(
+                        handing, keys[handing.marks.of(keys) & (_LISTED | _UNKEPT) != _LISTED]
+                    )
+                    await asyncio.sleep(0)
+            finally:
+                self.progress.reset(0)
+        return handing.counts
 
-    async def _secure(self, source: int, keys: KeyArray, terms: OfferTerms) -> KeyArray:
-        """Give persistent blocks their copies; return those that need the one here."""
-        found = await self._copies.restore(
-            source, keys, terms._replace(persistent=True), leaves=True
-        )
-        unkept: KeyArray = keys[[not self._edge.node.may_leave_to(each) for each in found]]
-        return unkept
+    def _leave(self, handing: _Handing, keys: KeyArray) -> None:
+        is_new = handing.marks.add(keys, _LEFT) & _LEFT == 0
+        handing.counts.leave(self._own.may_be_persistent(keys[is_new]))
 
-    async def _give(
-        self, heirs: _Heirs, source: int, keys: KeyArray, terms: OfferTerms
-    ) -> KeyArray:
+    async def _secure_all(self, handing: _Handing) -> None:
+        async with Jobs(RESTORES_AT_ONCE) as jobs:
+            async for source, keys in self.batches(MAX_KEYS_PER_CAPSULE):
+                handing.marks.add(keys, _LISTED)
+                if len(promised := keys[self._own.may_be_persistent(keys)]):
+                    await jobs.start(self._secure, handing, source, promised)
+
+    async def _secure(self, handing: _Handing, source: int, keys: KeyArray) -> None:
+        """Give persistent blocks their copies, and mark those that need the one here."""
+        terms = handing.terms._replace(persistent=True)
+        found = await self._copies.restore(source, keys, terms, self.progress, leaves=True)
+        handing.marks.add(keys, _SECURED)
+        handing.marks.add(keys[[not self._edge.node.may_leave_to(e) for e in found]], _UNKEPT)
+
+    async def _hand(self, handing: _Handing, source: int, found: KeyArray) -> None:
+        """Offer a batch as cache, as far as others do not keep it, and count it."""
+        own, marks = self._own, handing.marks
+        found = found[marks.of(found) & _LISTED != 0]
+        keys = found[marks.add(found, _OFFERED) & _OFFERED == 0]
+        is_secured = marks.of(keys) & _SECURED != 0
+        is_cache = ~(is_secured | own.may_be_persistent(keys))
+        if len(promised_since := keys[~is_secured & ~is_cache]):
+            await self._secure(handing, source, promised_since)
+        is_unkept = marks.of(keys) & _UNKEPT != 0
+        rest = await self._give(handing, source, keys[is_cache])
+        await self._give(handing, source, keys[is_unkept])  # they still give hits
+        handing.counts.taken += len(keys) - len(rest) - int(is_unkept.sum())
+        self._leave(handing, rest[own.exist(rest) == OK])  # a block may go while its batch waits
+        self.progress.advance(int(is_cache.sum()))
+
+    async def _give(self, handing: _Handing, source: int, keys: KeyArray) -> KeyArray:
         """Offer a batch to one member after another; return the keys that none has taken."""
-        for taker in _takers(heirs.placement, keys) if len(keys) else ():
-            refused = await self._offer(taker, source, keys, terms.may_evict)
-            if refused is None or (not terms.may_evict and len(refused) == len(keys)):
-                heirs.remove(taker)
-            elif not len(keys := refused):
+        first, tried, may_evict = keys[:1], set[int](), handing.terms.may_evict
+        while len(keys) and len(tried) < _TRIES:
+            if not (untried := [e for e in handing.heirs.of(first) if e.boot not in tried]):
                 break
+            taker = min(untried, key=lambda each: self._offers.window.lags(each.boot))
+            if not await self._offers.await_turn(taker.boot):
+                continue
+            tried.add(taker.boot)
+            refused = await self.offer(taker, source, keys, may_evict=may_evict)
+            if refused is None or (not may_evict and len(refused) == len(keys)):
+                handing.heirs.remove(taker)
+            else:
+                keys = refused
         return keys
 
-    async def _share(self) -> None:
-        async with self._turn:
-            newcomers, self._newcomers = self._newcomers, set()
-            placement = KeyPlacement(self._edge.node.around().placement.members, 1)
-            async for source, keys in self._batches():
-                if not newcomers or self._edge.node.roster.me.member.draining:
-                    return
-                (taker,) = _takers(placement, keys)
-                if taker.boot in newcomers:
-                    refused = await self._offer(taker, source, keys, may_evict=False)
-                    if refused is None or len(refused) == len(keys):
-                        newcomers.remove(taker.boot)
+    async def batches(self, most_blocks: int = 0) -> AsyncIterator[tuple[int, KeyArray]]:
+        """Yield the present blocks with their source, as long as the member does not withhold.
 
-    async def _batches(self) -> AsyncIterator[tuple[int, KeyArray]]:
-        """Yield the present blocks with their source, as long as the member does not withhold."""
+        By default a batch is as long as suits one taker.
+        """
         for piece in pieces(self._own.stores):
-            size = min(_BATCH_BLOCKS, self._offers.batch_blocks())
+            size = most_blocks or min(_BATCH_BLOCKS, self._offers.batch_blocks())
             for source, listed in by_source(piece, size):
                 if self._edge.node.roster.me.member.withholds:
                     return
@@ -149,10 +193,10 @@ class Handover:
                 await asyncio.sleep(0)
             await asyncio.sleep(0)
 
-    async def _offer(
-        self, taker: Rumor, source: int, keys: KeyArray, may_evict: bool
+    async def offer(
+        self, taker: Rumor, source: int, keys: KeyArray, *, may_evict: bool
     ) -> KeyArray | None:
-        """The keys that a member has not taken; None when it does not answer."""
+        """Offer blocks as cache; return those that are not taken, or None without an answer."""
         if (taken := await self._offers.make(taker, source, keys, OfferTerms(may_evict))) is None:
             return None
         self._edge.node.mail.counts["handed_blocks_total"] += int(taken.sum())
@@ -160,5 +204,6 @@ class Handover:
         return refused
 
 
-def _takers(placement: KeyPlacement, keys: KeyArray) -> Iterable[Rumor]:
+def ranked_for(placement: KeyPlacement, keys: KeyArray) -> list[Rumor]:
+    """Return the members on which a batch is placed, best first."""
     return [placement.members[i] for i in placement.homes(fingerprints_of(keys[:1])).ravel()]

@@ -28,6 +28,7 @@ from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.drain import Drain
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.etcd import Etcd
 from dpu_agent.features.cluster.handover import HandedOver, Handover
@@ -39,6 +40,7 @@ from dpu_agent.features.cluster.live_settings import LiveSettings
 from dpu_agent.features.cluster.offers import Offers, OfferTerms
 from dpu_agent.features.cluster.purges import Purges
 from dpu_agent.features.cluster.replicas import MemberReplicas
+from dpu_agent.features.cluster.shares import Shares
 from dpu_agent.features.cluster.sockets import Secure, Sockets, endpoint_text
 from dpu_agent.features.cluster.values import ClusterValues
 from dpu_agent.features.conversations.keeper import Keeper
@@ -111,6 +113,7 @@ class ClusterMember:
         offers = Offers(edge, own, intake, sources)
         self._copies = copies = Copies(edge, own, offers, intake, announcer)
         self._handover = Handover(edge, own, offers, copies, announcer)
+        self._shares, self.drain = Shares(edge, offers, self._handover), Drain(edge)
         self.deletions = deletions = Deletions(edge, file, self._apply, self._drop_all)
         deletions.on_late = copies.note_loss
         self._values = ClusterValues(parts, edge, intake, copies, deletions)
@@ -291,7 +294,8 @@ class ClusterMember:
             )
 
     def cancel_drain(self) -> None:
-        """Take directory entries and blocks again."""
+        """End a drain, and take entries and blocks again. What others have taken stays there."""
+        self.drain.cancel()
         self.node.journal.has_left = False
         self.deletions.changed.set()
         if self.node.roster.me.member.draining:
@@ -329,6 +333,9 @@ class ClusterMember:
             "lag_seconds": self._announcer.lag_ns(now) / SECOND,
             "lacking_copies": node.repairs.lacking,
             "repairing": int(self._copies.is_repairing),
+            "repair_remaining_blocks": self._copies.progress.remaining_blocks,
+            "repair_remaining_seconds": self._copies.progress.remaining_s,
+            **self._drain_figures(),
             "noted_deletions": len(node.journal),
             "withholding": int(node.roster.me.member.withholds),
             "recommended_members": self.advisor.advice.members,
@@ -336,6 +343,16 @@ class ClusterMember:
             "key_epoch": node.mail.ring.epoch,
             "settings_revision": self._settings.revision,
             "etcd_up": int(self._settings.has_etcd),
+        }
+
+    def _drain_figures(self) -> dict[str, float]:
+        figures, progress = self.drain.figures(), self._handover.progress
+        is_preparing = "drain_running" in figures and not self._handover.is_running
+        blocks = len(self.node.publisher.held) if is_preparing else progress.remaining_blocks
+        return {
+            **figures,
+            "drain_remaining_blocks": blocks,
+            "drain_remaining_seconds": progress.remaining_s,
         }
 
     def count_members(self) -> dict[str, int]:
@@ -384,7 +401,7 @@ class ClusterMember:
         is_new = old is None or old.boot != new.boot or old.member.withholds
         is_new &= new.state < DEAD and not new.member.withholds
         if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
-            self._handover.welcome(new)
+            self._shares.welcome(new)
 
     def _withhold(self) -> None:
         """Stop serving, because the cluster has forgotten this member while it ran."""

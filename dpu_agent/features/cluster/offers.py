@@ -16,6 +16,7 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import SUPERSEDED, Intake
+from dpu_agent.features.cluster.offer_window import OfferWindow
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.access import OK
@@ -35,7 +36,7 @@ _DOUBT_S = 30.0
 
 
 class OfferTerms(NamedTuple):
-    """The fields of an ``Offer``, and whether it keeps ``handover_bytes_per_s``."""
+    """The fields of an ``Offer``, and whether it passes the ``OfferWindow``."""
 
     may_evict: bool = True
     persistent: bool = False
@@ -58,20 +59,27 @@ class Offers:
     def __init__(self, edge: Edge, own: LocalBlocks, intake: Intake, sources: Sources) -> None:
         self._edge, self._own, self._intake, self._sources = edge, own, intake, sources
         self._failed_at_s: dict[int, float] = {}
+        self.window = OfferWindow(edge, own.store.shape.capacity_bytes)
         edge.handlers["offer"] = self._on_offer
 
     def batch_blocks(self, block_bytes: int = 0) -> int:
-        """The most blocks of this length, or of the usual one, for one offer."""
-        fitting = self._batch_bytes // (block_bytes or self._own.usual_bytes)
-        return max(1, min(_BATCH_BLOCKS, fitting))
-
-    @property
-    def _batch_bytes(self) -> int:
-        return min(FETCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
+        """The most blocks of this length, or of the usual one, for one batch."""
+        nbytes = min(FETCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
+        return max(1, min(_BATCH_BLOCKS, nbytes // (block_bytes or self._own.usual_bytes)))
 
     def has_failed(self, boot: int) -> bool:
         """Return whether a member has lately left an offer unanswered."""
         return self._edge.now_s() - self._failed_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
+
+    async def await_turn(self, boot: int) -> bool:
+        """Return True if a paced offer to a member can be made at once.
+
+        False comes after a wait in which the member has lagged or failed, so choose again.
+        """
+        if not self.window.is_busy(boot):
+            return True
+        await self.window.await_taker(boot)
+        return not (self.window.is_busy(boot) or self.has_failed(boot))
 
     async def make(
         self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
@@ -79,14 +87,22 @@ class Offers:
         """Return which blocks a member has taken or has newer ones for; None if it is silent."""
         if not terms.is_paced:
             return await self._offer(taker, source, keys, terms)
-        taken, lengths, first = np.zeros(len(keys), np.bool_), self._own.lengths(keys), 0
-        while first < len(keys):  # the caller has cut the batch by the mean length
-            piece = slice(first, first + max(1, fitting_count(lengths[first:], self._batch_bytes)))
-            async with self._edge.paced(int(lengths[piece].sum())):
-                answer = await self._offer(taker, source, keys[piece], terms)
-            if answer is None:
+        while not await self.await_turn(taker.boot):
+            if self.has_failed(taker.boot):
                 return None
-            taken[piece], first = answer, piece.stop
+        taken, lengths, first = np.zeros(len(keys), np.bool_), self._own.lengths(keys), 0
+        window, rests = self.window, []
+        with window.turn(taker.boot):
+            while first < len(keys):  # the caller has cut the batch by the mean length
+                count = max(1, fitting_count(lengths[first:], window.offer_bytes))
+                piece = slice(first, first + count)
+                async with window.sending(taker.boot, int(lengths[piece].sum())) as rest:
+                    answer = await self._offer(taker, source, keys[piece], terms)
+                if answer is None:
+                    return None
+                taken[piece], first, rests = answer, piece.stop, [rest]
+        if rests:
+            await asyncio.wait(rests)
         return taken
 
     async def _offer(
@@ -103,11 +119,11 @@ class Offers:
             offer.tenant = self._sources.id_of(owner_number(ANYBODY, source))
         asked = edge.ask_again(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + terms.persistent * _SYNC_S
-        self._failed_at_s = {b: at for b, at in self._failed_at_s.items() if self.has_failed(b)}
         try:
             answer = await while_alive(edge, taker.boot, asyncio.ensure_future(asked), limit_s)
         except PEER_ERRORS as error:
             edge.warn("%s takes no blocks (%r); see its log", taker.address, error)
+            self._failed_at_s = {b: at for b, at in self._failed_at_s.items() if self.has_failed(b)}
             self._failed_at_s[taker.boot] = self._edge.now_s()
             return None
         self._failed_at_s.pop(taker.boot, None)

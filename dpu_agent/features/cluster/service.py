@@ -20,7 +20,7 @@ from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
-from kvlane.errors import KvlaneError, TransferError
+from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 from kvlane.settings.config import render
 
@@ -28,7 +28,7 @@ from kvlane.settings.config import render
 def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentService) -> str:
     """Serve a member's API beside the agent's, and return the service's name."""
     service = ClusterService(member, agent.drain)
-    agent.on_cancelled_drain = service.cancel_handovers
+    agent.on_cancelled_drain = member.cancel_drain
     agent.is_member = True
     member.on_withholding = lambda: member.edge.spawn(_withhold(member, agent))
     if not member.deletions.serves.is_set():
@@ -48,13 +48,6 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
 
     def __init__(self, member: ClusterMember, drain: Callable[[], Awaitable[int]]) -> None:
         self._member, self._node, self._drain = member, member.node, drain
-        self._handovers: set[asyncio.Task[HandedOver]] = set()
-
-    def cancel_handovers(self) -> None:
-        """End a drain. The blocks that others have taken stay there too."""
-        for handover in self._handovers:
-            handover.cancel()
-        self._member.cancel_drain()
 
     async def GetCluster(
         self, request: messages.GetClusterRequest, context: Context
@@ -126,22 +119,23 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def HandOver(
         self, request: messages.HandOverRequest, context: Context
     ) -> messages.HandOverResponse:
-        """Drain and hand over; the handover goes on when the caller goes away."""
-        async with errors_as_status(context):
-            self._member.require_heir()
+        """Begin a drain, or attach to the running one; it goes on when the caller goes away."""
+        member, leaves = self._member, request.leaves
+
+        async def hand_over() -> HandedOver:
             await self._drain()
-            handing = self._member.hand_over(leaves=request.leaves)
-            self._handovers.add(handover := self._member.edge.spawn(handing))
-            handover.add_done_callback(self._handovers.discard)
-            await asyncio.wait([handover])
-            if handover.cancelled():
-                raise TransferError("the drain was cancelled, or the agent stops; drain it again")
-        counts = handover.result()
+            return await member.hand_over(leaves=leaves)
+
+        async with errors_as_status(context):
+            if not member.drain.covers(leaves=leaves):
+                member.require_heir()
+                member.drain.begin(hand_over, leaves=leaves)
+            counts = await member.drain.result()
         return messages.HandOverResponse(
             handed_blocks=counts.taken,
             left_blocks=counts.left,
             left_persistent_blocks=counts.left_persistent,
-            sessions=await self._drain(),
+            sessions=member.count_sessions(),
             handed_conversations=counts.conversations,
             left_conversations=counts.left_conversations,
         )

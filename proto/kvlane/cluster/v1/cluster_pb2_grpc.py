@@ -99,6 +99,7 @@ class ClusterServiceServicer(object):
 
     def HandOver(self, request, context):
         """Refuse new sessions, and hand all blocks over. It is refused if no member can take any.
+        The drain outlasts this call, and a second call waits for the same one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
