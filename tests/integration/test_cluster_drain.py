@@ -159,6 +159,7 @@ def test_a_silent_member_holds_up_only_its_own_batch(tmp_path: Path, persistent:
         cluster.settle()
         draining = threads.submit(ClusterClient(giver.control).hand_over)
         wait_until(lambda: heir.figures()["held_blocks"] >= len(keys) - 256)
+        assert "takes no blocks" not in giver.log.read_text(), "the offer must still be open"
         silent.kill()
         assert draining.result() == (len(keys), 0)
         giver.kill()
