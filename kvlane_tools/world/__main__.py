@@ -111,7 +111,7 @@ def directory(seed: int, nodes: int, blocks_per_s: int) -> None:
 @_nodes
 @click.option("--keys", type=click.IntRange(10, 1 << 16), default=6250, show_default=True)
 def calls(seed: int, nodes: int, keys: int) -> None:
-    """Count the requests of a long MATCH, and of a DELETE of 1,024 keys."""
+    """Count the requests of a long MATCH, and of a repair and a DELETE of 1,024 keys."""
     _show(scale.long_calls(seed, nodes, keys))
 
 

@@ -87,7 +87,8 @@ def _await_directory(world: World) -> None:
 
 
 def long_calls(seed: int, nodes: int, keys: int) -> Figures:
-    """The costs of a MATCH whose chain one member has but for its last turn, and of a DELETE."""
+    """The costs of a MATCH whose chain one member has but for its last turn, of a repair's count
+    of copies, and of a DELETE."""
     world, (holder, asker, *_) = _settled(seed, nodes)
     chain = chain_of(0, keys)
     Hosts(world).store(holder, chain[: (held := keys - keys // 10)])
@@ -97,6 +98,10 @@ def long_calls(seed: int, nodes: int, keys: int) -> Figures:
     for at in starts:  # as the driver cuts it, and as a lane has it looked up
         asker.lane.call(Opcode.MATCH, rows[at : at + MAX_KEYS_PER_CAPSULE], statuses.extend)
     world.network.run(SECOND)
+    began_s = time.process_time()
+    count = ask(holder, Search.count_keepers, rows[:MAX_KEYS_PER_CAPSULE])
+    world.network.run_until(count.has_ended)
+    counting_s = time.process_time() - began_s
     sent_bytes = asker.node.mail.counts["sent_bytes_total"]
     delete = ask(asker, Search.delete, rows[:MAX_KEYS_PER_CAPSULE])
     world.network.run_until(delete.has_ended)
@@ -108,6 +113,8 @@ def long_calls(seed: int, nodes: int, keys: int) -> Figures:
         "match_round_trips": whole.round_trips,
         "commands_found_part": statuses.count(KeyStatus.OK) / held,
         "commands_questions": asker.lane.queries.questions,
+        "repair_questions": count.questions,
+        "repair_processor_ms": 1000 * counting_s,
         "delete_confirmed_part": delete.prefix / min(held, MAX_KEYS_PER_CAPSULE),
         "delete_requests": delete.questions,
         "delete_datagram_bytes": sent_bytes,
