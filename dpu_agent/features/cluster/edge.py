@@ -231,6 +231,8 @@ class Edge:
         self.on_contact(address, answer)
         if self.is_twin(answer):
             return False
+        if answer.boot == self.node.mail.boot:
+            self.node.note_own_name(address)
         self.node.merge(answer, self.now_ns())
         self.flush()
         return True

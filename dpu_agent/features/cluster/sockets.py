@@ -35,14 +35,19 @@ def endpoint_text(host: str, port: int) -> str:
 
 
 async def resolve(address: str, own_address: str) -> tuple[str, int]:
-    """Host and port of any one address of a name, in the family of this member's own."""
+    """Host and port of any one address of a name, in the family of this member's own.
+
+    That own one comes last, or a member that is cut off would take itself for the only seed.
+    """
     host, port = parse_endpoint(address)
     family = socket.AF_INET6 if own_address.startswith("[") else socket.AF_INET
     try:
         socket.inet_pton(family, host)
     except OSError:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, family=family)
-        host = str(secrets.choice(found)[4][0])
+        hosts = [str(each[4][0]) for each in found]
+        others = [each for each in hosts if endpoint_text(each, port) != own_address]
+        host = secrets.choice(others or hosts)
     return host, port
 
 

@@ -91,7 +91,10 @@ class Node:
         self.versions: Callable[[KeyArray], Versions] | None = None
         """Gives the version of each of the agent's blocks."""
         self._exist = exist
-        self._awaits_seed = self._has_other_seeds = any(seed != me.address for seed in seeds)
+        self._seeds, self._is_seed = seeds, False
+        self._silent_seeds = set(seeds) - {me.address}
+        """The seeds that may run: they are not this member, and have refused no connection."""
+        self._has_other_seeds = bool(self._silent_seeds)
         self.has_exchanged = False
         """True once another member has told all members that it knows."""
         self._around: Surroundings | None = None
@@ -151,7 +154,7 @@ class Node:
 
     def merge(self, packet: Packet, now: int) -> None:
         """Take in the other half of an exchange."""
-        was_alone, self._awaits_seed = not self.roster.peers, False
+        was_alone = not self.roster.peers
         self.has_exchanged |= packet.boot != self.mail.boot
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
@@ -190,8 +193,14 @@ class Node:
 
     def note_refusal(self, address: str, now: int) -> None:
         """Take in that a connection to this address was refused."""
+        self._silent_seeds.discard(address)
         self.roster.note_refusal(address, now)
         self._take_changes(now)
+
+    def note_own_name(self, address: str) -> None:
+        """Take in that this member itself has answered at an address."""
+        self._is_seed |= address in self._seeds
+        self._silent_seeds.discard(address)
 
     def reaches_all(self, noted: int = 0) -> bool:
         """False while a member may serve blocks that a DELETE from here would miss.
@@ -207,8 +216,13 @@ class Node:
 
     @property
     def awaits_seed(self) -> bool:
-        """True while this member is alone, and has reached none of its seeds."""
-        return self._awaits_seed and not self.roster.peers
+        """True while this member is alone, and cannot tell whether a cluster runs without it.
+
+        A seed can tell if it remembers other members, or if no other seed runs.
+        """
+        if self.has_exchanged or self.roster.peers or not self._has_other_seeds:
+            return False
+        return not (self._is_seed and (self.roster.gone or not self._silent_seeds))
 
     def is_settling(self, now: int) -> bool:
         """Return whether members have changed so lately that the directory may lack entries."""

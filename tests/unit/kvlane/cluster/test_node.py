@@ -15,7 +15,7 @@ from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane_tools.world.checkers import Hosts, block_of, directory_faults, membership_faults
 from kvlane_tools.world.fault_mix import chain_of
 from kvlane_tools.world.machine import Machine, key_rows
-from kvlane_tools.world.world import World
+from kvlane_tools.world.world import World, address_of
 
 PLACED = SharedSettings(mirror_members=0)
 KEYS = chain_of(0, 40)
@@ -271,6 +271,18 @@ def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
     world.start(1)
     world.network.run(SECOND)
     assert set(call(world, first, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
+
+
+@pytest.mark.parametrize("other_refuses", [False, True])
+def test_an_empty_seed_is_a_cluster_only_if_no_other_seed_runs(other_refuses: bool) -> None:
+    world = World(0)
+    first = world.start(0)
+    first.node.note_own_name(first.address)
+    first.node.merge(first.node.mail.open(first.node.mail.seal(Packet())), first.now)
+    if other_refuses:
+        first.node.note_refusal(address_of(1), first.now)
+    status = KeyStatus.NOT_FOUND if other_refuses else KeyStatus.ABORTED
+    assert set(call(world, first, Opcode.DELETE).values()) == {status}
 
 
 def test_a_delete_is_aborted_while_another_member_knows_of_a_newcomer() -> None:
