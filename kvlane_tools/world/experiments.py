@@ -121,10 +121,13 @@ def directory_costs(seed: int, nodes: int, blocks_per_s: int, seconds: int = 5) 
             lags_ns.append(holder.node.publisher.lag_ns(holder.now))
     network.run(SECOND)
     traffic_bytes = holder.traffic_bytes
-    for number in range(chains):
-        hosts.call(world.rng.choice(others), Opcode.MATCH, chain_of(number, _CHAIN + 4))
+    askers = [world.rng.choice(others) for _ in range(chains)]
+    for number, asker in enumerate(askers):
+        hosts.call(asker, Opcode.MATCH, chain_of(number, _CHAIN + 4))
     network.run(SECOND)
-    counts = sum((machine.node.mail.counts for machine in others), Counter[str]())
+    counts = Counter[str]()
+    for asker in dict.fromkeys(askers):
+        counts += asker.node.mail.counts + asker.lane.routes.lookups.counts()
     return {
         "bytes_per_stored_block": traffic_bytes / len(holder.blocks),
         "highest_staleness_s": max(lags_ns) / SECOND,

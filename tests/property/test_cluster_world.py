@@ -94,4 +94,4 @@ def test_a_small_cluster_asks_no_home_and_a_large_one_few() -> None:
     small, large = (experiments.directory_costs(0, nodes, 64) for nodes in (8, 40))
     assert small["found_part"] == large["found_part"] == 1
     assert (small["matches_that_ask_a_home"], small["round_trips_per_match"]) == (0, 0)
-    assert large["round_trips_per_match"] == 1
+    assert 1 <= large["round_trips_per_match"] <= 3

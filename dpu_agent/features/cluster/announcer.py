@@ -44,7 +44,10 @@ class BlockAnnouncer:
         """Announce for ever."""
         while True:
             begin_s = self._edge.now_s()
-            await self.announce()
+            if self._blocks.has_changed or self.is_withdrawn:
+                await self.announce()
+            else:
+                self._looked_at = self._edge.now_ns()
             rest_s = min(_REST_FACTOR * (self._edge.now_s() - begin_s), 1.0)
             await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
 

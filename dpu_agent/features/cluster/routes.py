@@ -52,7 +52,7 @@ class Routes:
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
         table = node.directory.table
         self._views = self._views or (table.view(), node.publisher.held.view())
-        self.lookups.follow(*self._views, now)
+        self.lookups.follow(self._views, now)
         if (view := self._views[0] if has_all else None) is not board.directory:
             place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
             use_directory(board.address, *place, table.secret)

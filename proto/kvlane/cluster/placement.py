@@ -76,7 +76,8 @@ class KeyPlacement:
         if not (self.has_partitions and self.replicas):
             return self._draw(fingerprints)
         partitions = fingerprints >> PARTITION_SHIFT
-        if len(new := np.unique(partitions[self._table[partitions, 0] == 0])):
+        if len(new := np.sort(partitions[self._table[partitions, 0] == 0])):
+            new = new[np.diff(new, prepend=-1) != 0]  # np.unique takes ten times as long
             self._table[new] = self._draw(new) + 1
         homes: Words = self._table[partitions].astype(np.int64) - 1
         return homes

@@ -13,6 +13,8 @@ from kvlane.cluster.table import END, EntryTable
 HELD = 1
 """The number of a holder's own keys in its table."""
 _KEYS_PER_STEP, _SHARDS_PER_STEP = 4096, 16
+_FEW_PARTITIONS = 256
+"""In a shard with more, it is cheaper to place the keys than to ask which are concerned."""
 _DRAWS_PER_STEP = 1 << 19
 """A partition costs one draw for each member, so a large cluster places fewer in a step."""
 
@@ -85,7 +87,7 @@ class Sweep:
             self._start = end = min(self._held.shard_end(start), self._end)
             first, last = start >> PARTITION_SHIFT, (end - 1) >> PARTITION_SHIFT
             concerned = None
-            if self._shift() and last - first < self._placed_at_once:
+            if self._shift() and last - first < min(self._placed_at_once, _FEW_PARTITIONS):
                 draws_left -= last + 1 - first
                 partitions = np.arange(first, last + 1) << PARTITION_SHIFT
                 concerned = (

@@ -68,7 +68,8 @@ def _begin(view: Any, cipher: Any, init: int, epoch: int, sealed: int) -> bool:
 @kernel
 def _send(port: Any, words: int, address: int) -> None:
     """The asker's patience covers a datagram that is not sent."""
-    service, sealer, head = service_at(port.service, 0), thread_at(port.sealer, 0), stack_words(3)
+    service, sealer = service_at(port.service, 0), thread_at(port.sealer, 0)
+    head = stack_words(3)
     view, text, nbytes = view_at(service.view_address, 0), port.sealed + _TEXT_AT, 8 * words
     port.nonce_low += 1
     head[0], head[1], head[2] = LOOKUP_MARK | view.epoch << 8, port.nonce_low, port.nonce_high
@@ -86,7 +87,8 @@ def _send(port: Any, words: int, address: int) -> None:
 def _open(port: Any, sealed_bytes: int) -> int:
     """Return the words of the message in a datagram, or 0 if no member has sent it."""
     view, opener = view_at(service_at(port.service, 0).view_address, 0), thread_at(port.opener, 0)
-    nbytes, text, epoch = sealed_bytes - SEAL_BYTES, port.sealed + _TEXT_AT, stack_words(1)
+    nbytes, text = sealed_bytes - SEAL_BYTES, port.sealed + _TEXT_AT
+    epoch = stack_words(1)
     if nbytes <= 0 or nbytes % 8 != 0 or bytes_at(port.sealed, 1)[0] != LOOKUP_MARK:
         return 0
     epoch[0] = 0
@@ -100,7 +102,8 @@ def _open(port: Any, sealed_bytes: int) -> int:
 def _receive(port: Any) -> bool:
     """Take in one datagram; return False if there is none."""
     service = service_at(port.service, 0)
-    sender, length = stack_words(ADDRESS_WORDS), stack_words(1)
+    sender = stack_words(ADDRESS_WORDS)
+    length = stack_words(1)
     length[0], address = _ADDRESS_BYTES, np.int64(sender.ctypes.data)
     fd, flags = np.int32(port.socket), np.int32(0)
     nbytes = _recvfrom(fd, port.sealed, MAX_DATAGRAM_BYTES, flags, address, length.ctypes.data)
@@ -131,7 +134,9 @@ def _ask(port: Any, now: int) -> bool:
 @kernel
 def run(port_addr: int) -> None:
     """Ask and answer until the thread is to stop."""
-    port, scratch, descriptors = _port_at(port_addr, 0), stack_words(SCRATCH_WORDS), stack_words(2)
+    port = _port_at(port_addr, 0)
+    scratch = stack_words(SCRATCH_WORDS)
+    descriptors = stack_words(2)
     service, ready = service_at(port.service, 0), 1
     while True:
         for _ in range(_BURST if ready & 1 else 0):

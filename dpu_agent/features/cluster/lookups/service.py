@@ -57,7 +57,9 @@ class LookupService:
         self._arrays: dict[str, Any] = {}
         """All that the view points at."""
         self._around: Surroundings | None = None
+        self._tables: object = None
         self._secrets: object = None
+        self._facts: object = None
 
     def counts(self) -> Counter[str]:
         """Return the figures, by the names in ``counters.py``."""
@@ -67,45 +69,60 @@ class LookupService:
         """Return the boot number at a place that ``next_question`` has given."""
         return int(self._arrays["members"].view(np.uint64)[place])
 
-    def follow(self, directory: TableView, held: TableView, now: int) -> None:
-        """Show the kernels these tables, and the present members and keys."""
-        node, around, view = self._node, self._node.around(), self._view.copy()
+    def follow(self, tables: tuple[TableView, TableView], now: int) -> None:
+        """Show the kernels the directory and the held keys, and the present members and keys."""
+        node, around, ring = self._node, self._node.around(), self._node.mail.ring
         boots, zones = node.directory.holder_arrays()
         doubtful = np.array([*node.requests.shunned(), *node.roster.suspects()], np.uint64)
-        arrays: dict[str, Any] = {"directory": directory.rows, "held": held.rows}
-        arrays |= {"holder_boots": boots, "holder_zones": zones, "doubtful": doubtful}
+        numbers = {
+            "lacks_entries": node.directory.doubt(0) != frozenset(),
+            "patience_ns": node.answer_timeout_ns // _PATIENCE_PART,
+            "epoch": ring.epoch,
+        }
+        facts = boots.tobytes(), doubtful.tobytes(), numbers, ring.secrets
+        if facts != self._facts or around is not self._around or tables is not self._tables:
+            arrays = {"holder_boots": boots, "holder_zones": zones, "doubtful": doubtful}
+            self._publish(around, tables, arrays, numbers)
+            self._facts = facts
+        is_sure = around.placement.has_partitions and now >= around.unsure_until
+        self._board.record["takes_queries"] = is_sure and node.roster.me.member.answers_lookups
+
+    def _publish(
+        self,
+        around: Surroundings,
+        tables: tuple[TableView, TableView],
+        arrays: dict[str, Any],
+        numbers: dict[str, int],
+    ) -> None:
+        """The former view and all that it points at stay until the kernels have the new one."""
+        node, view, (directory, held) = self._node, self._view.copy(), tables
+        arrays |= {"directory": directory.rows, "held": held.rows}
         if around is not self._around:
-            self._around = around
             arrays |= self._members(around)
-        if node.mail.ring.secrets is not self._secrets:
-            self._secrets = secrets = node.mail.ring.secrets
+        if (secrets := node.mail.ring.secrets) is not self._secrets:
             rows = b"".join(struct.pack("q", epoch) + secrets[epoch] for epoch in secrets)
             arrays["keys"] = np.frombuffer(rows, np.int64).copy()
             view["keys_serial"] += 1
         for name, array in arrays.items():
             view[name] = array.ctypes.data
-        arrays = self._arrays | arrays | {"shards": (directory, held)}
-        numbers = {
+        arrays = self._arrays | arrays
+        sizes = {
             "directory_words": len(directory.rows),
             "directory_secret": node.directory.table.secret,
             "held_words": len(held.rows),
             "held_secret": node.publisher.held.secret,
-            "holder_count": len(boots),
-            "lacks_entries": node.directory.doubt(0) != frozenset(),
+            "holder_count": len(arrays["holder_boots"]),
             "member_count": len(arrays["members"]),
-            "doubtful_count": len(doubtful),
+            "doubtful_count": len(arrays["doubtful"]),
             "home_count": len(around.placement.members),
             "replicas": around.placement.replicas,
-            "patience_ns": node.answer_timeout_ns // _PATIENCE_PART,
-            "key_count": len(node.mail.ring),
-            "epoch": node.mail.ring.epoch,
+            "key_count": len(secrets),
         }
-        for name, number in numbers.items():
+        for name, number in (numbers | sizes).items():
             view[name] = number
         use_view(self.address, int(view.ctypes.data))
-        self._view, self._arrays = view, arrays
-        is_sure = around.placement.has_partitions and now >= around.unsure_until
-        self._board.record["takes_queries"] = is_sure and node.roster.me.member.answers_lookups
+        self._view, self._arrays, self._tables = view, arrays, tables
+        self._around, self._secrets = around, secrets
 
     def _members(self, around: Surroundings) -> dict[str, Any]:
         able = [each for each in around.roster.by_boot.values() if each.member.answers_lookups]
