@@ -100,14 +100,15 @@ class Changes:
                     assert chats.heard(dpu.conversation(name)) == self._said[name], name
 
 
-def run(old: str, copies: int, work: Path) -> int:
+def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
+    shared = f"--set=cluster.shared={{copies: {copies}, mirror_members: {mirror_members}}}"
     sources = subprocess.check_output(["git", "archive", old], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
     as_old = ["env", f"--chdir={work}", f"PYTHONPATH={work}{os.pathsep}{work / 'proto'}"]
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
     with (
         reserved_port(MEMBERS) as port,
-        closing(LocalCluster(*SIZES, *VALUES, f"--set=cluster.shared.copies={copies}")) as cluster,
+        closing(LocalCluster(*SIZES, *VALUES, shared)) as cluster,
         ThreadPoolExecutor(MEMBERS) as hosts,
     ):
         agents = [
@@ -142,6 +143,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.soak.upgrade", description=__doc__)
     parser.add_argument("--old", default="HEAD", help="the revision that the agents run at first")
     parser.add_argument("--copies", type=int, default=2)
+    parser.add_argument("--mirror-members", type=int, default=16, help="0: lookups ask homes")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="kvlane-upgrade-") as name:
-        sys.exit(run(options.old, options.copies, Path(name)))
+        sys.exit(run(options.old, options.copies, options.mirror_members, Path(name)))
