@@ -31,7 +31,7 @@ _STATUS = {
     "{left_members} left",
     "blocks": "{held_blocks:,} held, {fetched_blocks_total:,} fetched, {sent_blocks_total:,} sent",
     "directory": "{directory_entries:,} entries here, each on {directory_replicas} members; "
-    "lag {lag_seconds:.2f} s",
+    "lag {lag_seconds:.2f} s{filling}",
     "searches": "{searches_total:,} with {hops_total:,} hops; {hits_total:,} hits, "
     "{misses_total:,} misses; {wants_total:,} direct fetches",
     "copies": "{copied_blocks_total:,} made for stores, {repaired_blocks_total:,} in repairs; "
@@ -83,13 +83,14 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
         conditions = dict(sorted(client.stats().conditions.items()))
     drains = any(each.draining for each in view.members if each.address == view.address)
+    filling = "; filling, so lookups are slower" if figures.get("filling_directory") else ""
     rows = [
         (
             "agent",
             view.address + f" in cluster {view.name}" * bool(view.name) + ", draining" * drains,
         ),
         *(("condition", f"{name}: {text}") for name, text in conditions.items()),
-        *((name, line.format(**figures)) for name, line in _STATUS.items()),
+        *((name, line.format(**figures, filling=filling)) for name, line in _STATUS.items()),
         *(
             row
             for row in (("drain", drain_text(figures)), ("repair", repair_text(figures)))

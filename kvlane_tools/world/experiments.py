@@ -112,6 +112,8 @@ def directory_costs(seed: int, nodes: int, blocks_per_s: int, seconds: int = 5) 
     world = World(seed)
     holder, *others = world.start_settled(nodes, capacity_blocks=1 << 17)
     network, hosts = world.network, Hosts(world)
+    network.run(world.timing.spread_ns)  # members distrust their homes at first
+    holder.traffic_bytes = 0
     chains = seconds * blocks_per_s // _CHAIN
     lags_ns = []
     for number in range(chains):
