@@ -20,10 +20,12 @@ from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.replicas import MemberReplicas
 from dpu_agent.features.cluster.values import ClusterValues
 from dpu_agent.features.conversations import parcels
+from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.world.agents.story import run_seed
+from kvlane_tools.world.machine import key_rows
 
 pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
@@ -47,6 +49,21 @@ def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
     verdict = run_seed(seed)
     assert not verdict.faults, str(verdict)
     assert any("restores the backup" in line for line in verdict.story)
+
+
+def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeypatch):
+    commit_in_turn, lost = Keeper._commit_in_turn, set()
+
+    async def lose_rows_once(self, draft, request):
+        if request.commit_id not in lost and not self.ledger.commits_alone():
+            lost.add(request.commit_id)
+            await self.blocks.delete_older(key_rows([draft.blocks[-1].key]), np.array([NEVER]))
+        return await commit_in_turn(self, draft, request)
+
+    monkeypatch.setattr(Keeper, "_commit_in_turn", lose_rows_once)
+    verdict = run_seed(3)
+    assert [each for each in verdict.faults if "a copy is missing" in each] == []
+    assert any("rows were lost before they had their copies" in line for line in verdict.story)
 
 
 @pytest.mark.long

@@ -43,6 +43,7 @@ from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import (
     ConfigError,
     ConversationExistsError,
+    ConversationUnavailableError,
     KvlaneError,
     StaleVersionError,
     StorageError,
@@ -259,32 +260,44 @@ class Keeper:
     async def _commit(
         self, draft: Draft, request: messages.WriteConversationRequest
     ) -> ConversationRecord:
-        is_whole = await self.secure(keys_of(draft.blocks), draft.namespace, is_held=draft.is_held)
+        keys = keys_of(draft.blocks)
+        is_whole = await self.secure(keys, draft.namespace, is_held=draft.is_held)
         if draft.is_held and request.row_bytes and not is_whole:
             raise StaleVersionError(
                 "the appends follow rows that were lost, or are lost themselves; read the "
                 "conversation, and append again"
             )
         async with self.members.alone_with(draft.conversation, takes=True) as found:
-            stamp = self._random.randbytes(_STAMP_BYTES)
             if found.unheard and request.base:
                 raise out_of_reach(request.conversation.name, found.unheard)
-            if request.HasField("repeated_tokens") and (
-                made := await self._confirm(draft, request)
-            ):
-                return made
+            record = await self._commit_in_turn(draft, request)
+            # A keeper passes over the blocks that are gone, since older ones may be evicted.
+            has_copies = is_whole and not self.ledger.commits_alone()
+            if has_copies and not self.blocks.is_readable(keys).all():
+                raise ConversationUnavailableError(
+                    "rows were lost before they had their copies, so the commit may or may not "
+                    "last; see `kvlane status`, then commit again"
+                )
+            return record
 
-            def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
-                record = self._base(draft, request)
-                record.heads[:] = heads
-                self.ledger.commit(record, draft, request, stamp, self.now_ms())
-                return record
+    async def _commit_in_turn(
+        self, draft: Draft, request: messages.WriteConversationRequest
+    ) -> ConversationRecord:
+        stamp = self._random.randbytes(_STAMP_BYTES)
+        if request.HasField("repeated_tokens") and (made := await self._confirm(draft, request)):
+            return made
 
-            if not self.members.address:
-                return await self.run(commit)
-            former = await self.run(self._base, draft, request)
-            async with self.members.committing(former, stamp) as heads:
-                return await self.run(commit, heads)
+        def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
+            record = self._base(draft, request)
+            record.heads[:] = heads
+            self.ledger.commit(record, draft, request, stamp, self.now_ms())
+            return record
+
+        if not self.members.address:
+            return await self.run(commit)
+        former = await self.run(self._base, draft, request)
+        async with self.members.committing(former, stamp) as heads:
+            return await self.run(commit, heads)
 
     async def _confirm(
         self, draft: Draft, request: messages.WriteConversationRequest
