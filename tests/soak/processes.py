@@ -80,8 +80,8 @@ class Parent:
         self.marked[:] = _MARK
         self._ending = threading.Event()
         self._executor = ThreadPoolExecutor(1)
-        self._use = self._executor.submit(self._use_all_the_time)
         self.calls = 0
+        self._use = self._executor.submit(self._use_all_the_time)
 
     def _use_all_the_time(self) -> None:
         while not self._ending.is_set():
