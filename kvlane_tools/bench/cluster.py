@@ -101,7 +101,7 @@ def _in_memory(compare: _Comparer, undo: ExitStack) -> list[BenchResult]:
             ours, theirs = (
                 partial(median_us, partial(m, chain), _MATCHES) for m in (other.match, dpu.match)
             )
-            goal = Goal(5 if compare.is_placed else most, Better.LOWER)
+            goal = Goal(4 if compare.is_placed else most, Better.LOWER)
             results.append(compare(f"match-{kind}", ours, theirs, "a single agent", goal))
     rows = {f"{callers}-at-once": (batches, callers) for callers in _CALLERS}
     for name, (fetched, callers) in (rows | {"three-holders": (shared, 1)}).items():
