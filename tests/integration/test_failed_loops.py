@@ -56,7 +56,7 @@ def begin_failing(thread, name, work):
 
 LoopThread.__init__ = begin_failing
 """
-THREADS = {"audit", "compaction", "events", "spans"}
+THREADS = {"audit", "compaction", "events", "lookups", "spans"}
 LEAST_LOOPS = 27
 
 
