@@ -137,6 +137,8 @@ class SimulatedAgent:
         self._config = replace(site.config, nvme=nvme)
         self._core = _Core(self._environment)
         self._undo, self.has_started = ExitStack(), False
+        self._backup_task = asyncio.Lock()
+        """An agent runs one backup or restore at a time."""
         self._sessions: dict[str, Session] = {}
 
     @property
@@ -257,11 +259,13 @@ class SimulatedAgent:
         """Make a backup."""
         origin = Origin(self._disk.log_id, self._core.boot_id)
         rest = self._repository(target), (), SparingDuty((), 0), lambda: None, _ignore
-        await asyncio.to_thread(create, self.parts, origin, *rest)
+        async with self._backup_task:
+            await asyncio.to_thread(create, self.parts, origin, *rest)
 
     async def restore(self, target: Path) -> None:
         """Restore the newest backup."""
-        await asyncio.to_thread(restore, self.parts, self._repository(target), "", "", _ignore)
+        async with self._backup_task:
+            await asyncio.to_thread(restore, self.parts, self._repository(target), "", "", _ignore)
 
     def _repository(self, target: Path) -> Repository:
         return Repository(FolderTarget(str(target)), "simulated", self._environment)

@@ -20,6 +20,7 @@ from kvlane_tools.world.network import Network
 T = TypeVar("T")
 _EPOCH_MS = 1_800_000_000_000
 _LONGEST_THREAD_NS = 2 * MS
+_LONGEST_WAIT_NS = 600 * SECOND
 _MOST_STEPS_AT_ONCE = 100_000
 
 
@@ -133,9 +134,12 @@ class VirtualLoop(_AbstractLoop):  # type: ignore[misc]
             work.close()
             raise KilledError
         task: asyncio.Task[T] = self.create_task(work)
-        self._network.run_until(task.done)
+        limit = self._network.now + _LONGEST_WAIT_NS
+        self._network.run_until(lambda: task.done() or self._network.now > limit)
         if not self.is_alive:
             raise KilledError
+        if not task.done():
+            raise RuntimeError("a thread has waited ten minutes for its loop")
         return task.result()
 
     # The part of asyncio's loop that the agent uses
