@@ -38,6 +38,8 @@ PUT_OFF = 0xFB
 GIVEN_UP = 0xFA
 """A search reports this for a key whose block is unreadable here, and has not come from others."""
 assert max(KeyStatus) < GIVEN_UP < PUT_OFF < WANTED
+UNWRITTEN = -1
+"""The checksum of a key for which a command has written no block."""
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")
@@ -285,10 +287,11 @@ def _waits_for(command: Any, position: int) -> bool:
 
 @kernel
 def copy_awaited(
-    connection: Any, row: int, into: Any, lengths: Any
+    connection: Any, row: int, into: Any, lengths: Any, checksums: Any
 ) -> tuple[int, int, int, int, int]:
-    """Copy a command's awaited keys, and the lengths of their blocks or buffers. Return their
-    count, and the command's state, opcode, number and arrival."""
+    """Copy a command's awaited keys, the lengths of their blocks or buffers, and the checksums of
+    the blocks that it has written. Return their count, and its state, opcode, number and arrival.
+    """
     if connection.in_use == 0 or not IS_WAITING[command_at(connection.commands, row).state]:
         return 0, 0, 0, 0, 0
     command, count = command_at(connection.commands, row), 0
@@ -296,8 +299,10 @@ def copy_awaited(
         if _waits_for(command, i):
             key = command.capsule + HEADER_BYTES + i * KEY_BYTES
             copy(into.ctypes.data + count * KEY_BYTES, key, KEY_BYTES)
-            lengths[count] = 0
+            lengths[count], checksums[count] = 0, UNWRITTEN
             if command.opcode == Opcode.STORE.value:
+                if results_of(command)[i]["status"] == KeyStatus.OK.value:
+                    checksums[count] = results_of(command)[i]["checksum"]
                 lengths[count] = stored_length(connection, command, i, MAX_BLOCK_BYTES)
             elif command.opcode == Opcode.RETRIEVE.value:
                 lengths[count] = descriptor_of(command, i).length

@@ -291,11 +291,16 @@ def mark_volatile(serving: Serving, command: Any) -> None:
 
 @kernel
 def mark_uncopied(command: Any, reported: int) -> None:
-    """Mark the stored keys that too few members have synced as NOT_PERSISTENT."""
+    """Mark the stored keys that too few members have synced as NOT_PERSISTENT, and those whose
+    block another member's has replaced as EXISTS."""
     results, stored = results_of(command), 0
     for i in range(len(results)):
         if results[i]["status"] in capsules.SUCCEEDED:
-            if reported == 0 or bytes_at(reported, len(results))[stored] != _OK:
+            status = _NOT_FOUND if reported == 0 else bytes_at(reported, len(results))[stored]
+            if status == KeyStatus.EXISTS.value:
+                results[i]["status"] = status
+                results[i]["length"] = results[i]["checksum"] = results[i]["generation"] = 0
+            elif status != _OK:
                 results[i]["status"] = KeyStatus.NOT_PERSISTENT.value
             stored += 1
 

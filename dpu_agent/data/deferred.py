@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data._serve_kernels import ResumedCommand
@@ -29,6 +29,8 @@ class DeferredCommand:
     """False for the keys of a RETRIEVE that has had its wants."""
     buffer_bytes: int = 0
     """The longest buffer of a STORE or RETRIEVE, which tells how long its blocks may be."""
+    checksums: ArrayLike = ()
+    """Those of the blocks that a STORE has written; ``UNWRITTEN`` for the keys that existed."""
 
 
 Holders = NDArray[np.uint64]

@@ -102,6 +102,7 @@ class CapsuleServer:
         self._awaiting = np.zeros((rows, 2), np.int64)
         self._told_keys = np.zeros((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self._told_lengths = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
+        self._told_checksums = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
         self._server = new_records(state.SERVER, 1)
         self._record = self._server[0]
         self._interrupt = np.asarray(self._server)["interrupt"]
@@ -415,15 +416,16 @@ class CapsuleServer:
 
     def _pass_on(self, index: int, row: int) -> None:
         connection = self._connections[index]
-        described = copy_awaited(connection, row, self._told_keys, self._told_lengths)
+        told = self._told_keys, self._told_lengths, self._told_checksums
+        described = copy_awaited(connection, row, *told)
         count, wait, opcode, number, arrived_at = map(int, described)
         if count == 0:
             return
-        keys, lengths = self._told_keys[:count].copy(), self._told_lengths[:count].copy()
+        keys, lengths, checksums = (each[:count].copy() for each in told)
         which = ResumedCommand(index, int(connection["serial"]), row, number)
         if wait in _AWAITING_MEMBERS and self._defer is not None:
             owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER
-            facts = owner, which, arrived_at, may_want, int(lengths.max())
+            facts = owner, which, arrived_at, may_want, int(lengths.max()), checksums
             self._defer(DeferredCommand(Opcode(opcode), keys, *facts))
         elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
             self._purge(AwaitedBlocks(Opcode.STORE, keys, *which, arrived_at, False))

@@ -11,6 +11,7 @@ import pytest
 
 from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.data._tier_kernels import UNWRITTEN
 from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
 from dpu_agent.features.cluster.agreement import Agreement
 from dpu_agent.features.cluster.claims import Claims
@@ -21,9 +22,12 @@ from dpu_agent.features.cluster.replicas import MemberReplicas
 from dpu_agent.features.cluster.values import ClusterValues
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.keeper import Keeper
+from kvlane.capsule import KeyStatus
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
 from kvlane.jit import JIT_ENABLED
+from kvlane.key_names import key_names
+from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
 
@@ -64,6 +68,24 @@ def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeyp
     verdict = run_seed(3)
     assert [each for each in verdict.faults if "a copy is missing" in each] == []
     assert any("rows were lost before they had their copies" in line for line in verdict.story)
+
+
+def test_a_store_whose_block_an_offer_replaces_before_its_stamp_is_told_exists(monkeypatch):
+    keep, answers = Copies.keep, []
+
+    async def replace_first(self, store):
+        if (store.checksums == UNWRITTEN).any():
+            return await keep(self, store)
+        await self._own.delete(store.keys)
+        others = dict.fromkeys(key_names(store.keys), b"other bytes")
+        await put_blocks(self._own, others, store.owner, lambda: True)
+        answers.extend(statuses := await keep(self, store))
+        return statuses
+
+    monkeypatch.setattr(Copies, "keep", replace_first)
+    assert not [each for each in run_seed(3).faults if "other bytes count" in each]
+    assert KeyStatus.EXISTS in answers
+    assert KeyStatus.OK not in answers
 
 
 @pytest.mark.long

@@ -84,8 +84,7 @@ class Commands:
                     elsewhere[:] = KeyStatus.ABORTED
                     elsewhere = await self._deletions.delete(command.keys)
                 else:
-                    stored = command.keys, command.owner, command.buffer_bytes
-                    elsewhere[await self._copies.keep(*stored)] = OK
+                    elsewhere = await self._copies.keep(command)
             finally:
                 unpin = pins.pop_all()
                 execute(command, elsewhere, None).add_done_callback(lambda _: unpin.close())

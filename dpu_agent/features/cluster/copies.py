@@ -10,8 +10,11 @@ from itertools import compress
 import numpy as np
 
 from dpu_agent.cache._source_kernels import SHARE_BITS
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.data._tier_kernels import UNWRITTEN
+from dpu_agent.data.deferred import DeferredCommand
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import Intake
@@ -22,7 +25,7 @@ from dpu_agent.features.cluster.progress import Progress
 from dpu_agent.features.cluster.takers import Takers
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
-from kvlane.capsule import KeyArray
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
@@ -59,11 +62,19 @@ class Copies:
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
 
-    async def keep(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
-        """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them."""
+    async def keep(self, store: DeferredCommand) -> Statuses:
+        """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
+
+        Until then they are cache, which an offer may have replaced. Such a key is EXISTS.
+        """
+        keys, written = store.keys, np.asarray(store.checksums)
         async with self._intake.turns.on(keys):
+            is_replaced = (written != UNWRITTEN) & (written != self._own.versions(keys)["checksum"])
             self._own.stamp(keys, stamp := self._node.clock.new_stamp())
-        return await self.secure(keys, stamp, owner, block_bytes)
+        statuses = np.where(is_replaced, KeyStatus.EXISTS, OK).astype(np.uint8)
+        is_secure = await self.secure(keys, stamp, store.owner, store.buffer_bytes)
+        statuses[~is_secure] = KeyStatus.NOT_PERSISTENT
+        return statuses
 
     async def secure(
         self, keys: KeyArray, least_stamp: int, owner: int, block_bytes: int = 0

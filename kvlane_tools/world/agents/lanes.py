@@ -11,12 +11,14 @@ from functools import partial
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
 from dpu_agent.data._serve_kernels import ResumedCommand
+from dpu_agent.data._tier_kernels import UNWRITTEN
 from dpu_agent.data.deferred import Defer, DeferredCommand
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.offload.pipelines import Pipeline
@@ -174,8 +176,10 @@ class SimulatedLane:
         statuses = await put_blocks(self._own, frames, session.owner, lambda: True)
         stored = np.flatnonzero(statuses != KeyStatus.NO_SPACE)
         if persistent and len(stored):
-            kept = await self._ask_cluster(Opcode.STORE, keys[stored], session)
+            written = np.where(statuses == OK, [*map(zlib.crc32, frames.values())], UNWRITTEN)
+            kept = await self._ask_cluster(Opcode.STORE, keys[stored], session, written[stored])
             statuses[stored[kept != OK]] = KeyStatus.NOT_PERSISTENT
+            statuses[stored[kept == KeyStatus.EXISTS]] = KeyStatus.EXISTS
         return list(statuses.tolist())
 
     async def retrieve(self, session: Session, names: Sequence[bytes]) -> list[bytes | None]:
@@ -213,7 +217,9 @@ class SimulatedLane:
             self._parts.offload.on_unreadable(rows_of(key))
             return None
 
-    async def _ask_cluster(self, opcode: Opcode, keys: KeyArray, session: Session) -> Statuses:
+    async def _ask_cluster(
+        self, opcode: Opcode, keys: KeyArray, session: Session, checksums: ArrayLike = ()
+    ) -> Statuses:
         answer: asyncio.Future[Statuses] = self._parts.loop.create_future()
 
         def execute(
@@ -225,7 +231,9 @@ class SimulatedLane:
             return executed
 
         facts = session.owner, ResumedCommand(0, 0, 0, 0), self._parts.environment.now_ns()
-        self._path.defer(DeferredCommand(opcode, keys, *facts, False, BLOCK_BYTES), execute)
+        self._path.defer(
+            DeferredCommand(opcode, keys, *facts, False, BLOCK_BYTES, checksums), execute
+        )
         return await answer
 
 
