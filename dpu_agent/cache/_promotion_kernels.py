@@ -18,6 +18,7 @@ from dpu_agent.cache._index_kernels import KeyWords, find, find_all
 from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
+from kvlane.cluster.stamps import ABSENT
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.rawmem import bytes_at, record_accessor, stack_words
@@ -73,6 +74,18 @@ def count_uses(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
         if slot >= 0:
             drop_pin(arrays, slot)
     leave(arrays.gate)
+
+
+@kernel
+def stamp_of(arrays: StoreArrays, stamps: int, key: KeyWords) -> int:
+    """Return the stamp of one key's block, or ``ABSENT``."""
+    enter(arrays.gate)
+    slot, stamp = batches.find_published(arrays, key)[0], np.int64(ABSENT)
+    if slot >= 0:
+        row = _stamp_row_at(_stamps_at(stamps, 0).rows, slot)
+        stamp = row.stamp if row.generation == arrays.table[slot]["generation"] else 0
+    leave(arrays.gate)
+    return int(stamp)
 
 
 @kernel

@@ -17,6 +17,13 @@ Stamps = NDArray[np.int64]
 STAMP_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])
 """A row counts only for the generation of its slot that it names."""
 STAMPS = int_record("highest", "rows")
+ORDER = int_record(
+    "floors",  # FLOOR_COUNT stamps, by the first word of a key; none is below its key's floor
+    "complete_at",  # the time from which a value that the directory lacks does not exist
+    *("base_stamp", "forgotten_stamp"),  # as the journal's
+)
+"""The part of a member's journal with which lanes compare the stamps of NVMe values."""
+FLOOR_COUNT = 1 << 20
 
 
 class SlotStamps:

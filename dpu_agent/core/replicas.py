@@ -36,8 +36,11 @@ class ValueStore(Protocol):
 class SharedValues(Protocol):
     """The NVMe values of a cluster. A call that cannot be sure raises a ``KvlaneError``."""
 
+    order_address: int
+    """The address of the record from which lanes tell for most keys that they are settled."""
+
     def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
-        """Return whether the places that an EXIST has found need no survey. For any thread."""
+        """Return whether the places that an EXIST has found need no survey."""
 
     async def locate(self, key: ValueKey, *, fetches: bool) -> int | None:
         """Return the place of the newest value. With ``fetches``, bring it here."""
@@ -48,7 +51,7 @@ class SharedValues(Protocol):
         """Begin a Store; return None if its condition fails."""
 
     def refusal(self, cause: str) -> Exception:
-        """Log why a command is refused. For any thread."""
+        """Log why a command is refused, and return its error."""
 
 
 class Replicas:

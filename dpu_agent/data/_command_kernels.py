@@ -29,9 +29,16 @@ from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TA
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
-from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
 from dpu_agent.data.wants import board_at
-from kvlane.capsule import HEARTBEAT_KEY, CommandFlags, CommandStatus, KeyStatus, Opcode
+from kvlane.capsule import (
+    HEADER_BYTES,
+    HEARTBEAT_KEY,
+    CommandFlags,
+    CommandStatus,
+    KeyStatus,
+    Opcode,
+)
 from kvlane.jit import kernel
 from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
@@ -327,6 +334,8 @@ def _exist(serving: Serving, connection: Any, command: Any, reported: int) -> No
         statuses[i] = _OK if depths[i] != NOWHERE else theirs[i]
         elsewhere += statuses[i] == _OK and depths[i] == NOWHERE
         nowhere += statuses[i] != _OK
+    if command.is_check and server.defers and HEADER_BYTES + len(keys) <= CHECKED_STAMP_AT:
+        words_at(command.response + CHECKED_STAMP_AT, 1)[0] = tiers.first_stamp(serving, keys)
     if not command.is_check:
         tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
         count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)

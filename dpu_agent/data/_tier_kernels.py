@@ -11,6 +11,7 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
+from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
@@ -26,6 +27,7 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.ssd_state import WAITER, reader_at, ssd_tier_at, waiter_at
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
+from kvlane.cluster.stamps import ABSENT
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
 from kvlane.native.atomics import load_acquire
@@ -95,6 +97,21 @@ def copies_in_files(serving: Serving, keys: Any) -> Any:
         if copies[i, 0] >= 0 and unreadable != 0 and bytes_at(unreadable + copies[i, 0], 1)[0] != 0:
             copies[i, 0] = -1
     return copies
+
+
+@kernel
+def first_stamp(serving: Serving, keys: Any) -> int:
+    """Return the stamp of the first of these keys that has a block, as its highest copy has it."""
+    stamps = words_at(server_at(serving.server, 0).stamps, _COLD + 1)
+    for i in range(len(keys)):
+        stamp = stamp_of(serving.store, stamps[_HOT], keys[i : i + 1])
+        if stamp == ABSENT and _has_blocks(serving.warm):
+            stamp = stamp_of(serving.warm, stamps[_WARM], keys[i : i + 1])
+        if stamp == ABSENT and _has_blocks(serving.cold):
+            stamp = stamp_of(serving.cold, stamps[_COLD], keys[i : i + 1])
+        if stamp != ABSENT:
+            return int(stamp)
+    return ABSENT
 
 
 @kernel

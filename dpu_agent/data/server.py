@@ -106,16 +106,18 @@ class CapsuleServer:
         self._server = new_records(state.SERVER, 1)
         self._record = self._server[0]
         self._interrupt = np.asarray(self._server)["interrupt"]
+        # Kernels hold addresses into this store, and addresses keep nothing alive.
+        self._no_store = empty_store()
+        tiers = blocks.store, blocks.warm or self._no_store, blocks.cold or self._no_store
+        self._stamps = np.array([each.stamps.address for each in tiers], np.int64)
         self._fill_server_record(boot_id)
         self._terms = LaneTerms(self._record, self._connections, rows)
         self._by_id: dict[int, Connection] = {}
         self._by_index: dict[int, Connection] = {}
-        # Kernels hold addresses into this store, and addresses keep nothing alive.
-        self._no_store = empty_store()
         self._serving = Serving(
-            store=blocks.store.arrays,
-            warm=(blocks.warm or self._no_store).arrays,
-            cold=(blocks.cold or self._no_store).arrays,
+            store=tiers[0].arrays,
+            warm=tiers[1].arrays,
+            cold=tiers[2].arrays,
             calls=device.calls,
             server=int(self._server.ctypes.data),
             connections=int(self._connections.ctypes.data),
@@ -130,6 +132,7 @@ class CapsuleServer:
             "staging": np.zeros(state.STAGING_BYTES, np.uint8),
             "boot_id": np.frombuffer(boot_id, np.uint8).copy(),
             "executed": self._executed,
+            "stamps": self._stamps,
             "latencies": self.counts.latencies,
             "latest": self.counts.latest,
             "answers": self.counts.answers,

@@ -57,6 +57,10 @@ class Trouble(IntEnum):
     """Copying ``failed_slot`` out of device memory failed."""
 
 
+CHECKED_STAMP_AT = HEADER_BYTES + 8
+"""A member's lane leaves a stamp here, behind the response to a check of up to eight keys. It is
+not sent, so only a device in this process sees it."""
+
 SERVER = int_record(
     "cq",
     "completions",  # address of POLL_BATCH WC
@@ -91,6 +95,7 @@ SERVER = int_record(
     "defers",  # 1 = commands that need other members of a cluster wait for Python
     "purges",  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
     "unreadable",  # address of Blocks.unreadable, or 0
+    "stamps",  # address of the address of each tier's STAMPS, by Depth
     "reader",  # address of the READER; 0 = the tier thread reads all blocks from SSD
     "board",  # address of the want BOARD; 0 = the agent works alone
     "bell",  # address of this lane's BELL on the board

@@ -286,3 +286,30 @@ def test_racing_nvme_stores_leave_one_value_on_all_members_also_after_their_rest
         agents = [restart(cluster, each, *its) for each, its in zip(agents, files, strict=True)]
         await_repair(cluster)
         assert values(agents) == found
+
+
+@pytest.mark.parametrize("transport", ["tcp", "rdma"])
+def test_a_member_reads_its_encrypted_nvme_values_without_python_also_from_ssd(transport, tmp_path):
+    namespaces = "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}"
+    secret = *KeyPlace(tmp_path).agent_options, f"--set=tenants.kv={{pipeline: {AES}}}"
+    options = *TWO_COPIES, f"--nvmeof={transport}://127.0.0.1:0", namespaces, *secret
+    values = {b"key %d" % number: b"v" * 500 * number for number in range(8)}
+
+    def steps_for_reads(agent):
+        before = stats(agent).device_counters["nvmeof_member_steps"]
+        with NvmeHost(agent.nvmeof[0]) as device:
+            assert {key: device.retrieve(key)[0] for key in values} == values
+        return stats(agent).device_counters["nvmeof_member_steps"] - before
+
+    with cluster_of(0, *options) as cluster:
+        files = [files_in(tmp_path / name) for name in "ab"]
+        writer, reader = cluster.add_together(files)
+        cluster.settle()
+        with NvmeHost(writer.nvmeof[0]) as device:
+            for key, value in values.items():
+                device.store(key, b"former")
+                device.store(key, value)
+        wait_until(lambda: steps_for_reads(reader) == 0)
+        reader = restart(cluster, reader, *files[1])
+        await_repair(cluster)
+        wait_until(lambda: steps_for_reads(reader) == 0)

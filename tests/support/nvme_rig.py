@@ -37,7 +37,7 @@ class Blocks:
 
     def __init__(self):
         self.blocks, self.sessions, self.capsules_left = {}, 0, 1 << 60
-        self.refusals = []
+        self.refusals, self.stamps = [], {}
         self.faults = {}
         """The status of the whole command and of its keys, by opcode."""
 
@@ -56,7 +56,12 @@ class Blocks:
         else:
             buffer = struct.unpack_from("<Q4xI", capsule, 96)
             results = struct.pack("<II", *self._move(opcode, keys[0], *buffer, flags))
-        return struct.pack("<6xHI52x", status, number) + results.ljust(8, b"\0")
+        header = struct.pack("<6xHI52x", status, number)
+        return header + results.ljust(8, b"\0") + self._stamp_among(keys)
+
+    def _stamp_among(self, keys):
+        stamps = (self.stamps.get(key, 0) for key in keys if key in self.blocks)
+        return struct.pack("<q", next(stamps, -1))
 
     def _move(self, opcode, key, address, nbytes, flags):
         if (block := self.blocks.get(key)) is None:
@@ -146,6 +151,9 @@ class Target(Subsystem):
 
     async def list_keys(self, values, first, most):
         return []
+
+    def on_loop(self, work):
+        return work
 
     def note_refusal(self, host, reason):
         self.blocks.refusals.append(reason)

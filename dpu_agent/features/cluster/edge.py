@@ -70,7 +70,7 @@ class Edge:
         self._server: asyncio.Server | None = None
         self._pings: dict[int, asyncio.Event] = {}
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
-        self.before_flush: Callable[[], None] = lambda: None
+        self.before_flush: list[Callable[[], None]] = []
         self.troubles = Troubles(self.now_s)
         self._limiter = RateLimiter(self._loop.time())
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
@@ -134,7 +134,8 @@ class Edge:
         node, now = self.node, self.now_ns()
         if self._server is None:
             return
-        self.before_flush()
+        for call in self.before_flush:
+            call()
         for address, datagram in node.take_datagrams(now):
             with contextlib.suppress(OSError, ConfigError):  # the protocol repairs a loss
                 self._sockets.udp.sendto(datagram, _parsed(address))

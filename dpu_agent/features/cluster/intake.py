@@ -43,12 +43,12 @@ class Intake:
         self._node = edge.node
         self.turns = KeyTurns()
         self._spare_bytes, self._measured_at_s = 0, -math.inf
-        self._value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        self.value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
 
     def are_values(self, keys: KeyArray) -> Mask:
         """Return which blocks hold values of this agent's NVMe namespaces."""
         found = np.zeros(len(keys), np.bool_)
-        for each in self._value_keys:
+        for each in self.value_keys:
             found |= each.are_places(keys)
         return found
 

@@ -55,7 +55,7 @@ class RdmaPath:
         holder = Holder(edge, parts.blocks, sender, self._sending)
         self._sending.start()
         self._routes = Routes(edge.node, WantBoard(most), blocks.store.shape.capacity_bytes)
-        edge.before_flush = lambda: self._routes.follow(edge.now_ns())
+        edge.before_flush.append(lambda: self._routes.follow(edge.now_ns()))
         self._lookups = self._start_lookups(resources.sockets.udp)
         self._fetcher = Fetcher(edge, self._lane, self._routes, most, protects=protects)
         path = PathCheck(self._lane, protects=protects)

@@ -22,6 +22,7 @@ from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
+from dpu_agent.features.cluster.value_order import ValueOrder
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE
 from kvlane.cluster.search import Search
@@ -60,11 +61,16 @@ class ClusterValues:
         self.claims: Claims | None = None
         """They order conditional Stores, if the cluster has etcd."""
         self._is_sound = self._will_look = False
+        self._order = ValueOrder(self._journal, (each.tenant for each in intake.value_keys))
+        self.order_address = self._order.address
+        if intake.value_keys:
+            edge.before_flush.append(self._publish)
         self.note_members()
 
     def note_members(self) -> None:
         """Follow a change of the membership, once all changes of this moment are in."""
         self._is_sound = False
+        self._publish()
         if not self._will_look:
             self._will_look = True
             asyncio.get_running_loop().call_soon(self._look)
@@ -74,13 +80,22 @@ class ClusterValues:
         present = roster.by_boot.values()
         are_well = all(each.state == ALIVE and not each.member.withholds for each in present)
         self._is_sound = are_well and not roster.away()
+        self._publish()
+
+    @property
+    def _complete_at(self) -> int:
+        """The time from which a value that the directory lacks does not exist."""
+        return self._node.settled_at if self._is_sound else NEVER
+
+    def _publish(self) -> None:
+        self._order.publish(self._complete_at)
 
     # Reading
 
     def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
-        """Return whether the places that an EXIST has found need no survey. For any thread."""
+        """Return whether the places that an EXIST has found need no survey."""
         if not hinted:
-            is_complete = self._is_sound and not self._node.is_settling(self.edge.now_ns())
+            is_complete = self.edge.now_ns() >= self._complete_at
             return is_complete and not self._journal.has_successor(key.places.tobytes())
         block = key.places[hinted[0] :][:1]
         stamp, floor = self.own.versions(block)["stamp"][0], self._journal.floors.of(block)[0]

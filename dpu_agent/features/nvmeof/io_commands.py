@@ -46,8 +46,6 @@ async def run_io(controller: Controller, exchange: Exchange) -> int | None:
         await _list(controller, exchange, values, key)
         return 0
     nbytes = _payload_bytes(command, subsystem.facts.value_bytes)
-    if values.is_shared:
-        return await _run_shared(controller, exchange, values, key, nbytes)
     exchange.require_span(nbytes)
     exchange.hand_back(await controller.session(values))
     return None
@@ -62,30 +60,6 @@ def _payload_bytes(command: NvmeCommand, value_bytes: int) -> int:
     if command.dword10 > value_bytes:
         raise NvmeStatusError(Status.INVALID_VALUE_SIZE)
     return command.dword10
-
-
-async def _run_shared(
-    controller: Controller, exchange: Exchange, values: Values, key: bytes, nbytes: int
-) -> int:
-    """Run a command whose values a cluster orders."""
-    command, session = exchange.command, controller.session
-    if command.opcode == Kv.RETRIEVE:
-        buffer = await exchange.room(nbytes, controller.allowance)
-        length = await values.in_turn(key, session, values.retrieve, buffer, nbytes)
-        exchange.reply_bytes = min(nbytes, length)
-        return length
-    if command.opcode == Kv.STORE:
-        # The whole value comes first, so a host that stalls holds no key and no room of the store.
-        buffer = await exchange.receive(nbytes, controller.allowance)
-        await values.in_turn(key, session, values.store, buffer, nbytes, command.dword11)
-    elif command.opcode == Kv.EXIST:
-        if not await values.in_turn(key, session, values.exist):
-            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
-    else:
-        was_there = await values.in_turn(key, session, values.delete)
-        if not was_there and not controller.forgiving[command.nsid]:
-            raise NvmeStatusError(Status.KEY_DOES_NOT_EXIST)
-    return 0
 
 
 async def _list(controller: Controller, exchange: Exchange, values: Values, first: bytes) -> None:

@@ -42,7 +42,7 @@ class KeyMap:
 
     def __init__(self, namespace: str) -> None:
         self.namespace = namespace
-        self._tenant = tenant_digest(namespace.partition("/")[0])[0]
+        self.tenant = tenant_digest(namespace.partition("/")[0])[0]
         self._ciphers, self._marks, self._secrets = {}, {}, {}
         for length in range(1, MAX_NVME_KEY_BYTES + 1):
             seed = blake2b(bytes([length]) + namespace.encode(), person=b"kvlane nvme key").digest()
@@ -58,19 +58,19 @@ class KeyMap:
         table = np.zeros((MAX_NVME_KEY_BYTES, LENGTH_BYTES // 8), np.int64)
         for length, row in enumerate(table, 1):
             write_schedule(self._secrets[length], row.ctypes.data)
-            row[MARKS_AT // 8 :] = (*self._marks[length], self._tenant)
+            row[MARKS_AT // 8 :] = (*self._marks[length], self.tenant)
         return table
 
     def places_of(self, key: bytes) -> list[bytes]:
         """Return the block's key for each place; only one thread may call."""
         low, high = _HALVES.unpack(self._spread[len(key)](key.ljust(MAX_NVME_KEY_BYTES, b"\0")))
-        marked = low ^ self._tenant
+        marked = low ^ self.tenant
         return [_BLOCK_KEY.pack(low, high, marked, high ^ mark) for mark in self._marks[len(key)]]
 
     def names_in(self, blocks: KeyArray) -> Names:
         """Return the names of the NVMe keys whose values are among these blocks."""
         words = blocks.view(np.int64)
-        words, found = words[words[:, 0] ^ words[:, 2] == self._tenant], [NO_NAMES]
+        words, found = words[words[:, 0] ^ words[:, 2] == self.tenant], [NO_NAMES]
         marks = words[:, 1] ^ words[:, 3]
         for mark in self._lengths.keys() & np.unique(marks).tolist():
             length, spread = self._lengths[mark], words[marks == mark, :2]
@@ -89,7 +89,7 @@ class KeyMap:
             spread = self._ciphers[length].encryptor().update(rows[has_length, :-1].tobytes())
             words[has_length, :, :2] = np.frombuffer(spread, np.int64).reshape(-1, 1, 2)
             words[has_length, :, 3] = words[has_length, :, 1] ^ self._marks[length]
-        words[:, :, 2] = words[:, :, 0] ^ self._tenant
+        words[:, :, 2] = words[:, :, 0] ^ self.tenant
         return words.reshape(-1, 4).view(np.uint8)
 
     def are_superseded(
@@ -97,7 +97,7 @@ class KeyMap:
     ) -> NDArray[np.bool_]:
         """For each block, whether it is of an NVMe key that has a block in another place."""
         words, found = blocks.view(np.int64), np.zeros(len(blocks), np.bool_)
-        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self._tenant)
+        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self.tenant)
         for marks in self._marks.values():
             for mark, other in permutations(marks, 2):
                 if len(rows := own[words[own, 1] ^ words[own, 3] == mark]):
@@ -108,7 +108,7 @@ class KeyMap:
     def are_places(self, blocks: KeyArray) -> NDArray[np.bool_]:
         """Return which blocks hold values."""
         words = blocks.view(np.int64)
-        found: NDArray[np.bool_] = words[:, 0] ^ words[:, 2] == self._tenant
+        found: NDArray[np.bool_] = words[:, 0] ^ words[:, 2] == self.tenant
         if found.any():
             found &= np.isin(words[:, 1] ^ words[:, 3], list(self._marks.values()))
         return found
@@ -116,7 +116,7 @@ class KeyMap:
     def places_among(self, blocks: KeyArray) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
         """Return the rows of the blocks that hold values, and for each all places of its key."""
         words = blocks.view(np.int64)
-        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self._tenant)
+        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self.tenant)
         found, places = [], []
         for marks in self._marks.values():
             found.append(rows := own[np.isin(words[own, 1] ^ words[own, 3], marks)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 from abc import ABC, abstractmethod
 from typing import Any
 
@@ -15,11 +16,12 @@ from dpu_agent.features.nvmeof.data import _bridge_kernels as kernels
 from dpu_agent.features.nvmeof.data import records
 from dpu_agent.features.nvmeof.data.records import Cause, OwnedRecord, Phase, State, Wanted
 from dpu_agent.features.nvmeof.exchange import Buffer, Exchange, QueueEndedError
+from dpu_agent.features.nvmeof.member_steps import command_of
 from dpu_agent.features.nvmeof.queues import Queue
 from dpu_agent.features.nvmeof.sessions import BridgeSession
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
-from dpu_agent.features.nvmeof.wire import COMMAND, NvmeCommand, NvmeStatusError, Status
+from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from kvlane.errors import VerbsError
 
 ROWS_BYTES = records.ROW_COUNT * records.COMMAND_BYTES
@@ -27,6 +29,8 @@ _TICK_NS = 250_000_000
 _Row = records.structure_of(records.COMMAND)
 _ARRIVED, _UNBUFFERED, _CUT_OFF = int(State.ARRIVED), int(State.UNBUFFERED), int(State.CUT_OFF)
 _ASKING, _ANSWERING, _ENDED = int(State.ASKING), int(State.ANSWERING), int(State.ENDED)
+_WITH_MEMBER = int(State.WITH_MEMBER)
+_log = logging.getLogger(__name__)
 
 
 class Links:
@@ -136,18 +140,28 @@ class Link(ABC):
     def take(self, row: Any) -> None:
         """Go on with a command that the lane has passed."""
         if row.state == _ARRIVED:
-            entry = ctypes.string_at(row.address + records.ENTRY_AT, COMMAND.size)
-            command = NvmeCommand._make(COMMAND.unpack(entry))
             inline = ctypes.string_at(row.inline, row.inline_bytes)
-            exchange = Exchange(self, self._subsystem.buffers, command, inline, row)
+            exchange = Exchange(self, self._subsystem.buffers, command_of(row), inline, row)
             self.queue.take(exchange, is_damaged=bool(row.is_damaged))
         elif row.state == _UNBUFFERED:
             self._lend(row)
+        elif row.state == _WITH_MEMBER:
+            self._subsystem.tasks.ready.append(self._ask_member(row))
         else:
             error = QueueEndedError() if row.state == _CUT_OFF else None
             if error is not None:
                 self.follow_closing()
             self._awaited.pop(row.address).give(None, error)
+
+    async def _ask_member(self, row: Any) -> None:
+        member = self._subsystem.namespaces[command_of(row).nsid].member
+        assert member is not None
+        self._subsystem.counts["nvmeof_member_steps"] += 1
+        try:
+            await self._subsystem.agent.on_loop(member.take(row))
+        except Exception:  # the command fails, and gives its key's turn back
+            _log.exception("an NVMe command has failed")
+        kernels.resume(row.address, int(State.RESPONDED))
 
     def _lend(self, row: Any) -> None:
         try:

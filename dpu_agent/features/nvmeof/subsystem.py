@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
@@ -15,11 +15,13 @@ from dpu_agent.features.nvmeof.authentication import ChapKey
 from dpu_agent.features.nvmeof.data.records import CONTROLLER, OwnedRecord
 from dpu_agent.features.nvmeof.exchange import Buffers
 from dpu_agent.features.nvmeof.limits import CONTROLLER_BUFFER_BYTES, MAX_IO_QUEUES
+from dpu_agent.features.nvmeof.sessions import BridgeSession
 from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
-from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
+from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError, Status
 from kvlane.errors import KvlaneError
 
+T = TypeVar("T")
 _CONTROLLER_IDS = range(1, 0xFFF0)
 _log = logging.getLogger(__name__)
 
@@ -35,14 +37,17 @@ class AgentSide(Protocol):
 
     async def open_session(
         self, host: str, values: Values, on_end: Callable[[], None]
-    ) -> LaneSession:
+    ) -> BridgeSession:
         """Open a session, or raise ``KvlaneError``; ``on_end`` tells that the agent closed it."""
 
-    def close_session(self, session: LaneSession) -> None:
+    def close_session(self, session: BridgeSession) -> None:
         """Close a session that has no capsule in flight."""
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Awaitable[list[bytes]]:
         """Return ``KeyMap.listed`` over all tiers."""
+
+    def on_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Run work on the agent's loop."""
 
     def note_refusal(self, host: str, reason: str) -> None:
         """Audit a refused host."""
@@ -113,7 +118,7 @@ class Controller:
         """For the commands that Python runs; the lanes count theirs in the record."""
         self.running = 0
         """The number of queues whose commands may still use a session or the record."""
-        self._sessions: dict[str, LaneSession] = {}
+        self._sessions: dict[str, BridgeSession] = {}
         self._opening = Allowance(1)
         subsystem.controllers[self.id] = self
 
@@ -126,7 +131,7 @@ class Controller:
         """Set the property CC."""
         self.configuration, self.record.is_enabled = configuration, configuration & 0xC001 == 1
 
-    async def session(self, values: Values) -> LaneSession:
+    async def session(self, values: Values) -> BridgeSession:
         """Return the session for a namespace, which its first command opens."""
         if values.name not in self._sessions:
             await self._opening.take(1)

@@ -24,7 +24,7 @@ from dpu_agent.features.nvmeof.ports import Ports
 from dpu_agent.features.nvmeof.sessions import ALL_BUFFERS, BridgeSession, Sessions
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
-from dpu_agent.features.nvmeof.values import AgentFacts, LaneSession, Values
+from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.security.guard import is_loopback
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
@@ -70,9 +70,7 @@ class NvmeTarget:
             has_files=top.cold is not None,
         )
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
-        # A cluster's commands run in Python, and so in the first lane.
-        lane_count = 1 if config.cluster.listen else len(parts.tiers.ports)
-        self._bridges = bridges = Bridges(top.pool.arena, lane_count, settings, facts)
+        self._bridges = bridges = Bridges(top.pool.arena, len(parts.tiers.ports), settings, facts)
         self._sessions, self._is_started = Sessions(bridges), False
         try:
             self._ports = Ports(Links(self._subsystem, bridges), settings.ports(), config.device)
@@ -92,7 +90,7 @@ class NvmeTarget:
         """Serve hosts from now on; return the addresses, as bound."""
         if (shared := self._agent.replicas.values) is not None:
             for values in self._subsystem.namespaces.values():
-                values.share(shared, self._on_loop)
+                values.share(shared)
         self._is_started = True
         self._ports.start()
         return tuple(map(str, self._subsystem.ports))
@@ -127,11 +125,11 @@ class NvmeTarget:
 
     async def open_session(
         self, host: str, values: Values, on_end: Callable[[], None]
-    ) -> LaneSession:
+    ) -> BridgeSession:
         """Open a session in the target's lanes."""
         session = self._sessions.prepare()
         try:
-            opened = await self._on_loop(self._open(host, values.name, session.peer))
+            opened = await self.on_loop(self._open(host, values.name, session.peer))
         finally:
             self._sessions.end_opening(session)
         self._sessions.watch(session, on_end)
@@ -143,11 +141,10 @@ class NvmeTarget:
         facts = Namespace(name=namespace), peer, [ALL_BUFFERS], agent.max_queue_depth
         return await agent.open_session(host, *facts, applicant=who)
 
-    def close_session(self, session: LaneSession) -> None:
+    def close_session(self, session: BridgeSession) -> None:
         """Close a session that has no capsule in flight."""
-        assert isinstance(session, BridgeSession)
         if session.is_open:
-            self._on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
+            self.on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:
         """List keys in another thread, for one command at a time."""
@@ -156,13 +153,14 @@ class NvmeTarget:
             async with self._listing:
                 return await asyncio.to_thread(self._listings.page, values.keys, first, most)
 
-        return self._on_loop(listed())
+        return self.on_loop(listed())
 
     def note_refusal(self, host: str, reason: str) -> None:
         """Audit a refused host."""
         self._agent.guard.note("refused_calls", host, "NvmeConnect", reason, "permission_denied")
 
-    def _on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
+    def on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
+        """Run work on the agent's loop, for a task of the first lane."""
         pending: Promise[Any] = Promise()
 
         def hand_over(future: Future[T]) -> None:

@@ -186,8 +186,7 @@ class SimulatedAgent:
         self.member = ClusterMember(self.parts, outside, self.keeper)
         self.parts.offload.on_unreadable = self.member.purge_elsewhere
         self.conversations = _Calls(self)
-        assert self._core.replicas.values is not None
-        self.nvme = SimulatedTarget(self.lane, self.session(NAMESPACE), self._core.replicas.values)
+        self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE))
         await self.member.start("")
         self._core.supervisor.start("collection", partial(self.keeper.keep_collecting, bool))
         self.has_started = True

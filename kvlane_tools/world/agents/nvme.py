@@ -1,100 +1,116 @@
-"""The real values of an NVMe namespace, on a simulated lane."""
+"""The real steps of a member's Key Value commands, on a simulated lane."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+import ctypes
+from collections import defaultdict
+from typing import Any
+
+import numpy as np
 
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
-from dpu_agent.core.replicas import SharedValues
-from dpu_agent.features.nvmeof.exchange import Buffer
-from dpu_agent.features.nvmeof.tasks import Promise, Tasks
-from dpu_agent.features.nvmeof.values import LaneSession, Values
-from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
-from kvlane.capsule import CommandFlags, KeyStatus, Opcode
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.nvmeof.data import _member_kernels as kernels
+from dpu_agent.features.nvmeof.data import records
+from dpu_agent.features.nvmeof.data._value_kernels import (
+    FIRST_MEMBER_STEP,
+    OPCODES,
+    Step,
+    derive_keys,
+)
+from dpu_agent.features.nvmeof.data.libraries import aes_address
+from dpu_agent.features.nvmeof.data.records import OwnedRecord
+from dpu_agent.features.nvmeof.values import Values
+from dpu_agent.features.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusError, Status
+from dpu_agent.tiers.lower_tier import key_rows
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.cluster.stamps import ABSENT
+from kvlane.limits import KEY_BYTES
+from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES, Session, SimulatedLane
 
-T = TypeVar("T")
 NAMESPACE = "kv"
+_KEY_COUNT = 5
+
+
+class _Command:
+    """A lane's row. ``value`` stands in for its buffer."""
+
+    def __init__(self, entry: NvmeCommand, value: bytes, queue: int) -> None:
+        self.value, self._memory = value, np.zeros(records.COMMAND_BYTES, np.uint8)
+        self._memory[records.ENTRY_AT :][: COMMAND.size] = bytearray(COMMAND.pack(*entry))
+        self.record: Any = np.recarray(1, records.COMMAND, self._memory.data)[0]
+        self.row = records.structure_of(records.COMMAND).from_address(self._memory.ctypes.data)
+        self.row.address, self.row.queue = self._memory.ctypes.data, queue
+        self.row.payload_bytes = len(value)
+
+    def asked_keys(self) -> list[bytes]:
+        """Return the keys of the next capsule."""
+        first, bits = self.row.address + records.KEYS_AT, range(_KEY_COUNT)
+        asked = (bit for bit in bits if self.row.asked >> bit & 1)
+        return [ctypes.string_at(first + bit * KEY_BYTES, KEY_BYTES) for bit in asked]
 
 
 class SimulatedTarget:
-    """Runs Key Value commands as the target's lane does. It is also their ``LaneSession``."""
+    """Runs the commands of a key in turn, as the target's lanes do."""
 
-    def __init__(self, lane: SimulatedLane, session: Session, shared: SharedValues) -> None:
-        self._lane, self._session, self._tasks = lane, session, Tasks()
-        config = NvmeNamespaceConfig(id=1, hosts=("any",), persistent=True)
-        self._values = Values(NAMESPACE, config)
-        self._values.share(shared, self.on_loop)
+    def __init__(self, parts: AgentParts, lane: SimulatedLane, session: Session) -> None:
+        self._parts, self._lane, self._session = parts, lane, session
+        self._values = Values(NAMESPACE, NvmeNamespaceConfig(id=1, hosts=("any",), persistent=True))
+        assert parts.agent.replicas.values is not None
+        self._values.share(parts.agent.replicas.values)
+        self._turns: defaultdict[bytes, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._queue, self._controller = OwnedRecord(records.QUEUE), OwnedRecord(records.CONTROLLER)
+        self._queue.fields.controller = self._controller.address
+        self._controller.fields.forgiving = self._controller.keep(np.ones(2, np.bool_))
 
     async def store(self, key: bytes, value: bytes, options: int) -> None:
         """Store a value, or raise ``NvmeStatusError``."""
-        buffer = Buffer(BLOCK_BYTES)
-        buffer.view[: len(value)] = value
-        await self._run(key, self._values.store, buffer, len(value), options)
+        await self._run(key, kv_command(Kv.STORE, key, len(value), options), value)
 
     async def retrieve(self, key: bytes) -> bytes | None:
         """Return a key's value, or None."""
-        buffer = Buffer(BLOCK_BYTES)
         try:
-            length = await self._run(key, self._values.retrieve, buffer, BLOCK_BYTES)
+            return await self._run(key, kv_command(Kv.RETRIEVE, key, BLOCK_BYTES))
         except NvmeStatusError as error:
             if error.status is Status.KEY_DOES_NOT_EXIST:
                 return None
             raise
-        return bytes(buffer.view[:length])
 
     async def delete(self, key: bytes) -> None:
         """Delete a key's value."""
-        await self._run(key, self._values.delete)
+        await self._run(key, kv_command(Kv.DELETE, key))
 
-    async def _run(
-        self, key: bytes, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object
-    ) -> T:
-        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    async def _run(self, key: bytes, entry: NvmeCommand, value: bytes = b"") -> bytes:
+        command, member = _Command(entry, value, self._queue.address), self._values.member
+        assert member is not None
+        row, now_ns = command.row, self._parts.environment.now_ns
+        derive_keys(command.record, self._values.keys.table.ctypes.data, aes_address())
+        async with self._turns[key]:
+            kernels.begin(command.record)
+            while row.step != Step.DONE:
+                await (member.take(row) if row.step >= FIRST_MEMBER_STEP else self._send(command))
+                kernels.go_on(command.record, member.order_address, now_ns())
+        if row.status:
+            raise NvmeStatusError(Status(row.status))
+        return command.value[: row.result]
 
-        async def session(_values: Values) -> LaneSession:
-            return self
-
-        async def command() -> None:
-            try:
-                result.set_result(await self._values.in_turn(key, session, method, *arguments))
-            except NvmeStatusError as error:
-                result.set_exception(error)
-
-        self._tasks.ready.append(command())
-        self._tasks.run()
-        return await result
-
-    def on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
-        """Run work on the agent's loop."""
-        promise: Promise[Any] = Promise()
-
-        def hand_over(task: asyncio.Task[T]) -> None:
-            if not task.cancelled():
-                error: Any = task.exception()
-                promise.give(error or task.result(), error)
-                asyncio.get_running_loop().call_soon(self._tasks.run)
-
-        asyncio.ensure_future(work).add_done_callback(hand_over)
-        return promise
-
-    async def ask(self, opcode: Opcode, keys: list[bytes]) -> bytes:
-        """Send an EXIST or DELETE."""
-        command = self._lane.exist if opcode is Opcode.EXIST else self._lane.delete
-        return bytes(await self.on_loop(command(self._session, keys)))
-
-    async def move(
-        self, opcode: Opcode, key: bytes, buffer: Buffer, nbytes: int, flags: int = 0
-    ) -> tuple[int, int]:
-        """Send a STORE or RETRIEVE."""
-        if opcode is Opcode.STORE:
-            blocks, persistent = {key: bytes(buffer.view[:nbytes])}, flags & CommandFlags.PERSISTENT
-            storing = self._lane.store(self._session, blocks, persistent=bool(persistent))
-            return (await self.on_loop(storing))[0], nbytes
-        (block,) = await self.on_loop(self._lane.retrieve(self._session, [key]))
-        if block is None:
-            return KeyStatus.NOT_FOUND, 0
-        buffer.view[: len(block)] = block
-        return KeyStatus.OK, len(block)
+    async def _send(self, command: _Command) -> None:
+        """Have the lane run the capsule of the command's step."""
+        row, keys, lane, session = command.row, command.asked_keys(), self._lane, self._session
+        opcode, length = OPCODES[row.step], 0
+        if opcode == Opcode.EXIST:
+            statuses = await lane.exist(session, keys)
+            stamps = self._parts.blocks.versions(key_rows(keys))["stamp"].tolist()
+            row.stamp = next((each for each in stamps if each != ABSENT), ABSENT)
+        elif opcode == Opcode.DELETE:
+            statuses = await lane.delete(session, keys)
+        elif opcode == Opcode.STORE:
+            statuses = await lane.store(session, {keys[0]: command.value}, persistent=False)
+        else:
+            (block,) = await lane.retrieve(session, keys)
+            command.value, length = block or b"", len(block or b"")
+            statuses = [KeyStatus.NOT_FOUND if block is None else KeyStatus.OK]
+        row.capsule_status = 0
+        row.reply = int.from_bytes(bytes(statuses), "little") | length << 32

@@ -6,7 +6,7 @@ whether it comes by an offer, a fetch or a restore. So deletions may come twice,
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,8 @@ from kvlane.limits import KEY_BYTES
 
 _Name = bytes | tuple[bytes, int]
 """A block's key or a conversation's id; for an expiry, that id with the conversation's birth."""
+Watcher = Callable[[bytes, int, int], None]
+"""Takes a key with its former and its new floor."""
 
 
 class Floors:
@@ -26,13 +28,25 @@ class Floors:
 
     def __init__(self) -> None:
         self._stamps: dict[_Name, int] = {}
+        self._watcher: Watcher | None = None
+
+    def watch(self, watcher: Watcher) -> None:
+        """Tell a function of each block's floor, now and whenever it changes."""
+        self._watcher = watcher
+        for name, stamp in self._stamps.items():
+            self._tell(name, 0, stamp)
+
+    def _tell(self, name: _Name, former: int, stamp: int) -> None:
+        if self._watcher is not None and isinstance(name, bytes) and len(name) == KEY_BYTES:
+            self._watcher(name, former, stamp)
 
     def add(self, deletion: Deletion) -> None:
         """Raise the floors of all that a deletion names."""
         stamps = self._stamps
         for name, stamp in _floors_in(deletion):
-            if stamp > stamps.get(name, 0):
+            if stamp > (former := stamps.get(name, 0)):
                 stamps[name] = stamp
+                self._tell(name, former, stamp)
 
     def forget(self, deletion: Deletion) -> None:
         """Remove the floors that a deletion has set, unless later ones have raised them."""
@@ -40,6 +54,7 @@ class Floors:
         for name, stamp in _floors_in(deletion):
             if stamps.get(name) == stamp:
                 del stamps[name]
+                self._tell(name, stamp, 0)
 
     def of(self, keys: KeyArray) -> NDArray[np.int64]:
         """Return each key's floor; 0 for none."""

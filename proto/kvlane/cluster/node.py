@@ -224,9 +224,10 @@ class Node:
             return False
         return not (self._is_seed and (self.roster.gone or not self._silent_seeds))
 
-    def is_settling(self, now: int) -> bool:
-        """Return whether members have changed so lately that the directory may lack entries."""
-        return now < self._changed_at + SETTLING_NS or self.directory.is_filling
+    @property
+    def settled_at(self) -> int:
+        """The time until which the directory may lack entries, because members have changed."""
+        return NEVER if self.directory.is_filling else self._changed_at + SETTLING_NS
 
     def has_whole_directory(self, now: int) -> bool:
         """Return whether this member's own entries can answer every lookup."""

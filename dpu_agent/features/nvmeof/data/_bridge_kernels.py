@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numba import types
 
+from dpu_agent.data.state import CHECKED_STAMP_AT
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data import _rdma_kernels as rdma
 from dpu_agent.features.nvmeof.data import _tcp_kernels as tcp
@@ -15,7 +16,6 @@ from dpu_agent.features.nvmeof.data._command_kernels import (
     COMPLETION_WORDS,
     advance,
     complete,
-    next_receive,
 )
 from dpu_agent.features.nvmeof.data.records import (
     GREETING,
@@ -211,12 +211,12 @@ def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
 
 @kernel
 def _take_response(bridge: Any, session: Any, response: int) -> None:
-    header = words_at(response, HEADER_BYTES // 8 + 1)
+    header = words_at(response, CHECKED_STAMP_AT // 8 + 1)
     awaited = words_at(session.awaited + 8 * (header[1] & 0xFFFFFFFF), 1)
     command = command_at(awaited[0], 0)
     awaited[0] = 0
     command.capsule_status, command.reply = header[0] >> 48 & 0xFFFF, header[HEADER_BYTES // 8]
-    command.state = State.RESPONDED.value
+    command.stamp, command.state = header[CHECKED_STAMP_AT // 8], State.RESPONDED.value
     queues.push(bridge.address + queues.RESPONDED, command)
 
 
@@ -228,10 +228,7 @@ def _post_send(address: int, handle: int, requests: int, count: int) -> int:
         into, source = request.remote_addr, request.local_addr
         if request.opcode == WrOpcode.RDMA_READ.value:
             into, source = source, into
-        if request.opcode == WrOpcode.SEND.value and session.is_pythons:
-            if call(target_at(bridge.target, 0).respond, handle, source, request.length, 0):
-                return FAULT
-        elif request.opcode == WrOpcode.SEND.value:
+        if request.opcode == WrOpcode.SEND.value:
             _take_response(bridge, session, source)
         elif bridge.copier == 0 or request.lkey != ARENA_KEY:
             copy(into, source, request.length)
@@ -248,15 +245,6 @@ VERBS = tuple(map(exported, (_progress, _poll_cq, _post_send, _post_recv, _sleep
 
 
 # For Python in the lane's own thread
-
-
-@kernel
-def submit(handle: int, capsule: Any) -> None:
-    """Give the lane a capsule of Python's, which has a credit for it."""
-    session = session_at(handle, 0)
-    receive = next_receive(session)
-    copy(receive.local_addr, capsule.ctypes.data, len(capsule))
-    complete(bridge_at(session.bridge, 0), receive.wr_id, len(capsule), 0)
 
 
 @kernel

@@ -10,6 +10,7 @@ from typing import Any
 from dpu_agent.config.nvmeof import MAX_NAMESPACES
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.features.nvmeof import wire
+from dpu_agent.features.nvmeof.data import _member_kernels as member
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data import _value_kernels as values
 from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
@@ -183,24 +184,29 @@ def _end_turn(target: Any, command: Any, session: Any) -> None:
 
 @kernel
 def _run_in_turn(bridge: Any, command: Any) -> None:
-    """Send a command's next capsule, once the earlier commands of its key have ended."""
+    """Take a command's next step, once the earlier commands of its key have ended."""
     target, session = target_at(bridge.target, 0), session_at(command.session, 0)
     if load_acquire(command.turn + _SERVED_AT) != command.ticket:
         return
-    if not session.is_open:
-        _end_turn(target, command, session)
-        return
-    if command.state == State.QUEUED.value:
+    if not session.is_open and command.is_storing:
+        member.finish_store(command, Status.INTERNAL_ERROR.value)
+    elif not session.is_open:
+        command.step = values.Step.DONE.value
+    elif command.state == State.QUEUED.value:
         if session.credit_count == 0:
             return
         session.credit_count -= 1
         command.credit = words_at(session.credits + 8 * session.credit_count, 1)[0]
-        values.begin(command)
+        member.begin(command) if session.order else values.begin(command)
+    elif command.state == State.RESPONDED.value and session.order:
+        member.go_on(command, session.order, bridge.now)
     elif command.state == State.RESPONDED.value:
         values.go_on(command, target.has_files)
     command.state = State.SUBMITTING.value
     if command.step == values.Step.DONE.value:
         _end_turn(target, command, session)
+    elif command.step >= values.FIRST_MEMBER_STEP:
+        command.state = State.WITH_MEMBER.value
     elif session.receive_head < session.receive_tail:
         receive = next_receive(session)
         words_at(session.awaited + 8 * command.credit, 1)[0] = command.address
@@ -218,7 +224,7 @@ def advance(bridge: Any, command: Any) -> bool:
     if State.QUEUED.value <= command.state <= State.RESPONDED.value:
         _run_in_turn(bridge, command)
     state = command.state
-    if state in (State.ARRIVED.value, State.UNBUFFERED.value):
+    if state in (State.ARRIVED.value, State.UNBUFFERED.value, State.WITH_MEMBER.value):
         command.is_pythons = state == State.ARRIVED.value
         queues.pass_to_python(bridge, command)
     elif state in (State.ASKING.value, State.ANSWERING.value):

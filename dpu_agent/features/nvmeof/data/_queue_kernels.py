@@ -113,7 +113,7 @@ def arrive(queue: Any, entry: int) -> Any:
     command = pop(queue.address + FREE)
     copy(command.address + ENTRY_AT, entry, ENTRY_BYTES)
     command.state = State.ARRIVED.value
-    command.is_pythons = command.is_damaged = command.inline_bytes = 0
+    command.is_pythons = command.is_storing = command.is_damaged = command.inline_bytes = 0
     command.payload_bytes = command.status = command.result = 0
     queue.open += 1
     queue.taken += 1

@@ -39,7 +39,7 @@ from kvlane.native.rawmem import bytes_at, copy, words_at
 
 
 class Step(IntEnum):
-    """The purpose of a capsule."""
+    """The purpose of a capsule, or from ``FIRST_MEMBER_STEP`` on of a question to the member."""
 
     DONE = 0
     FIND = auto()
@@ -55,16 +55,26 @@ class Step(IntEnum):
     UNDO = auto()
     REPLACE = auto()
     DELETE = auto()
+    VERIFY = auto()
+    """Check that the places which a FIND has shown have the newest value, or else locate it."""
+    LOCATE = auto()
+    BEGIN = auto()
+    """Check a Store's condition, and choose its place."""
+    END = auto()
+    """Give the value its stamp and its copies, and end the older ones."""
+    REFUSE = auto()
+    """Log that a Delete is not confirmed."""
 
 
-_OPCODES = np.full(len(Step), Opcode.DELETE, np.int64)
-_OPCODES[[Step.FIND, Step.COUNT]] = Opcode.EXIST
-_OPCODES[[Step.READ, Step.READ_PART]] = Opcode.RETRIEVE
-_OPCODES[Step.WRITE] = Opcode.STORE
+FIRST_MEMBER_STEP = int(Step.VERIFY)
+OPCODES = np.full(len(Step), Opcode.DELETE, np.int64)
+OPCODES[[Step.FIND, Step.COUNT]] = Opcode.EXIST
+OPCODES[[Step.READ, Step.READ_PART]] = Opcode.RETRIEVE
+OPCODES[Step.WRITE] = Opcode.STORE
 
-_CHECK, _FIRST, _SECOND, _EMPTY, _NOWHERE = (1 << bit for bit in range(5))
+_CHECK, FIRST, _SECOND, EMPTY, _NOWHERE = (1 << bit for bit in range(5))
 """An EXIST with the first key counts no lookup. The last has no block, and counts a miss."""
-_KEY_COUNT, _PLACES = 5, _FIRST | _SECOND | _EMPTY
+_KEY_COUNT, PLACES = 5, FIRST | _SECOND | EMPTY
 _CHECK_KEY = np.frombuffer(HEARTBEAT_KEY, np.int64)
 _OK = int(KeyStatus.OK)
 _PERSISTENT, _PART = int(CommandFlags.PERSISTENT), int(CommandFlags.PART)
@@ -102,17 +112,19 @@ def derive_keys(command: Any, table: int, aes: int) -> int:
 
 
 @kernel
-def _ask(command: Any, step: int, keys: int) -> None:
+def ask(command: Any, step: int, keys: int) -> None:
+    """Make a step with these keys the next one."""
     command.step, command.asked = step, keys
 
 
 @kernel
-def _end(command: Any, status: int) -> None:
+def end(command: Any, status: int) -> None:
+    """End the command."""
     command.step, command.status = Step.DONE.value, status
 
 
 @kernel
-def _keys_with(command: Any, status: int) -> int:
+def keys_with(command: Any, status: int) -> int:
     """Return the keys of the last EXIST or DELETE that have a status."""
     found, statuses = 0, command.reply
     for bit in range(_KEY_COUNT):
@@ -126,39 +138,39 @@ def _keys_with(command: Any, status: int) -> int:
 def begin(command: Any) -> None:
     """Choose the first capsule."""
     if entry_of(command)[0] & 0xFF == Kv.DELETE.value:
-        _ask(command, Step.DELETE.value, _PLACES)
+        ask(command, Step.DELETE.value, PLACES)
     else:
-        _ask(command, Step.FIND.value, _CHECK | _PLACES)
+        ask(command, Step.FIND.value, _CHECK | PLACES)
 
 
 @kernel
 def go_on(command: Any, has_files: int) -> None:
     """Choose the next capsule after a response, or end with a status."""
     step, status = command.step, command.reply & 0xFF
-    is_deletion = _OPCODES[step] == Opcode.DELETE.value
+    is_deletion = OPCODES[step] == Opcode.DELETE.value
     if command.capsule_status == CommandStatus.OVER_QUOTA.value and step == Step.WRITE.value:
-        _end(command, Status.CAPACITY_EXCEEDED.value)
-    elif command.capsule_status or (is_deletion and _keys_with(command, KeyStatus.ABORTED.value)):
-        _end(command, Status.INTERNAL_ERROR.value)
+        end(command, Status.CAPACITY_EXCEEDED.value)
+    elif command.capsule_status or (is_deletion and keys_with(command, KeyStatus.ABORTED.value)):
+        end(command, Status.INTERNAL_ERROR.value)
     elif step in (Step.FIND.value, Step.TIDY.value):
         _after_find(command, has_files)
     elif step == Step.READ.value and status == KeyStatus.BAD_LENGTH.value:
         command.result = command.reply >> 32 & 0xFFFFFFFF
-        _ask(command, Step.READ_PART.value, command.asked)
+        ask(command, Step.READ_PART.value, command.asked)
     elif step in (Step.READ.value, Step.READ_PART.value):
         length = command.reply >> 32 & 0xFFFFFFFF if step == Step.READ.value else command.result
-        command.result = 0 if command.old == _EMPTY else length
-        _end(command, RETRIEVE_STATUS[status])
+        command.result = 0 if command.old == EMPTY else length
+        end(command, RETRIEVE_STATUS[status])
     elif step == Step.CLEAR.value:
-        _ask(command, Step.WRITE.value, command.new)
+        ask(command, Step.WRITE.value, command.new)
     elif step == Step.WRITE.value:
         _after_write(command, status)
     elif step == Step.UNDO.value:
-        _end(command, Status.INTERNAL_ERROR.value)
-    elif step == Step.REPLACE.value or _keys_with(command, _OK) or _is_forgiven(command):
-        _end(command, Status.OK.value)
+        end(command, Status.INTERNAL_ERROR.value)
+    elif step == Step.REPLACE.value or keys_with(command, _OK) or _is_forgiven(command):
+        end(command, Status.OK.value)
     else:
-        _end(command, Status.KEY_DOES_NOT_EXIST.value)
+        end(command, Status.KEY_DOES_NOT_EXIST.value)
 
 
 @kernel
@@ -172,54 +184,58 @@ def _is_forgiven(command: Any) -> bool:
 def _after_find(command: Any, has_files: int) -> None:
     hidden = 0
     if command.step == Step.FIND.value:
-        taken = _keys_with(command, _OK) & _PLACES
+        taken = keys_with(command, _OK) & PLACES
         command.old = taken & -taken
         hidden = taken ^ command.old
-    opcode, place = entry_of(command)[0] & 0xFF, command.old if command.old else _NOWHERE
     if hidden:
-        _ask(command, Step.TIDY.value, hidden)
-    elif opcode == Kv.RETRIEVE.value:
-        _ask(command, Step.READ.value, place)
-    elif opcode == Kv.EXIST.value:
-        _ask(command, Step.COUNT.value, place)
-    else:
+        ask(command, Step.TIDY.value, hidden)
+    elif entry_of(command)[0] & 0xFF == Kv.STORE.value:
         _begin_store(command, has_files)
+    else:
+        look_at_value(command)
+
+
+@kernel
+def look_at_value(command: Any) -> None:
+    """Read the value in ``old`` for a Retrieve, or count it for an Exist."""
+    is_read = entry_of(command)[0] & 0xFF == Kv.RETRIEVE.value
+    ask(command, Step.READ.value if is_read else Step.COUNT.value, command.old or _NOWHERE)
 
 
 @kernel
 def _begin_store(command: Any, has_files: int) -> None:
     """Check the conditions (KV 3.2.5), and choose a free place."""
     options = entry_of(command)[5] >> 32
-    command.new = _SECOND if command.old == _FIRST else _FIRST
+    command.new = _SECOND if command.old == FIRST else FIRST
     if command.payload_bytes == 0:
-        command.new = _EMPTY
+        command.new = EMPTY
     if options & ONLY_IF_PRESENT and not command.old:
-        _end(command, Status.KEY_DOES_NOT_EXIST.value)
+        end(command, Status.KEY_DOES_NOT_EXIST.value)
     elif options & ONLY_IF_ABSENT and command.old:
-        _end(command, Status.KEY_EXISTS.value)
+        end(command, Status.KEY_EXISTS.value)
     elif has_files:
-        _ask(command, Step.CLEAR.value, _PLACES ^ command.old)
+        ask(command, Step.CLEAR.value, PLACES ^ command.old)
     else:
-        _ask(command, Step.WRITE.value, command.new)
+        ask(command, Step.WRITE.value, command.new)
 
 
 @kernel
 def _after_write(command: Any, status: int) -> None:
     is_same = command.new == command.old
     if status == KeyStatus.NOT_PERSISTENT.value and not is_same:
-        _ask(command, Step.UNDO.value, command.new)
+        ask(command, Step.UNDO.value, command.new)
     elif status == _OK and command.old and not is_same:
-        _ask(command, Step.REPLACE.value, command.old)
+        ask(command, Step.REPLACE.value, command.old)
     elif status == KeyStatus.EXISTS.value and is_same:
-        _end(command, Status.OK.value)
+        end(command, Status.OK.value)
     else:
-        _end(command, STORE_STATUS[status])
+        end(command, STORE_STATUS[status])
 
 
 @kernel
 def write_capsule(command: Any, session: Any, capsule: int) -> int:
     """Write the capsule of the command's step; return its length."""
-    opcode, end, count = _OPCODES[command.step], capsule + HEADER_BYTES, 0
+    opcode, end, count = OPCODES[command.step], capsule + HEADER_BYTES, 0
     for bit in range(_KEY_COUNT):
         if command.asked >> bit & 1:
             copy(end, command.address + KEYS_AT + bit * KEY_BYTES, KEY_BYTES)

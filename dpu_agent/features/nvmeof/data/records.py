@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cache.stamps import ORDER
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_QUEUE_ENTRIES, MAX_VALUE_BYTES
 from kvlane.native.rawmem import int_record, record_accessor
 
@@ -19,7 +20,6 @@ TARGET = int_record(
     "first",  # the BRIDGE whose lane runs all Python of the target, and drives the RDMA port
     "step",  # Python's function (now), which is due at python_at
     "python_at",
-    "respond",  # Python's function (SESSION, response, length), for its own capsules
     "control_fd",  # readable when a host calls
     *("event_words", "event_fd_at"),  # the layout of struct epoll_event, in 32-bit words
     *("bridges", "lane_count"),  # the BRIDGE of each lane
@@ -57,7 +57,8 @@ the lowest count since Python has last taken buffers back."""
 CONTROLLER = int_record("buffer_bytes", "is_enabled", "heard_at", "forgiving")
 """``forgiving`` has a byte for each namespace id, set if the Delete of a missing key succeeds."""
 SESSION = int_record(
-    *("bridge", "id", "is_open", "is_pythons", "is_persistent"),
+    *("bridge", "id", "is_open", "is_persistent"),
+    "order",  # the member's ORDER; 0 = the agent works alone
     "places",  # the namespace's table; see ``keys.KeyMap.table``
     "turns",  # the namespace's tickets; see ``values.Values.tickets``
     *("credits", "credit_count"),  # a stack of free command ids
@@ -99,9 +100,11 @@ COMMAND = int_record(
     *("session", "turn", "ticket", "credit"),
     *("step", "asked", "old", "new"),  # see ``_value_kernels``
     *("capsule_status", "reply"),  # of the last response; ``reply`` is the start of its results
+    "stamp",  # of the first block here among the keys of a member's FIND
+    *("tries", "is_storing"),  # see ``_member_kernels``; a Store that has begun must be ended
     "zero",
 )
-ENTRY_AT, KEYS_AT, HEAD_AT, TAIL_AT, COMMAND_BYTES = 256, 320, 480, 640, 704
+ENTRY_AT, KEYS_AT, HEAD_AT, TAIL_AT, COMMAND_BYTES = 320, 384, 544, 704, 768
 """Behind a COMMAND lie its 64 bytes, five keys of blocks, and what it sends around its payload."""
 assert COMMAND.itemsize <= ENTRY_AT
 
@@ -139,6 +142,8 @@ class State(IntEnum):
     SUBMITTING = auto()
     IN_LANE = auto()
     RESPONDED = auto()
+    WITH_MEMBER = auto()
+    """The cluster's member takes one of its steps."""
     ANSWERING = auto()
     ANSWERED = auto()
     CUT_OFF = auto()
@@ -202,4 +207,4 @@ class OwnedRecord:
 
 target_at, bridge_at, stock_at = map(record_accessor, (TARGET, BRIDGE, STOCK))
 controller_at, session_at = map(record_accessor, (CONTROLLER, SESSION))
-queue_at, command_at = map(record_accessor, (QUEUE, COMMAND))
+queue_at, command_at, order_at = map(record_accessor, (QUEUE, COMMAND, ORDER))
