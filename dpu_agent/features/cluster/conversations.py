@@ -25,6 +25,8 @@ from dpu_agent.features.cluster.conversation_calls import (
 from dpu_agent.features.cluster.conversation_copies import FETCH_PAUSES_S, ConversationCopies
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.jobs import Jobs
+from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
@@ -332,17 +334,28 @@ class ConversationMembers(Members):
     async def hand_over_all(self) -> int:
         """Give every conversation to an heir, and count those that have gone."""
         handed = 0
-        async for records in self.copies.records(COPIES):  # their members give others a copy
-            for record in records:
-                holder = (await self._seek(record.copy_of)).holder
-                with contextlib.suppress(KvlaneError):
-                    if holder is not None:
-                        call = ConversationCall(id=record.copy_of, adopt=True)
-                        await ask(self._edge, holder, call, LONG_CALL_S)
-        async for records in self.copies.records(OWN):
-            for record in records:
-                handed += await self._hand_over(record.facts.id)
+
+        async def hand_over(conversation: bytes) -> None:
+            nonlocal handed
+            has_gone = await self._hand_over(conversation)
+            handed += has_gone
+
+        async with Jobs(MOST_OFFERS) as jobs:
+            async for records in self.copies.records(COPIES):
+                for record in records:
+                    await jobs.start(self._have_copy_replaced, record.copy_of)
+        async with Jobs(MOST_OFFERS) as jobs:
+            async for records in self.copies.records(OWN):
+                for record in records:
+                    await jobs.start(hand_over, record.facts.id)
         return handed
+
+    async def _have_copy_replaced(self, conversation: bytes) -> None:
+        """Have a conversation's member give another one a copy."""
+        if (holder := (await self._seek(conversation)).holder) is not None:
+            with contextlib.suppress(KvlaneError):
+                call = ConversationCall(id=conversation, adopt=True)
+                await ask(self._edge, holder, call, LONG_CALL_S)
 
     async def _hand_over(self, conversation: bytes) -> bool:
         """Ask the heirs in a random order. A durable conversation needs one with files."""
