@@ -112,8 +112,9 @@ class Keeping:
         self, keys: KeyArray, keepers: Sequence[set[int]], done: Callable[[NDArray[np.bool_]], None]
     ) -> None:
         node, machine = self._node, self._machine
-        takers = node.copy_takers(int(fingerprints_of(keys[:1])[0]))
-        copying, unanswered = Copying(node.around().copies, takers, keepers), dict[int, list[int]]()
+        plan = node.around().copies
+        takers = list(node.copy_takers(plan, int(fingerprints_of(keys[:1])[0])))
+        copying, unanswered = Copying(plan, takers, keepers), dict[int, list[int]]()
 
         def offer() -> None:
             unanswered.update(copying.offers())

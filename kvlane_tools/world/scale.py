@@ -31,7 +31,7 @@ _LONGEST_NS = 3600 * SECOND
 
 @dataclass
 class Asked:
-    """What one search has sent, and its result once it has ended."""
+    """The record of one search: its questions, and its result once it has ended."""
 
     questions: int = 0
     round_trips: int = 0

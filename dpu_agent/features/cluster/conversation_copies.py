@@ -100,7 +100,8 @@ class ConversationCopies:
         if (record := await keeper.load(conversation)) is None:
             return True
         plan, former = node.around().copies, list(record.keepers)
-        ranked = node.copy_takers(int.from_bytes(conversation, "big") % (1 << FINGERPRINT_BITS))
+        fingerprint = int.from_bytes(conversation, "big") % (1 << FINGERPRINT_BITS)
+        ranked = list(node.copy_takers(plan, fingerprint))
         files = {boot: plan.members[boot].member.files_id for boot in ranked}
         places = {files_id: place for place, files_id in enumerate(former)}
         ranked.sort(key=lambda boot: places.get(files[boot], len(places)))

@@ -6,11 +6,8 @@ from collections.abc import Iterator
 
 from dpu_agent.features.cluster.offers import Offers
 from kvlane.capsule import KeyArray
-from kvlane.cluster.node import Node
+from kvlane.cluster.node import FAILED, LAGGING, Node
 from kvlane.cluster.placement import fingerprints_of
-from kvlane.cluster.roster import SUSPECT
-
-_LAGGING, _DOUBTFUL, _FAILED = 1, 2, 3
 
 
 class Takers:
@@ -23,20 +20,11 @@ class Takers:
         self.plan = node.around().copies
 
     def __iter__(self) -> Iterator[int]:
-        later: dict[int, int] = {}
-        for boot in self.plan.in_order(self._fingerprint):
-            if boot == self._node.mail.boot:
-                continue
-            if not (flaw := self._flaw_of(boot)):
-                yield boot
-            elif flaw != _FAILED or self._is_store:
-                later[boot] = flaw
-        yield from sorted(later, key=later.__getitem__)
+        ranked = self._node.copy_takers(self.plan, self._fingerprint, self._flaw_of)
+        has_failed = self._offers.has_failed
+        return (boot for boot in ranked if self._is_store or not has_failed(boot))
 
     def _flaw_of(self, boot: int) -> int:
         if self._offers.has_failed(boot):
-            return _FAILED
-        peer = self._node.roster.by_boot.get(boot)
-        if peer is None or peer.state == SUSPECT or self._node.requests.is_shunned(boot):
-            return _DOUBTFUL
-        return _LAGGING * (not self._is_store and self._offers.window.lags(boot))
+            return FAILED
+        return LAGGING * (not self._is_store and self._offers.window.lags(boot))

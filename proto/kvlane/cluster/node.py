@@ -7,7 +7,7 @@ An edge calls ``receive``, ``tick`` and ``search`` with the time. After each cal
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import reduce
 from operator import xor
 from typing import Any
@@ -44,6 +44,8 @@ WAYS: dict[Opcode, Way] = {
     Opcode.RETRIEVE: Search.retrieve,
     Opcode.DELETE: Search.delete,
 }
+LAGGING, DOUBTFUL, FAILED = 1, 2, 3
+"""The flaws of a member that may take copies."""
 _OTHER_ZONE, _SUSPECTED = 100, 1000
 """Distances; a round trip adds one for each doubling above 2 ms."""
 
@@ -272,12 +274,25 @@ class Node:
             self.roster.announce(now, withholds=False)
             self._take_changes(now)
 
-    def copy_takers(self, fingerprint: int) -> list[int]:
-        """The others in the order in which they are offered a batch; doubtful ones come last."""
-        ranked = self.around().copies.ranked(fingerprint)
-        distances = {boot: self._distance(boot) for boot in ranked if boot != self.mail.boot}
-        doubtful = {boot for boot, far in distances.items() if far is None or far >= _SUSPECTED}
-        return sorted(distances, key=doubtful.__contains__)
+    def copy_takers(
+        self, plan: CopyPlan, fingerprint: int, flaw_of: Callable[[int], int] = lambda _boot: 0
+    ) -> Iterator[int]:
+        """Yield the others in the order in which they are offered a batch.
+
+        Each is judged when its turn comes. Those with a flaw follow the rest, the least flawed
+        first; a suspected or shunned member has the flaw ``DOUBTFUL`` at least.
+        """
+        later: dict[int, int] = {}
+        for boot in plan.in_order(fingerprint):
+            if boot == self.mail.boot:
+                continue
+            distance = self._distance(boot)
+            is_doubtful = distance is None or distance >= _SUSPECTED
+            if flaw := max(flaw_of(boot), DOUBTFUL * is_doubtful):
+                later[boot] = flaw
+            else:
+                yield boot
+        yield from sorted(later, key=later.__getitem__)
 
     def may_leave_to(self, keepers: Iterable[int]) -> bool:
         """Return whether others keep a block well enough for this member to stop.
