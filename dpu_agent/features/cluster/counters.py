@@ -22,6 +22,7 @@ COUNTERS = FigureGroup(
     ),
     Count("searches_total", "commands for which this member has searched the cluster"),
     Count("slow_lookups_total", "lookups that ran in Python, as a home was silent or unsure"),
+    Count("unsure_lookups_total", "lookups that may have missed, as many members had just started"),
     Count("wants_total", "direct fetches: requests to one holder from compiled code"),
     Count("remote_lookups_total", "searches that had to ask another member's directory"),
     Count("hops_total", "rounds of requests to other members, of all searches"),

@@ -35,7 +35,9 @@ HOLDERS_PER_ANSWER = 4
 
 HOLDERS_PER_DATAGRAM = KEYS_PER_QUESTION * HOLDERS_PER_ANSWER
 MAX_ASKED_HOLDERS = 32
-"""A lookup asks at most so many holders whose entries the homes still lack."""
+"""A home names at most so many holders whose entries it still lacks."""
+BROAD_QUESTIONS_PER_S, BROAD_BURST_NS = 2048, 4 * SECOND
+"""Beyond that, lookups ask all members. If each did so without a bound, none could keep up."""
 FETCH_BYTES = 32 << 20
 """Larger fetches are cut, so that their progress is seen and their first blocks come in time."""
 SEARCH_FETCHES = 8

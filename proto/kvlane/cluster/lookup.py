@@ -49,6 +49,8 @@ class Surroundings:
     copies: CopyPlan
     new_deletion: Callable[[], Deletion]
     """Gives a deletion with a new stamp."""
+    may_ask_all: Callable[[int], bool]
+    """Says whether a lookup may send each member a question at this time, and counts them."""
 
     def requests(
         self, groups: Groups, size: int, packet_of: Callable[[list[int]], Packet]
@@ -77,7 +79,10 @@ class Lookup:
         self.has_asked_homes = False
         self._doubts: dict[int, Doubt] = {}
         """The least doubt among the homes of each position that was looked up."""
-        self._wants_all = False
+        self._lacking_many: set[int] = set()
+        """The positions with a home that lacks more holders than it can name."""
+        self._unlisted_holders: list[int] = []
+        self._wants_all, self._now = False, now
 
     def has_all_holders(self, position: int) -> bool:
         """Return whether the hints of a position leave no holder out."""
@@ -165,11 +170,32 @@ class Lookup:
     def _at_doubted_holders(self, positions: list[int]) -> Rounds:
         present = self._around.roster.by_boot
         everyone = present.keys() if len(present) <= MAX_ASKED_HOLDERS + 1 else ()
-        groups = self._grouped(
+        yield from self._ask_for_keys(
             {p: everyone if (doubt := self._doubts[p]) is None else doubt for p in positions}
         )
+        if not everyone:
+            yield from self._at_all_holders(self._unsure_misses(positions))
+
+    def _at_all_holders(self, positions: list[int]) -> Rounds:
+        """Search the keys whose homes lack too many holders to name them, as after a power cut.
+
+        A chain lies together, so the holders of a few keys are asked for the others first.
+        """
+        left = [p for p in positions if p in self._lacking_many and self._doubts[p] is None]
+        present = self._around.roster.by_boot
+        while left:
+            known = list(dict.fromkeys(self._unlisted_holders))[-MAX_ASKED_HOLDERS:]
+            yield from self._ask_for_keys(dict.fromkeys(left, known))
+            left = self._unsure_misses(left)
+            some, left = left[:KEYS_PER_QUESTION], left[KEYS_PER_QUESTION:]
+            if not (some and self._around.may_ask_all(self._now)):
+                return
+            yield from self._ask_for_keys(dict.fromkeys(some, present.keys()))
+            self._unlisted_holders += [boot for p in some for boot in self._usable(p)[:1]]
+
+    def _ask_for_keys(self, holders: Mapping[int, Iterable[int]]) -> Rounds:
         yield from self._ask_holders(
-            dict(islice(groups.items(), MAX_ASKED_HOLDERS)),
+            self._grouped(holders),
             KEYS_PER_QUESTION,
             lambda part: Packet(holds=self._keys[part].tobytes()),
         )
@@ -228,7 +254,9 @@ class Lookup:
         self._note(positions, *found)
 
     def _note_doubt(self, positions: list[int], doubt: Doubt) -> None:
-        if doubt is not None and self._believes_homes:
+        if doubt is None:
+            self._lacking_many.update(positions)
+        elif self._believes_homes:
             for position in positions:
                 former = self._doubts[position]
                 self._doubts[position] = doubt if former is None else former & doubt

@@ -20,7 +20,15 @@ from kvlane.cluster.copies import CopyPlan, RepairSchedule, keeps_copies
 from kvlane.cluster.deletions import DeletionJournal, Inquiries
 from kvlane.cluster.directory import Directory
 from kvlane.cluster.key_ring import KeyRing
-from kvlane.cluster.limits import MAX_MIRRORED_BLOCKS, MS, NEVER, SECOND, SETTLING_NS
+from kvlane.cluster.limits import (
+    BROAD_BURST_NS,
+    BROAD_QUESTIONS_PER_S,
+    MAX_MIRRORED_BLOCKS,
+    MS,
+    NEVER,
+    SECOND,
+    SETTLING_NS,
+)
 from kvlane.cluster.lookup import Surroundings
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.membership import Membership
@@ -101,6 +109,7 @@ class Node:
         """True once another member has told all members that it knows."""
         self._around: Surroundings | None = None
         self._introduce_at, self._changed_at = now, now - SETTLING_NS
+        self._questions_paid_at = now
         self._was_mirror, self._unsure_until = True, -NEVER
         self._wan_factor = max(1, timing.probe_timeout_ns // TIMINGS["lan"].probe_timeout_ns)
         self._handlers: dict[str | None, Callable[[Packet, int], None]] = {"holds": self._on_holds}
@@ -386,8 +395,17 @@ class Node:
                 reduce(xor, self.roster.by_boot),
                 CopyPlan(present, self.settings.copies),
                 self.new_deletion,
+                self._may_ask_all,
             )
         return self._around
+
+    def _may_ask_all(self, now: int) -> bool:
+        if self._questions_paid_at > now + BROAD_BURST_NS:
+            self.mail.counts["unsure_lookups_total"] += 1
+            return False
+        cost_ns = len(self.roster.peers) * SECOND // BROAD_QUESTIONS_PER_S
+        self._questions_paid_at = max(self._questions_paid_at, now) + cost_ns
+        return True
 
     def _distance(self, boot: int) -> int | None:
         peer = self.roster.by_boot.get(boot)

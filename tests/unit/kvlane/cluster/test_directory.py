@@ -23,7 +23,7 @@ from kvlane_tools.world.world import World
 
 KEYS = chain_of(0, 600)
 LARGE = MAX_ASKED_HOLDERS + 4
-"""In a cluster of this size a lookup cannot fall back on asking all members."""
+"""In a cluster of this size a lookup asks all members only as a last resort."""
 ROOM = {"capacity_blocks": 1 << 14}
 
 
@@ -145,6 +145,25 @@ def test_a_member_that_still_announces_is_asked_for_its_blocks(nodes, mirror_mem
     assert_settles(world)
     assert asker.node.has_whole_directory(asker.now) == bool(mirror_members)
     assert answered(world, asker, Search.exist, chain_of(1, 1)).questions <= 1
+
+
+def test_a_start_of_all_members_at_once_hides_no_block_and_bounds_the_questions():
+    world, (asker, *holders) = cluster(LARGE)
+    for each in holders:
+        each.node.publisher.note_announcing(each.now, is_announcing=True)
+        each.flush()
+    holders[-1].blocks |= dict.fromkeys(KEYS[:400], b"")
+    holders[0].blocks |= dict.fromkeys(KEYS[400:], b"")
+    world.network.run(world.timing.spread_ns)
+    assert asker.node.directory.doubt(asker.node.mail.boot) is None
+    for way in Search.match, Search.exist, Search.retrieve:
+        asked = answered(world, asker, way, KEYS)
+        assert asked.prefix == len(KEYS)
+        assert asked.questions < 16 * LARGE
+    misses = [ask(asker, Search.exist, key_rows(chain_of(n, 1))) for n in range(1, 400)]
+    world.network.run_until(lambda: all(each.has_ended() for each in misses))
+    assert sum(each.questions > LARGE // 2 for each in misses) < 300
+    assert asker.node.mail.counts["unsure_lookups_total"] > 100
 
 
 @pytest.mark.usefixtures("slow_moves")
