@@ -1,9 +1,11 @@
 """Whole agents keep the cluster's promises under any order of faults, and the checker can tell."""
 
+import asyncio
 import inspect
 import subprocess
 import sys
 from contextlib import nullcontext
+from itertools import count
 from typing import NamedTuple
 
 import numpy as np
@@ -88,6 +90,25 @@ def test_a_store_whose_block_an_offer_replaces_before_its_stamp_is_told_exists(m
     assert KeyStatus.OK not in answers
 
 
+def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_listed(monkeypatch):
+    fresh_record, read, calls, answers = Agreement._fresh_record, Keeper.read, count(), []
+
+    async def miss_every_second(self, *arguments):
+        record = await fresh_record(self, *arguments)
+        asyncio.current_task().was_absent = bool(record and next(calls) % 2)
+        return None if asyncio.current_task().was_absent else record
+
+    async def note_answer(self, *arguments):
+        answer = await read(self, *arguments)
+        answers.extend([answer] * asyncio.current_task().was_absent)
+        return answer
+
+    monkeypatch.setattr(Agreement, "_fresh_record", miss_every_second)
+    monkeypatch.setattr(Keeper, "read", note_answer)
+    assert run_seed(4870).faults == []
+    assert answers == [None] * len(answers) != []
+
+
 @pytest.mark.long
 def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "12345")
@@ -103,6 +124,10 @@ begin_store, missed = ClusterValues.begin_store, DeletionJournal.missed
 
 async def do_nothing(*_):
     return 0
+
+
+async def believe_any_side(*_):
+    return lambda _record: True
 
 
 def delete_whatever_is_there(self, keys, _floors):
@@ -176,7 +201,7 @@ PLANTED = {
         {(ClusterValues, "begin_store"): store_only_while_all_answer},
     ),
     "a woken member reads an old version": Planted(
-        "an acknowledged commit is lost", 3, {(Agreement, "require_fresh"): do_nothing}
+        "an acknowledged commit is lost", 3, {(Agreement, "require_fresh"): believe_any_side}
     ),
     "a snapshot brings deleted blocks back": Planted(
         "a confirmed deletion is undone",

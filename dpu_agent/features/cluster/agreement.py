@@ -12,6 +12,7 @@ from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
@@ -156,16 +157,24 @@ class Agreement:
         is_known = head.member in self._roster.members and self._edge.node.has_exchanged
         return [head.member] if head.member and not (head.dropped_at or is_known) else []
 
-    async def require_fresh(self, conversation: bytes) -> None:
+    async def require_fresh(self, conversation: bytes) -> IsFresh:
         """Raise if the conversation is here, and may lack an acknowledged commit or drop."""
-        if self._heads is None or await self._keeper.load(conversation) is None:
-            return
+        if self._heads is None:
+            return lambda _record: True
+        fresh = await self._fresh_record(self._heads, conversation)
+        if fresh is None:
+            return lambda _record: False
+        return lambda record: record.tips == fresh.tips or parcels.supersedes(record, fresh)
+
+    async def _fresh_record(self, heads: Heads, conversation: bytes) -> ConversationRecord | None:
+        if await self._keeper.load(conversation) is None:
+            return None
         head = None
         if self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):
-                head = await self._head_of(self._heads, conversation)
+                head = await self._head_of(heads, conversation)
         if (record := await self._keeper.load(conversation)) is None:  # it is as new as the head
-            return
+            return None
         try:
             if head is None:
                 await self._require_newest_of_all(record)
@@ -175,6 +184,7 @@ class Agreement:
             raise ConversationUnavailableError(
                 "another member has a newer version, which this one is about to learn; call again"
             ) from None
+        return record
 
     async def _require_newest_of_all(self, record: ConversationRecord) -> None:
         """While etcd is away, only the word of all members shows that."""

@@ -31,7 +31,7 @@ from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.conversations.members import Members, Whereabouts
+from dpu_agent.features.conversations.members import IsFresh, Members, Whereabouts
 from dpu_agent.tenants.sources import Sources
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.placement import rows_of
@@ -382,9 +382,9 @@ class ConversationMembers(Members):
         """Make the version that is saved inside the newest in the cluster, or raise."""
         return self.agreement.committing(record, stamp)
 
-    async def require_fresh(self, conversation: bytes) -> None:
+    async def require_fresh(self, conversation: bytes) -> IsFresh:
         """Raise if the conversation is here, and etcd shows that this may be an old side."""
-        await self.agreement.require_fresh(conversation)
+        return await self.agreement.require_fresh(conversation)
 
     async def is_uncommitted(self, conversation: bytes) -> bool:
         """Return whether it is sure that even the unheard members have no commit of it."""

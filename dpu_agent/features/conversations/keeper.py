@@ -119,10 +119,15 @@ class Keeper:
     async def read(
         self, conversation: bytes, request: messages.ReadConversationRequest
     ) -> messages.ReadConversationResponse | None:
-        """List a version with its tokens as they rest; None if the conversation is not here."""
+        """List a version with its tokens as they rest; None if the conversation is not here.
+
+        One that arrives during the call counts as absent, so that the next call checks it.
+        """
+        is_fresh = await self.members.require_fresh(conversation)
 
         def listed() -> messages.ReadConversationResponse | None:
-            if (record := self.ledger.catalogue.load(conversation)) is None:
+            record = self.ledger.catalogue.load(conversation)
+            if record is None or not is_fresh(record):
                 return None
             blocks = []
             if record.tips or request.version:
@@ -137,7 +142,6 @@ class Keeper:
                 conversation=self.shown(record), blocks=columns
             )
 
-        await self.members.require_fresh(conversation)
         return await self.run(listed)
 
     def _use(self, record: ConversationRecord) -> None:

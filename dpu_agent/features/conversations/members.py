@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
@@ -15,6 +15,9 @@ from kvlane.capsule import KeyArray
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer, ConversationCall
 from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import ConversationUnavailableError
+
+IsFresh = Callable[[ConversationRecord], bool]
+"""Says whether a check covers a record. Another side may have arrived since it ran."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +80,9 @@ class Members:
         """
         return nullcontext([])
 
-    async def require_fresh(self, conversation: bytes) -> None:
+    async def require_fresh(self, conversation: bytes) -> IsFresh:
         """Raise if the conversation is here, and etcd shows that this may be an old side."""
+        return lambda _record: True
 
     async def is_uncommitted(self, conversation: bytes) -> bool:
         """Return whether it is sure that even the unheard members have no commit of it."""
