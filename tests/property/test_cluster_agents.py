@@ -109,6 +109,12 @@ def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_liste
     assert answers == [None] * len(answers) != []
 
 
+@pytest.mark.sampled(1)
+def test_the_heads_that_drops_leave_in_etcd_stop_no_commit(monkeypatch):
+    monkeypatch.setattr(Agreement, "_delete_heads", do_nothing)
+    assert run_seed(5130).faults == []
+
+
 @pytest.mark.long
 def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "12345")

@@ -101,9 +101,14 @@ class Agreement:
             raise StaleVersionError("another member has committed; read it, and append again")
 
     async def _head_of(self, heads: Heads, conversation: bytes) -> Head:
-        """Read a head. One that tells of a drop counts as that drop."""
-        head = await heads.get(conversation)
-        if head.dropped_at > self._edge.node.journal.floors.dropped_at(conversation):
+        """Read a head. One that tells of a drop counts as that drop.
+
+        One that a drop has ended counts as such a head, because etcd may have been away then.
+        """
+        head, floors = await heads.get(conversation), self._edge.node.journal.floors
+        if ended_at := floors.head_ended_at(conversation, head.stamp):
+            return head._replace(stamp=tombstone(ended_at, head.member).stamp)
+        if head.dropped_at > floors.dropped_at(conversation):
             drop = Deletion(id=head.dropped_at, conversations=conversation, stamp=head.dropped_at)
             await self._deletions.enact(Packet(deletion=drop))
         return head
@@ -212,6 +217,7 @@ class Agreement:
         deletion = node.new_deletion()
         deletion.conversations = conversation
         deletion.stamp = max(deletion.stamp, record.born + 1)
+        deletion.ended_heads.extend(sorted(heads_of(record)) if self._heads else ())
         spread = await self._deletions.spread(deletion)
         unheard = self._unheard(spread.unheard)
         if self._heads is not None and not all(each.has_stopped for each in unheard):

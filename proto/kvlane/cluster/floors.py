@@ -28,6 +28,8 @@ class Floors:
 
     def __init__(self) -> None:
         self._stamps: dict[_Name, int] = {}
+        self._ended_heads: dict[tuple[bytes, bytes], int] = {}
+        """The stamp of the drop that has ended each head of a conversation."""
         self._watcher: Watcher | None = None
 
     def watch(self, watcher: Watcher) -> None:
@@ -47,6 +49,8 @@ class Floors:
             if stamp > (former := stamps.get(name, 0)):
                 stamps[name] = stamp
                 self._tell(name, former, stamp)
+        for head in deletion.ended_heads:
+            self._ended_heads[deletion.conversations, head] = deletion.stamp
 
     def forget(self, deletion: Deletion) -> None:
         """Remove the floors that a deletion has set, unless later ones have raised them."""
@@ -55,6 +59,8 @@ class Floors:
             if stamps.get(name) == stamp:
                 del stamps[name]
                 self._tell(name, stamp, 0)
+        for head in deletion.ended_heads:
+            self._ended_heads.pop((deletion.conversations, head), None)
 
     def of(self, keys: KeyArray) -> NDArray[np.int64]:
         """Return each key's floor; 0 for none."""
@@ -69,6 +75,10 @@ class Floors:
     def dropped_at(self, conversation: bytes) -> int:
         """Return the stamp of the last drop under a conversation's name; 0 for none."""
         return self._stamps.get(conversation, 0)
+
+    def head_ended_at(self, conversation: bytes, head: bytes) -> int:
+        """Return the stamp of the drop that has ended a head in etcd; 0 for none."""
+        return self._ended_heads.get((conversation, head), 0)
 
     def admit_conversation(self, conversation: bytes, born: int, written: int | None) -> bool:
         """Return whether no drop or expiry has ended it. ``written`` is None while it is held."""

@@ -96,7 +96,7 @@ class Load(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., lanes: _Optional[int] = ..., busy: _Optional[float] = ..., evicted_age_s: _Optional[float] = ..., turnover_s: _Optional[float] = ..., kept: _Optional[float] = ...) -> None: ...
 
 class Deletion(_message.Message):
-    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor")
+    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor", "ended_heads")
     ID_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     AWAY_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class Deletion(_message.Message):
     STAMP_FIELD_NUMBER: _ClassVar[int]
     EXPIRIES_FIELD_NUMBER: _ClassVar[int]
     HAS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    ENDED_HEADS_FIELD_NUMBER: _ClassVar[int]
     id: int
     clock_ms: int
     away: _containers.RepeatedScalarFieldContainer[int]
@@ -115,7 +116,8 @@ class Deletion(_message.Message):
     stamp: int
     expiries: _containers.RepeatedCompositeFieldContainer[Expiry]
     has_successor: bool
-    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ...) -> None: ...
+    ended_heads: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("id", "born", "written")
