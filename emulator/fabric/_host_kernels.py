@@ -26,14 +26,14 @@ from emulator.fabric.state import (
     packet_at,
     port_at,
 )
-from emulator.link.frames import PRIORITY_SHIFT, frame_at
+from emulator.link.frames import DSCP_SHIFT, DSCPS, frame_at
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._pacing_kernels import wire_bytes
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import MAX_FRAME_BYTES, nic_at
 from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor
+from kvlane.native.rawmem import array_accessor, words_at
 from kvlane.verbs.enums import SendFlags, WrOpcode
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC
 
@@ -51,11 +51,17 @@ def flow_hash(source: int, target: int, source_port: int) -> int:
 
 
 @kernel
+def priority_of(net: Any, frame: Any) -> int:
+    """Map a frame's DSCP."""
+    return int(words_at(net.priorities, DSCPS)[frame.tos >> DSCP_SHIFT])
+
+
+@kernel
 def describe(net: Any, number: int, host: int) -> None:
     """Copy the fields that switches need out of a packet's frame."""
     packet, frame = packet_at(net.packets, number), frame_at(slot_of(net, number), 0)
     packet.wire_bytes = wire_bytes(frame.length, frame.dst_hi)
-    packet.priority, packet.is_ecn_capable = frame.tos >> PRIORITY_SHIFT, frame.tos & 3
+    packet.priority, packet.is_ecn_capable = priority_of(net, frame), frame.tos & 3
     packet.host = host
     packet.flow_hash = flow_hash(frame.src_lo, frame.dst_lo, frame.src_port)
 
@@ -79,7 +85,7 @@ def start_flow(net: Any, number: int) -> None:
     queues.post_send(nic_at(port.nic, 0), flow.qp, _sends_at(net.scratch, 1))
     flow.start = net.now
     net.open_flows += 1
-    wake(net, flow.host)
+    wake(net, port.via)
 
 
 @kernel
@@ -101,44 +107,51 @@ def _end_flows(net: Any, port: Any) -> None:
 
 
 @kernel
-def next_of_engine(net: Any, index: int) -> int:
-    """Return the next packet of a host's transport engine; 0 if it has none."""
+def next_of_engines(net: Any, index: int) -> int:
+    """Return the next packet of the transport engines that use a link; 0 if they have none."""
     port, number = port_at(net.ports, index), new_packet(net)
     if number == 0:
         return 0
-    nic, slot = nic_at(port.nic, 0), slot_of(net, number)
-    nic.tx_frames, nic.tx_max_frames = slot, 1
-    nic.tx_arena, nic.tx_max_bytes = slot + FRAME_BYTES, MAX_FRAME_BYTES
-    nic.paused = port.paused
-    if transmit_burst(nic, net.now // PS_PER_NS) == 0:
-        free_packet(net, number)
-        number = 0
-    else:
-        describe(net, number, (frame_at(slot, 0).dst_lo & (1 << HOST_BITS) - 1) - 1)
-    return number
+    first, slot = port.sender, slot_of(net, number)
+    while True:
+        sender = port_at(net.ports, port.sender)
+        nic, port.sender = nic_at(sender.nic, 0), sender.next_sender
+        nic.tx_frames, nic.tx_max_frames = slot, 1
+        nic.tx_arena, nic.tx_max_bytes = slot + FRAME_BYTES, MAX_FRAME_BYTES
+        nic.paused = port.paused_dscps
+        if transmit_burst(nic, net.now // PS_PER_NS) != 0:
+            describe(net, number, (frame_at(slot, 0).dst_lo & (1 << HOST_BITS) - 1) - 1)
+            return number
+        if port.sender == first:
+            free_packet(net, number)
+            return 0
 
 
 @kernel
-def engine_deadline(net: Any, index: int) -> int:
-    """Return when an engine that has sent nothing must be asked again."""
-    port = port_at(net.ports, index)
-    opened = net.open_flows
-    _end_flows(net, port)
-    due_ns = next_deadline(nic_at(port.nic, 0))
+def engines_deadline(net: Any, index: int) -> int:
+    """Return when the engines of a link that have sent nothing must be asked again."""
+    at = first = port_at(net.ports, index).sender
+    opened, due_ns = net.open_flows, NEVER
+    while True:
+        sender = port_at(net.ports, at)
+        _end_flows(net, sender)
+        at, due_ns = sender.next_sender, min(due_ns, next_deadline(nic_at(sender.nic, 0)))
+        if at == first:
+            break
     if opened != net.open_flows or due_ns <= net.now // PS_PER_NS:
         return int(net.now + PS_PER_NS)
     return NEVER if due_ns >= NEVER // PS_PER_NS else int(due_ns * PS_PER_NS)
 
 
 @kernel
-def _deliver(net: Any, index: int, number: int) -> None:
-    port, slot = port_at(net.ports, index), slot_of(net, number)
+def _deliver(net: Any, number: int) -> None:
+    port, slot = port_at(net.ports, packet_at(net.packets, number).host), slot_of(net, number)
     net.delivered_frames += 1
     net.delivered_bytes += frame_at(slot, 0).length
     receive_burst(nic_at(port.nic, 0), slot, slot + FRAME_BYTES, 1, net.now // PS_PER_NS)
     free_packet(net, number)
     _end_flows(net, port)
-    wake(net, index)
+    wake(net, port.via)
 
 
 @kernel
@@ -156,7 +169,7 @@ def receive_at_host(net: Any, index: int, number: int) -> None:
     port, packet = port_at(net.ports, index), packet_at(net.packets, number)
     queue = queue_of(net, index, packet.priority)
     if port.receive_bps == AT_ONCE:
-        _deliver(net, index, number)
+        _deliver(net, number)
     elif queue.held_bytes + packet.wire_bytes > net.nic_buffer_bytes:
         queue.refused_frames += 1
         free_packet(net, number)
@@ -188,4 +201,4 @@ def take_received(net: Any, index: int) -> int:
 @kernel
 def drain(net: Any, index: int) -> None:
     """Let a slow host take one packet."""
-    _deliver(net, index, take_received(net, index))
+    _deliver(net, take_received(net, index))

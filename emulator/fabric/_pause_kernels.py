@@ -17,7 +17,7 @@ from emulator.fabric.state import (
 from emulator.link.frames import PRIORITIES, frame_at
 from emulator.wire._byte_kernels import get_be, put_be
 from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at
+from kvlane.native.rawmem import bytes_at, words_at
 
 # The frame of IEEE 802.3 annex 31D, without its FCS.
 _PAUSE_BYTES, _VECTOR_AT, _TIMES_AT = 60, 16, 18
@@ -100,7 +100,7 @@ def take_pause(net: Any, index: int, number: int) -> None:
 def follow_pauses(net: Any, index: int) -> int:
     """Begin, end and renew the pauses of a port, and return when the next is due."""
     port, due = port_at(net.ports, index), NEVER
-    port.paused = 0
+    port.paused = port.paused_dscps = 0
     for priority in range(PRIORITIES):
         queue = queue_of(net, index, priority)
         if queue.paused_until == 0:
@@ -110,6 +110,7 @@ def follow_pauses(net: Any, index: int) -> int:
             queue.paused_until = 0
         elif net.now >= queue.paused_from:
             port.paused |= 1 << priority
+            port.paused_dscps |= words_at(net.dscp_bits, PRIORITIES)[priority]
             due = min(due, queue.paused_until)
         else:
             due = min(due, queue.paused_from)

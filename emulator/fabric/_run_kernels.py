@@ -12,6 +12,7 @@ from emulator.fabric.state import (
     ARRIVE,
     FRAME_BYTES,
     NEVER,
+    NO_PORT,
     PAUSE,
     SERVE,
     SLOT_BYTES,
@@ -24,7 +25,7 @@ from emulator.fabric.state import (
     port_at,
 )
 from emulator.link.cable import MAX_BODY_BYTES
-from emulator.link.frames import PRIORITY_SHIFT, frame_at
+from emulator.link.frames import frame_at
 from kvlane.jit import kernel
 from kvlane.native.rawmem import copy, words_at
 
@@ -45,7 +46,7 @@ def _tend(net: Any, index: int) -> None:
 def _arrive(net: Any, index: int) -> None:
     port, number = port_at(net.ports, index), wires.take_from_wire(net, index)
     priority = packet_at(net.packets, number).priority
-    if port.is_down != 0:
+    if port.is_down != 0 or (port.loss != 0 and wires.draw(net) < port.loss):
         port.lost_frames += priority != PAUSE
         wires.free_packet(net, number)
         return
@@ -67,7 +68,8 @@ def _arrive(net: Any, index: int) -> None:
 @kernel
 def _next_data(net: Any, index: int) -> int:
     port = port_at(net.ports, index)
-    number = hosts.next_of_engine(net, index) if port.nic != 0 else wires.next_queued(net, index)
+    has_engine = port.sender != NO_PORT
+    number = hosts.next_of_engines(net, index) if has_engine else wires.next_queued(net, index)
     if number != 0:
         packet = packet_at(net.packets, number)
         queue = wires.queue_of(net, index, packet.priority)
@@ -75,7 +77,7 @@ def _next_data(net: Any, index: int) -> int:
         queue.tx_bytes += packet.wire_bytes
         if index >= net.host_count:
             switches.depart(net, index, number)
-        elif port.nic == 0:
+        elif not has_engine:
             port.offered_frames -= 1
     return number
 
@@ -91,10 +93,10 @@ def _serve(net: Any, index: int) -> None:
         number = _next_data(net, index)
     if number != 0:
         wires.put_on_wire(net, index, number)
-        if port.nic != 0 or port.to_tell != 0 or port.waiting & ~port.paused != 0:
+        if port.sender != NO_PORT or port.to_tell != 0 or port.waiting & ~port.paused != 0:
             due = port.busy_until
-    elif port.nic != 0:
-        due = hosts.engine_deadline(net, index)
+    elif port.sender != NO_PORT:
+        due = hosts.engines_deadline(net, index)
     wires.set_timer(net, index, SERVE, due)
 
 
@@ -130,6 +132,12 @@ def run(address: int, until: int) -> None:
 
 
 @kernel
+def wake_port(address: int, index: int) -> None:
+    """Let a port look for a frame, because it has other senders now."""
+    wires.wake(network_at(address, 0), index)
+
+
+@kernel
 def next_hop(address: int, index: int, source: int, target: int, source_port: int) -> int:
     """Return the port that follows one on a flow's way between two hosts, or ``NO_PORT``."""
     net = network_at(address, 0)
@@ -147,7 +155,7 @@ def _host_of(net: Any, frame: Any) -> int:
         is_same = port.gid_hi == frame.dst_hi and port.gid_lo == frame.dst_lo
         if is_same and port.udp_port == frame.dst_port and port.udp_port != 0:
             return index
-    return switches.NO_PORT
+    return NO_PORT
 
 
 @kernel
@@ -167,11 +175,11 @@ def offer(address: int, index: int, data: int, nbytes: int) -> int:
         if at + FRAME_BYTES + frame.length > nbytes:
             break
         host, number = _host_of(net, frame), 0
-        if host != switches.NO_PORT and port.offered_frames < _MOST_OFFERED:
+        if host != NO_PORT and port.offered_frames < _MOST_OFFERED:
             number = wires.new_packet(net)
         if number == 0:
             port.lost_frames += 1
-            wires.queue_of(net, index, frame.tos >> PRIORITY_SHIFT).dropped_frames += 1
+            wires.queue_of(net, index, hosts.priority_of(net, frame)).dropped_frames += 1
         else:
             copy(wires.slot_of(net, number), data + at, FRAME_BYTES + frame.length)
             hosts.describe(net, number, host)

@@ -9,13 +9,20 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.fabric._pause_kernels import set_pausing
-from emulator.fabric._wire_kernels import dequeue, enqueue, free_packet, mixed, queue_of, slot_of
-from emulator.fabric.state import NEVER, ONE, packet_at, port_at, switch_at
+from emulator.fabric._wire_kernels import (
+    dequeue,
+    draw,
+    enqueue,
+    free_packet,
+    mixed,
+    queue_of,
+    slot_of,
+)
+from emulator.fabric.state import NEVER, NO_PORT, ONE, packet_at, port_at, switch_at
 from emulator.link.frames import PRIORITIES, frame_at
 from kvlane.jit import kernel
 from kvlane.native.rawmem import words_at
 
-NO_PORT = -1
 _RESUME_BYTES = 3072
 """XON is sent so far below the threshold."""
 _CONGESTION_EXPERIENCED = 3
@@ -24,7 +31,7 @@ _CONGESTION_EXPERIENCED = 3
 @kernel
 def choose_port(net: Any, switch: int, host: int, flow_hash: int) -> int:
     """Return the port by which a flow leaves a switch, or ``NO_PORT``."""
-    home = port_at(net.ports, host)
+    home = port_at(net.ports, port_at(net.ports, host).via)
     if home.switch == switch:
         return int(home.peer)
     at = words_at(net.routes + 8 * (switch * net.switch_count + home.switch), 1)[0]
@@ -65,6 +72,11 @@ def _admit(net: Any, index: int, priority: int, nbytes: int) -> bool:
     if not is_lossless or queue.headroom_bytes + nbytes > port.headroom_bytes:
         queue.refused_frames += 1
         return False
+    if net.pool_bytes != 0 and switch.used_pool_bytes + nbytes > net.pool_bytes:
+        queue.refused_frames += 1
+        switch.pool_drops += 1
+        return False
+    switch.used_pool_bytes += nbytes
     queue.headroom_bytes += nbytes
     queue.peak_headroom_bytes = max(queue.peak_headroom_bytes, queue.headroom_bytes)
     set_pausing(net, index, priority, True)
@@ -79,6 +91,7 @@ def _release(net: Any, packet: Any) -> None:
     from_headroom = min(queue.headroom_bytes, packet.wire_bytes)
     before = _shared_part(net, priority, queue.held_bytes)
     queue.headroom_bytes -= from_headroom
+    switch.used_pool_bytes -= from_headroom
     queue.held_bytes -= packet.wire_bytes - from_headroom
     shared = _shared_part(net, priority, queue.held_bytes)
     switch.used_bytes -= before - shared
@@ -109,13 +122,12 @@ def depart(net: Any, index: int, number: int) -> None:
     """Release a packet that leaves, and mark it by the queue behind it (RED; RFC 3168)."""
     packet = packet_at(net.packets, number)
     _release(net, packet)
-    queue = queue_of(net, index, packet.priority)
-    if packet.is_ecn_capable == 0 or queue.queued_bytes <= net.ecn_min_bytes:
+    port, queue = port_at(net.ports, index), queue_of(net, index, packet.priority)
+    if packet.is_ecn_capable == 0 or queue.queued_bytes <= port.ecn_min_bytes:
         return
-    if queue.queued_bytes <= net.ecn_max_bytes:
-        net.draws += 1
-        chance = net.ecn_probability * (queue.queued_bytes - net.ecn_min_bytes)
-        if mixed(net.draws) % ONE * (net.ecn_max_bytes - net.ecn_min_bytes) >= chance:
+    if queue.queued_bytes <= port.ecn_max_bytes:
+        chance = port.ecn_probability * (queue.queued_bytes - port.ecn_min_bytes)
+        if draw(net) * (port.ecn_max_bytes - port.ecn_min_bytes) >= chance:
             return
     frame_at(slot_of(net, number), 0).tos |= _CONGESTION_EXPERIENCED
     queue.marked_frames += 1

@@ -7,6 +7,7 @@ from typing import Any
 from emulator.fabric.state import (
     ARRIVE,
     NEVER,
+    ONE,
     PS_PER_S,
     SERVE,
     SLOT_BYTES,
@@ -20,6 +21,7 @@ from kvlane.jit import kernel
 from kvlane.native.rawmem import words_at
 
 _MASK = (1 << 31) - 1
+_TURNS_OF_A_BYTE = 1024
 
 
 @kernel
@@ -29,6 +31,13 @@ def mixed(value: int) -> int:
     value = (value ^ value >> 15) * 0x2C1B3C6D & _MASK
     value = (value ^ value >> 12) * 0x297A2D39 & _MASK
     return value ^ value >> 15
+
+
+@kernel
+def draw(net: Any) -> int:
+    """Return a random fraction."""
+    net.draws += 1
+    return mixed(net.draws) % ONE
 
 
 @kernel
@@ -108,6 +117,7 @@ def enqueue(net: Any, index: int, number: int) -> None:
     queue.tail = number
     queue.queued_bytes += packet.wire_bytes
     queue.peak_bytes = max(queue.peak_bytes, queue.queued_bytes)
+    net.peak_queue_bytes = max(net.peak_queue_bytes, queue.queued_bytes)
     port.waiting |= 1 << packet.priority
     wake(net, index)
 
@@ -127,13 +137,27 @@ def dequeue(net: Any, index: int, priority: int) -> int:
 
 @kernel
 def next_queued(net: Any, index: int) -> int:
-    """Take a packet of the highest priority that is not paused; 0 if there is none."""
-    port = port_at(net.ports, index)
-    ready = port.waiting & ~port.paused
+    """Take a packet of a priority that is not paused; 0 if there is none.
+
+    Strict priorities come first, from the highest. The others share the link by their weights
+    (start-time fair queueing: Goyal et al., SIGCOMM 1996).
+    """
+    port, weights = port_at(net.ports, index), words_at(net.weights, PRIORITIES)
+    ready, chosen, earliest = port.waiting & ~port.paused, 0, NEVER
     for priority in range(PRIORITIES - 1, -1, -1):
-        if ready >> priority != 0:
+        if ready >> priority & 1 == 0:
+            continue
+        if weights[priority] == 0:
             return dequeue(net, index, priority)
-    return 0
+        turn = max(queue_of(net, index, priority).turn, port.turn)
+        if turn < earliest:
+            chosen, earliest = priority, turn
+    if ready == 0:
+        return 0
+    number, port.turn = dequeue(net, index, chosen), earliest
+    cost = packet_at(net.packets, number).wire_bytes * _TURNS_OF_A_BYTE // weights[chosen]
+    queue_of(net, index, chosen).turn = earliest + cost
+    return number
 
 
 @kernel

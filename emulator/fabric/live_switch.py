@@ -57,7 +57,8 @@ class LiveSwitchSettings(SwitchSettings):
     @staticmethod
     def of(values: dict[str, Any], where: str) -> LiveSwitchSettings:
         """Check a user's values, or raise ``ConfigError``. The buffer grows with the ports."""
-        found = load_mapping(LiveSwitchSettings, with_texts(values), where)
+        values = with_texts(values)
+        found = load_mapping(LiveSwitchSettings, values, where)
         nbytes = found.ports * max(len(found.lossless), 2) * _BYTES_OF_A_PRIORITY
         if "buffer_bytes" in values:
             return found
@@ -209,7 +210,7 @@ class LiveSwitch:
         self._free.remove(port := idle[0])
         ports.gid_hi[port], ports.gid_lo[port], ports.udp_port[port] = hi, lo, udp_port
         nic.port, nic.base = port, self._states()[port]
-        nic.unsent += cable.message(cable.HELLO)
+        nic.unsent += cable.welcome(self._network.settings.priority_of)
         _log.info("nic%d is attached", port)
         return True
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,9 +14,9 @@ import numpy as np
 from emulator.fabric import _run_kernels as kernels
 from emulator.fabric import state
 from emulator.fabric.settings import SwitchSettings
-from emulator.fabric.state import NEVER, ONE, PS_PER_NS, PS_PER_US, SLOT_BYTES, TIMERS
+from emulator.fabric.state import NEVER, NO_PORT, ONE, PS_PER_NS, PS_PER_US, SLOT_BYTES, TIMERS
 from emulator.link.cable import NIC_COUNTERS
-from emulator.link.frames import PRIORITIES
+from emulator.link.frames import PRIORITIES, dscp_bits
 from kvlane.errors import ConfigError
 from kvlane.seams import Rng
 from kvlane.verbs.records import new_records
@@ -45,10 +47,12 @@ class Cable(NamedTuple):
     b: str
     rate_bps: int
     delay_ns: int
+    loss: float = 0.0
+    """The part of all frames that it loses."""
 
 
 class FabricNetwork:
-    """Each host has one cable, to a switch. All other names of the cables are switches."""
+    """Cables join hosts to switches, and switches. All names but the hosts' are switches."""
 
     def __init__(
         self,
@@ -60,13 +64,18 @@ class FabricNetwork:
         rng: Rng,
     ) -> None:
         """``frame_bytes`` is the longest frame on a wire, and ``packets`` the most at one time."""
-        self.settings, self.host_count = settings, len(hosts)
+        self.settings = settings
         numbers = {name: number for number, name in enumerate(hosts)}
         ends = [(c, side) for c in range(len(cables)) for side in (0, 1)]
         ends.sort(key=lambda end: numbers.get(cables[end[0]][:2][end[1]], len(hosts)))
         self.nodes = [cables[c][:2][side] for c, side in ends]
         """The name of each port's node."""
-        self.switch_names = list(dict.fromkeys(self.nodes[len(hosts) :]))
+        self.host_count = sum(name in numbers for name in self.nodes)
+        """The number of the hosts' ports, which come first."""
+        self.ports_of: dict[str, list[int]] = {name: [] for name in hosts}
+        for port, name in enumerate(self.nodes[: self.host_count]):
+            self.ports_of[name].append(port)
+        self.switch_names = list(dict.fromkeys(self.nodes[self.host_count :]))
         self.ports = new_records(state.PORT, len(ends))
         self._queues = new_records(state.QUEUE, PRIORITIES * len(ends))
         self.queues = self._queues.reshape(-1, PRIORITIES)
@@ -80,14 +89,17 @@ class FabricNetwork:
         self._record = new_records(state.NETWORK, 1)
         self.record, self.address = self._record[0], int(self._record.ctypes.data)
         self.needed_headroom = np.array(
-            [settings.needed_headroom_bytes(*cables[c][2:], frame_bytes) for c, _ in ends]
+            [settings.needed_headroom_bytes(*cables[c][2:4], frame_bytes) for c, _ in ends]
         )
         self._connect(cables, ends)
-        self._homes = self.ports.switch[: len(hosts)].tolist()
+        self._homes = self.ports.switch[: self.host_count].tolist()
+        self._rates_bps = self.ports.rate_bps.tolist()
         self._share_buffers()
         self.switches.salt = [rng.getrandbits(31) for _ in self.switch_names]
         self._fill_record(rng)
         self.route()
+        self._planned_hops = {home: hops.tolist() for home, hops in self._hops.items()}
+        """The distance of each switch from those with hosts, while no link has failed."""
 
     def _connect(self, cables: Sequence[Cable], ends: list[tuple[int, int]]) -> None:
         ports, places = self.ports, {end: index for index, end in enumerate(ends)}
@@ -95,19 +107,29 @@ class FabricNetwork:
         ports.rate_bps = [cables[c].rate_bps for c, _ in ends]
         ports.delay_ps = [cables[c].delay_ns * PS_PER_NS for c, _ in ends]
         ports.headroom_bytes = self.settings.headroom_bytes or self.needed_headroom
+        ports.loss = [math.ceil(cables[c].loss * ONE) for c, _ in ends]
+        ports.via, ports.sender = np.arange(len(ports)), NO_PORT
+        for rate_bps in np.unique(ports.rate_bps).tolist():
+            ecn, alike = self.settings.ecn_at(rate_bps), ports.rate_bps == rate_bps
+            ports.ecn_min_bytes[alike] = ecn.ecn_min_bytes
+            ports.ecn_max_bytes[alike] = ecn.ecn_max_bytes
+            ports.ecn_probability[alike] = round(ecn.ecn_probability * ONE)
         numbers = {name: number for number, name in enumerate(self.switch_names)}
         ports.switch = [numbers.get(name, 0) for name in self.nodes]
         ports.switch[: self.host_count] = ports.switch[ports.peer[: self.host_count]]
 
     def _share_buffers(self) -> None:
         settings, own = self.settings, self.ports[self.host_count :]
-        fixed = (settings.reserve_bytes + own.headroom_bytes) * len(settings.lossless)
-        taken = np.bincount(own.switch, fixed).astype(np.int64)
+        pool_bytes = settings.headroom_pool_bytes * bool(settings.lossless)
+        fixed = settings.reserve_bytes + own.headroom_bytes * (not pool_bytes)
+        taken = (
+            np.bincount(own.switch, fixed * len(settings.lossless)).astype(np.int64) + pool_bytes
+        )
         if taken.max() >= settings.buffer_bytes:
             raise ConfigError(
                 f"buffer_bytes: reserve and headroom of {(own.switch == taken.argmax()).sum()} "
                 f"ports take {taken.max()} bytes, and the buffer has {settings.buffer_bytes}; set "
-                f"buffer_bytes higher"
+                f"buffer_bytes higher, or share less headroom by headroom_pool_bytes"
             )
         self.switches.shared_bytes = settings.buffer_bytes - taken
 
@@ -121,8 +143,10 @@ class FabricNetwork:
         net.scratch, net.draws = self._scratch.ctypes.data, rng.getrandbits(31)
         net.lossless = sum(1 << priority for priority in settings.lossless)
         net.reserve_bytes, net.alpha = settings.reserve_bytes, round(settings.alpha * ONE)
-        net.ecn_min_bytes, net.ecn_max_bytes = settings.ecn_min_bytes, settings.ecn_max_bytes
-        net.ecn_probability = round(settings.ecn_probability * ONE)
+        priority_of, net.pool_bytes = settings.priority_of, settings.headroom_pool_bytes
+        bits = [dscp_bits(1 << priority, priority_of) for priority in range(PRIORITIES)]
+        self._tables = [np.array(e, np.int64) for e in (priority_of, bits, settings.weight_of)]
+        net.priorities, net.dscp_bits, net.weights = (each.ctypes.data for each in self._tables)
         net.response_ps = settings.response_ns * PS_PER_NS
         net.watchdog_ps = settings.watchdog_us * PS_PER_US
         needed = self.needed_headroom[: self.host_count].max()
@@ -136,10 +160,12 @@ class FabricNetwork:
         inner = inner[np.argsort(ports.switch[inner], kind="stable")]
         here, there = ports.switch[inner], ports.switch[ports.peer[inner]]
         self._routes, groups, choices = np.zeros((count, count), np.int64), {(): 0}, [0]
+        self._hops = {}
         for home in sorted(set(self._homes)):
             hops, distance = np.where(np.arange(count) == home, 0, count), 0
             while len(reached := here[(hops[there] == distance) & (hops[here] == count)]):
                 hops[reached] = distance = distance + 1
+            self._hops[home] = hops
             is_nearer = hops[there] == hops[here] - 1
             switches, firsts = np.unique(here[is_nearer], return_index=True)
             for switch, own in zip(switches, np.split(inner[is_nearer], firsts[1:]), strict=False):
@@ -153,10 +179,25 @@ class FabricNetwork:
             self._choices.ctypes.data,
         )
 
-    def has_route(self, host: int, peer: int) -> bool:
-        """Return whether frames of one host reach another."""
-        here, there = self._homes[host], self._homes[peer]
-        return bool(here == there or self._routes[here, there])
+    def nearest_ports(self, host: str, peer: str) -> list[tuple[int, int]]:
+        """Return the pairs of two hosts' ports that have the shortest and then fastest paths."""
+        costs = {}
+        for ends in product(self.ports_of[host], self.ports_of[peer]):
+            if (hops := self._hops_between(*ends)) < len(self.switches):
+                costs[ends] = hops, -min(self._rates_bps[port] for port in ends)
+        return [ends for ends, cost in costs.items() if cost == min(costs.values())]
+
+    def _hops_between(self, port: int, other: int) -> int:
+        return int(self._planned_hops[self._homes[port]][self._homes[other]])
+
+    def standby_of(self, port: int) -> int:
+        """Return the port whose link a host's NIC should use now.
+
+        As in a bond, that of a failed link takes another of its host that leads to the same fabric.
+        """
+        ports, count = self.ports_of[self.nodes[port]], len(self.switches)
+        usable = (e for e in (port, *ports) if self._hops_between(port, e) < count)
+        return next((each for each in usable if not self.ports.is_down[each]), port)
 
     def run(self, until_ps: int) -> None:
         """Advance the time. It returns earlier at the last flow's end, and before a storm."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
@@ -14,7 +14,16 @@ from emulator.fabric import _run_kernels as kernels
 from emulator.fabric._host_kernels import HOST_BITS
 from emulator.fabric._pause_kernels import LOCAL_ADDRESS
 from emulator.fabric.network import FabricNetwork
-from emulator.fabric.state import AT_ONCE, CAPTURE, FRAME_BYTES, PAUSE, PS_PER_NS, SLOT_BYTES
+from emulator.fabric.state import (
+    AT_ONCE,
+    CAPTURE,
+    FRAME_BYTES,
+    NEVER,
+    NO_PORT,
+    PAUSE,
+    PS_PER_NS,
+    SLOT_BYTES,
+)
 from emulator.link import pcap
 from emulator.link.frames import FRAME, IPV4_MAPPED_LOW
 from emulator.link.gid import gid_of_halves
@@ -23,8 +32,8 @@ from emulator.roce.congestion.settings import DcqcnSettings, parse_dcqcn
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES, MAX_WINDOW_BYTES
 from emulator.wire.ip import emit_packet
-from kvlane.errors import ConfigError
-from kvlane.limits import MAX_FLOW_BYTES
+from kvlane.errors import CapacityError, ConfigError
+from kvlane.limits import MAX_FABRIC_CONNECTIONS, MAX_FLOW_BYTES, MAX_PORT_CONNECTIONS
 from kvlane.seams import Rng
 from kvlane.settings.config import BYTES, setting
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, WrOpcode
@@ -35,6 +44,7 @@ OFF = "off"
 _ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_READ
 _STATES = (QpState.RESET, QpState.INIT, QpState.RTR, QpState.RTS)
 _USUAL = QpOptions()
+_OPENED_AT_ONCE = 256
 _IPV4_TYPE = b"\x08\x00"
 
 
@@ -76,15 +86,19 @@ class SimulatedNicSettings:
 
 
 class Simulation:
-    """``flows`` are ``FLOW`` records; those with equal ``qp`` share a pair of queue pairs."""
+    """``flows`` are ``FLOW`` records; those with equal ``qp`` share a pair of queue pairs.
+
+    A connection exists only around its flows, because an engine looks at all for each packet.
+    """
 
     def __init__(
         self, network: FabricNetwork, nic: SimulatedNicSettings, flows: RecordArray, rng: Rng
     ) -> None:
-        self.network, self.flows, self._nic = network, flows, nic
+        self.network, self.flows, self._nic, self._rng = network, flows, nic, rng
+        self._rows = rows = flows.view(np.ndarray)
         self._memory = np.zeros(max(int(flows.length.max()), 1), np.uint8)
         count, net = network.host_count, network.record
-        _, firsts, pairs = np.unique(flows.qp, return_index=True, return_inverse=True)
+        _, firsts, flows.connection = np.unique(flows.qp, return_index=True, return_inverse=True)
         qps = np.bincount(np.concatenate([flows.host[firsts], flows.peer[firsts]]), None, count)
         works = np.bincount(np.concatenate([flows.host, flows.peer]), None, count)
         network.ports.gid_lo[:count] = IPV4_MAPPED_LOW + (10 << HOST_BITS) + 1 + np.arange(count)
@@ -93,16 +107,42 @@ class Simulation:
             host: self._engine(host, int(qps[host]), int(works[host]), rng)
             for host in np.flatnonzero(qps).tolist()
         }
-        sends = np.bincount(pairs, flows.opcode == WrOpcode.SEND).astype(np.int64)
-        sizes = zip(flows[firsts], np.bincount(pairs).tolist(), sends.tolist(), strict=True)
-        made = np.array([self._connect(*each, rng) for each in sizes])[pairs]
-        is_forth = flows.host == flows.host[firsts][pairs]
-        flows.qp, flows.peer_qp = np.where(is_forth, made.T, made.T[::-1])
+        self.attach_nics()
         roots = np.flatnonzero(flows.start >= 0)
         self._starts = roots[np.argsort(flows.start[roots], kind="stable")]
         net.starts, net.start_count = self._starts.ctypes.data, len(roots)
         net.flows, net.memory = flows.ctypes.data, self._memory.ctypes.data
+        order = np.argsort(rows["connection"], kind="stable")
+        self._members = np.split(order, np.flatnonzero(np.diff(rows["connection"][order])) + 1)
+        """The flows of each connection."""
+        _, firsts = np.unique(rows["connection"][self._starts], return_index=True)
+        self._unopened = deque(
+            rows[self._starts[np.sort(firsts)]][["start", "connection"]].tolist()
+        )
+        """The start and the number of each connection that is still to come."""
+        self._open: list[int] = []
+        self._open_counts = Counter[int]()
+        self._open_next()
         self.capture([], 0)
+
+    def run(self, until_ps: int) -> None:
+        """Advance the time as ``FabricNetwork.run`` does, or to the next connections."""
+        if self._unopened and self._unopened[0][0] <= self.network.now_ps + 1:
+            self._close_ended()
+            self._open_next()
+        self.network.run(min(until_ps, self._unopened[0][0] - 1 if self._unopened else NEVER))
+
+    def attach_nics(self) -> None:
+        """Give each NIC the link that it should use now."""
+        network, rings = self.network, defaultdict(list)
+        ports = network.ports
+        for host in self.engines:
+            rings[network.standby_of(host)].append(host)
+        ports.sender[: network.host_count] = NO_PORT
+        for link, ring in rings.items():
+            ports.via[ring], ports.sender[link] = link, ring[0]
+            ports.next_sender[ring] = np.roll(ring, -1)
+            kernels.wake_port(network.address, link)
 
     def _engine(self, host: int, qps: int, works: int, rng: Rng) -> RoceEngine:
         port, memory = self.network.ports[host], self._memory
@@ -111,7 +151,7 @@ class Simulation:
             source_port=0,
             window_bytes=MAX_READ_WINDOW_BYTES,
             rng=rng,
-            limits=EngineLimits(1 << (qps + 2).bit_length(), 1, 1, 4),
+            limits=EngineLimits(1 << (min(qps, MAX_PORT_CONNECTIONS) + 2).bit_length(), 1, 1, 4),
         )
         if (dcqcn := _dcqcn_of(self._nic.dcqcn)) is not None:
             engine.enable_congestion_control(int(port.rate_bps), dcqcn=dcqcn)
@@ -120,15 +160,57 @@ class Simulation:
         port.nic = engine.address
         return engine
 
-    def _connect(self, flow: Any, works: int, sends: int, rng: Rng) -> list[int]:
-        engines, nic = [self.engines[flow.host], self.engines[flow.peer]], self._nic
+    def _open_next(self) -> None:
+        unopened, due, now_ps = self._unopened, list[int](), self.network.now_ps
+        most = min(max(_OPENED_AT_ONCE, self.network.host_count), MAX_PORT_CONNECTIONS // 2)
+        while unopened and (len(due) < most or unopened[0][0] <= now_ps + 1):
+            due.append(unopened.popleft()[1])
+        self._open += due
+        for members in (self._members[connection] for connection in sorted(due)):
+            rows = self._rows[members]
+            ends = [int(rows["host"][0]), int(rows["peer"][0])]
+            self._count_open(ends)
+            sends = int(np.count_nonzero(rows["opcode"] == WrOpcode.SEND))
+            made = self._connect(ends, int(rows["dscp"][0]), len(rows), sends)
+            sides = (rows["host"] != ends[0]).astype(np.int64)
+            sources = [
+                self.engines[h].qps.table["source_port"][qp]
+                for h, qp in zip(ends, made, strict=True)
+            ]
+            for name, values in ("qp", np.array(made)), ("source_port", np.array(sources)):
+                rows[name], rows[f"peer_{name}"] = values[sides], values[1 - sides]
+            self._rows[members] = rows
+
+    def _count_open(self, ends: list[int]) -> None:
+        self._open_counts.update(ends)
+        busiest = max(self._open_counts[host] for host in ends)
+        if len(self._open) > MAX_FABRIC_CONNECTIONS or busiest > MAX_PORT_CONNECTIONS:
+            raise CapacityError(
+                f"more than {MAX_FABRIC_CONNECTIONS:,} connections are open, or more than "
+                f"{MAX_PORT_CONNECTIONS:,} at one port; start fewer flows at once"
+            )
+
+    def _close_ended(self) -> None:
+        ends, still_open = self._rows["end"], []
+        for connection in self._open:
+            if not ends[members := self._members[connection]].all():
+                still_open.append(connection)
+                continue
+            host, peer, qp, peer_qp = self._rows[members[0]][["host", "peer", "qp", "peer_qp"]]
+            self.engines[host].qps.destroy(int(qp))
+            self.engines[peer].qps.destroy(int(peer_qp))
+            self._open_counts.subtract((int(host), int(peer)))
+        self._open = still_open
+
+    def _connect(self, ends: list[int], dscp: int, works: int, sends: int) -> list[int]:
+        engines, nic, rng = [self.engines[host] for host in ends], self._nic, self._rng
         options: dict[str, Any] = {"pd": 1, "send_cq": 0, "recv_cq": 0}
         made = [e.qps.create(QpType.RC, caps=QpCaps(works, sends), **options) for e in engines]
         psn, label = rng.getrandbits(24), rng.getrandbits(20)
         for engine, qp, peer, peer_qp in zip(engines, made, engines[::-1], made[::-1], strict=True):
             attributes = QpAttributes(
                 qp_access_flags=int(_ACCESS),
-                ah=AddressHandle(dgid=peer.gid, flow_label=label, traffic_class=4 * int(flow.dscp)),
+                ah=AddressHandle(dgid=peer.gid, flow_label=label, traffic_class=4 * dscp),
                 path_mtu=int(Mtu.from_bytes_size(nic.mtu_bytes)),
                 dest_qp_num=peer.qps.number(peer_qp),
                 rq_psn=psn,
@@ -150,13 +232,12 @@ class Simulation:
         net = self.network.record
         return bool(net.started == net.start_count and not net.open_flows)
 
-    def path(self, flow: Any) -> list[int]:
-        """Return the ports by which a flow's requests leave their host and each switch."""
-        source, target, ports = int(flow.host), int(flow.peer), [int(flow.host)]
-        entropy = int(self.engines[source].qps.table.source_port[flow.qp])
-        while self.network.ports.peer[ports[-1]] != target:
-            port = kernels.next_hop(self.network.address, ports[-1], source, target, entropy)
-            if port < 0:
+    def path(self, source: int, target: int, source_port: int) -> list[int]:
+        """Return the ports by which a queue pair's frames leave their host and each switch."""
+        table, address = self.network.ports.view(np.ndarray), self.network.address
+        ports, last = [int(table["via"][source])], table["peer"][table["via"][target]]
+        while ports[-1] != last:
+            if (port := kernels.next_hop(address, ports[-1], source, target, source_port)) < 0:
                 break
             ports.append(int(port))
         return ports

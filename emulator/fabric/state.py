@@ -1,6 +1,7 @@
 """The state of a network: tables of records, linked by address. Times are in picoseconds.
 
-Ports of hosts come first, so a host's number is that of its port. Packet 0 stands for none.
+Ports of hosts come first. Each has a NIC with an address of its own, and the kernels call it a
+host. Packet 0 stands for none.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ PAUSE_WIRE_BYTES = 84
 FRAME_BYTES = FRAME.itemsize
 SLOT_BYTES = -(-(FRAME_BYTES + MAX_BODY_BYTES) // 64) * 64
 """A packet's ``FRAME`` record, and behind it its bytes."""
+NO_PORT = -1
 ONE = 1 << 20
 """The unit of fractions."""
 
@@ -50,9 +52,10 @@ NETWORK = int_record(
     "lossless",  # a bit for each priority
     "reserve_bytes",
     "alpha",
-    "ecn_min_bytes",
-    "ecn_max_bytes",
-    "ecn_probability",
+    "priorities",  # of each DSCP
+    "dscp_bits",  # for each priority, a bit for each of its DSCPs
+    "weights",  # of each priority; 0 is strict
+    "pool_bytes",  # the headroom that all ports of a switch share; 0 if each has its own
     "response_ps",
     "watchdog_ps",
     "nic_buffer_bytes",
@@ -66,19 +69,25 @@ NETWORK = int_record(
     "scratch",
     "delivered_bytes",
     "delivered_frames",
+    "peak_queue_bytes",  # of all switches, since the caller has last set it
     # the capture
     "captures",
     "capture_slots",
     "max_captures",
     "captured",
 )
-SWITCH = int_record("shared_bytes", "used_bytes", "salt")
+SWITCH = int_record("shared_bytes", "used_bytes", "salt", "used_pool_bytes", "pool_drops")
 PORT = int_record(
     "peer",
     "switch",  # for a host, the switch at the other end
     "rate_bps",
     "delay_ps",
     "headroom_bytes",
+    "ecn_min_bytes",
+    "ecn_max_bytes",
+    "ecn_probability",
+    "loss",  # the chance that an arriving frame is lost
+    "turn",  # the turn of the frame that was sent last by weight
     "is_down",
     "is_captured",
     "busy_until",
@@ -90,8 +99,12 @@ PORT = int_record(
     "to_tell",
     "renew_at",
     "lost_frames",  # on a failed link, or without a route
+    "sender",  # the host whose transport engine has the next turn on this link, or NO_PORT
     # only hosts
     "nic",  # address of a transport engine's NIC; 0 if the NIC is in another process
+    "via",  # the port whose link this NIC uses: its own, or after a failure another of its node
+    "next_sender",  # the next NIC in the ring of those with this link
+    "paused_dscps",
     "key",  # of the memory
     "seen_completions",
     "receive_bps",
@@ -107,6 +120,7 @@ QUEUE = int_record(
     "head",
     "tail",
     "queued_bytes",
+    "turn",  # its bytes so far, divided by its weight
     "paused_from",
     "paused_until",  # 0 without a pause
     "storm_until",  # 0 unless the watchdog drops
@@ -139,6 +153,9 @@ FLOW = int_record(
     "peer",
     "qp",  # its index at the host
     "peer_qp",
+    "connection",
+    "source_port",  # UDP's, of each queue pair
+    "peer_source_port",
     "dscp",
     "opcode",  # a SEND ends at its receiver, a WRITE or READ at its requester
     "length",

@@ -7,11 +7,13 @@ frame. The NIC sends HELLO with its address, and the switch answers with HELLO o
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 
-from emulator.link.frames import FRAME
+from emulator.link.frames import DSCPS, FRAME, PRIORITIES, USUAL_PRIORITIES
 
 HELLO, STATE, REFUSAL = (-int.from_bytes(b"kvl1" + name, "big") for name in (b"hi", b"st", b"no"))
 HEAD = struct.Struct(f"<{FRAME.itemsize // 8}q")
+_MAP_WORDS = 4
 MAX_BODY_BYTES = 4224
 """The longest RoCEv2 packet, with PSP."""
 CREDIT_FRAMES = 32
@@ -33,3 +35,20 @@ has them in this order, each for all priorities. The last two together are the r
 def message(kind: int, body: bytes = b"", address: tuple[int, int, int] = (0, 0, 0)) -> bytes:
     """Return a message that is no frame; ``address`` is both halves of a GID and a UDP port."""
     return HEAD.pack(kind, len(body), *address[:2], 0, 0, address[2], 0, 0, 0, 0, 0) + body
+
+
+def welcome(priority_of: Sequence[int]) -> bytes:
+    """Return a switch's HELLO. Four fields tell how its DSCP map differs from the usual one."""
+    words = [0] * _MAP_WORDS
+    for dscp, (priority, usual) in enumerate(zip(priority_of, USUAL_PRIORITIES, strict=True)):
+        words[dscp % _MAP_WORDS] += (priority ^ usual) * PRIORITIES ** (dscp // _MAP_WORDS)
+    return HEAD.pack(HELLO, 0, *words, 0, 0, 0, 0, 0, 0)
+
+
+def priorities_in(head: Sequence[int]) -> list[int]:
+    """Return the priority of each DSCP from the fields of a switch's HELLO."""
+    words = head[2 : 2 + _MAP_WORDS]
+    changes = (words[n % _MAP_WORDS] // PRIORITIES ** (n // _MAP_WORDS) for n in range(DSCPS))
+    return [
+        usual ^ each % PRIORITIES for usual, each in zip(USUAL_PRIORITIES, changes, strict=True)
+    ]

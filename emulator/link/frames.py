@@ -7,7 +7,7 @@ headers, but the ICRC covers them (IBTA 1.7 annex A17), so a descriptor holds th
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -35,6 +35,16 @@ FRAME = np.dtype(
 
 PRIORITIES, PRIORITY_SHIFT = 8, 5
 """A frame's priority is the top three bits of ``tos``: its DSCP divided by 8, as mlx5 maps it."""
+DSCPS, DSCP_SHIFT = 64, 2
+USUAL_PRIORITIES = tuple(dscp << DSCP_SHIFT >> PRIORITY_SHIFT for dscp in range(DSCPS))
+"""That priority for each DSCP. A switch's map replaces it."""
+
+
+def dscp_bits(priorities: int, priority_of: Sequence[int]) -> int:
+    """Turn a bit for each priority into a signed word with a bit for each of their DSCPs."""
+    bits = sum((priorities >> priority & 1) << dscp for dscp, priority in enumerate(priority_of))
+    return bits - (bits >> DSCPS - 1 << DSCPS)
+
 
 IPV4_MAPPED_LOW = 0xFFFF << 32
 """Upper part of ``dst_lo`` when the GID is an IPv4 address (``::ffff:a.b.c.d``), ``dst_hi`` 0."""

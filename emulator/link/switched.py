@@ -16,7 +16,7 @@ import numpy as np
 
 from emulator.link import cable
 from emulator.link.cable import CREDIT_FRAMES, HEAD, MAX_BODY_BYTES, NIC_COUNTERS
-from emulator.link.frames import PRIORITIES, PRIORITY_SHIFT, Burst, Link, LinkWrapper
+from emulator.link.frames import DSCP_SHIFT, PRIORITIES, Burst, Link, LinkWrapper
 from emulator.link.gid import gid_halves
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint
@@ -60,11 +60,13 @@ class SwitchedLink(LinkWrapper):
             cable.message(cable.HELLO, b"", (*gid_halves(self.gid), self.udp_port))
         )
         with self._socket.makefile("rb", buffering=0) as stream:
-            kind = HEAD.unpack((stream.read(HEAD.size) or b"").ljust(HEAD.size, b"\0"))[0]
-            if kind == cable.REFUSAL:
+            head = HEAD.unpack((stream.read(HEAD.size) or b"").ljust(HEAD.size, b"\0"))
+            if (kind := head[0]) == cable.REFUSAL:
                 raise ConfigError(f"switch: {(stream.read(200) or b'').decode(errors='replace')}")
         if kind != cable.HELLO:
             raise OSError("it speaks another protocol")
+        self.priority_of = np.array(cable.priorities_in(head))
+        """The priority of each DSCP, as the switch maps it."""
         self._socket.setblocking(False)
 
     def send(self, burst: Burst) -> int:
@@ -73,7 +75,9 @@ class SwitchedLink(LinkWrapper):
         for frame in frames.tolist() if self._is_up else ():
             self._unsent += HEAD.pack(*frame)
             self._unsent += arena[frame[0] : frame[0] + frame[1]]
-        self._sent += np.bincount(frames["tos"] >> PRIORITY_SHIFT, minlength=PRIORITIES)
+        self._sent += np.bincount(
+            self.priority_of[frames["tos"] >> DSCP_SHIFT], minlength=PRIORITIES
+        )
         self._flush()
         return burst.count
 

@@ -66,7 +66,7 @@ def assemble_nic(
     if parts.congestion_bps:
         engine.enable_congestion_control(parts.congestion_bps, dcqcn=parse_dcqcn(parts.dcqcn))
     if isinstance(lowest, SwitchedLink):
-        lowest.on_pause = engine.pause
+        lowest.on_pause, engine.priority_of = engine.pause, lowest.priority_of.tolist()
     if sink is not None:
         Tracer(engine, sink, clock)
     return SoftNic(engine, link, clock)

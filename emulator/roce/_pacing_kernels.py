@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.link.frames import PRIORITY_SHIFT
+from emulator.link.frames import DSCP_SHIFT
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
 from kvlane.jit import kernel
@@ -25,7 +25,7 @@ def wire_bytes(nbytes: int, gid_hi: int) -> int:
 @kernel
 def is_paused(nic: Any, traffic_class: int) -> bool:
     """Return whether the port holds back the priority of this traffic class."""
-    return bool(nic.paused >> (traffic_class >> PRIORITY_SHIFT) & 1)
+    return bool(nic.paused >> (traffic_class >> DSCP_SHIFT) & 1)
 
 
 @kernel

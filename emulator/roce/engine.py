@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from emulator.link.frames import FRAME, Burst
+from emulator.link.frames import FRAME, USUAL_PRIORITIES, Burst, dscp_bits
 from emulator.roce._completion_kernels import take_event
 from emulator.roce._queue_kernels import take_ready_cq
 from emulator.roce._receive_kernels import receive_burst
@@ -73,6 +73,8 @@ class RoceEngine:
         self.port_mtu = port_mtu
         """The upper limit for a path MTU and for a datagram's length."""
         self.limits = limits
+        self.priority_of: Sequence[int] = USUAL_PRIORITIES
+        """The priority of each DSCP."""
         self._nic = new_records(NIC, 1)
         self.address = int(self._nic.ctypes.data)
         """Address of the ``NIC`` record, for kernels that drive the transport engine."""
@@ -118,7 +120,7 @@ class RoceEngine:
 
     def pause(self, priorities: int) -> None:
         """Send nothing in the priorities whose bits are set, until the next call."""
-        self._state["paused"] = priorities
+        self._state["paused"] = priorities and dscp_bits(priorities, self.priority_of)
 
     def reach_others(self, context: int, read: int, write: int) -> None:
         """Set the functions that copy from and to regions of other processes."""

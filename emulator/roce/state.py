@@ -57,7 +57,7 @@ NIC = int_record(
     "ecn",  # 1 = mark frames as ECN capable, and answer congestion marks
     "cnp_interval_ns",  # no two CNPs of a QP closer than this
     "cnp_tos",
-    "paused",  # a bit for each priority in which nothing may be sent
+    "paused",  # a bit for each DSCP with which nothing may be sent
     "scratch",  # 256 bytes
     "icrc",  # address of an ICRC_WORK
     "tx_frames",  # the burst being filled: descriptors, arena, limits, fill

@@ -8,20 +8,25 @@ import threading
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from emulator.fabric.live_switch import LiveSwitch, LiveSwitchSettings
 from kvlane.errors import ConfigError
 from kvlane.report.page import check_can_write, write_page
+from kvlane.report.plain_text import plain_text
+from kvlane.report.run import RunCommand, run_of
 from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line import options
 from kvlane_tools.fabric import report as shown
 from kvlane_tools.fabric.playing import CAPTURED_FRAMES, FabricRun
 from kvlane_tools.fabric.scenario import READY, read_scenario, scenario_text
+from kvlane_tools.fabric.traffic import Poisson
 
 _TELL_EVERY_S = 1.0
-_USUAL = LiveSwitchSettings()
+_USUAL, _POISSON = LiveSwitchSettings(), Poisson()
 
 
 @click.group()
@@ -50,8 +55,37 @@ def show(name: str) -> None:
         click.echo(f"{each:16}{path.read_text().splitlines()[0].removeprefix('# ')}")
 
 
-@fabric.command()
-@click.argument("name", metavar="SCENARIO")
+def _files_as_sections(**given: Any) -> tuple[dict[str, object], dict[str, str]]:
+    """Return the sections that the options of ns-3's files replace, and each one's option."""
+    named = {name: value for name, value in given.items() if value is not None}
+    shape = {name: named[name] for name in ("load", "duration_ms") if name in named}
+    if shape and "sizes" not in named:
+        raise click.UsageError("--load and --duration-ms need --sizes")
+    sections: dict[str, object] = {}
+    if "topology" in named:
+        sections["topology"] = {"file": str(named["topology"])}
+    traffic: dict[str, object] = {}
+    if "flows" in named:
+        traffic["--flows"] = {"flows": {"file": str(named["flows"])}}
+    if "sizes" in named:
+        traffic["--sizes"] = {"poisson": {"file": str(named["sizes"]), **shape}}
+    if traffic:
+        sections["traffic"] = list(traffic.values())
+    option_of = {"topology": "--topology", "traffic": " and ".join(traffic)}
+    return sections, {section: option_of[section] for section in sections}
+
+
+@fabric.command(cls=RunCommand)
+@click.argument("name", metavar="[SCENARIO]", default="")
+@click.option("--topology", type=options.FILE, help="Topology file of HPCC or SimAI.")
+@click.option("--flows", type=options.FILE, help="Flow file of HPCC or SimAI.")
+@click.option("--sizes", type=options.FILE, help="Distribution of the sizes of random flows.")
+@click.option("--load", type=float, help=f"Their load of each host.  [default: {_POISSON.load}]")
+@click.option(
+    "--duration-ms",
+    type=float,
+    help=f"Time in which they start.  [default: {_POISSON.duration_ms:g}]",
+)
 @click.option(
     "--set",
     "settings",
@@ -74,23 +108,36 @@ def simulate(
     pcap: Path | None,
     link: str | None,
     as_json: bool,
+    **files: Any,
 ) -> None:
-    """Run a YAML file or a ready scenario in virtual time; exit 1 if flows did not complete."""
+    """Run a YAML file or a ready scenario in virtual time; exit 1 if flows did not complete.
+
+    The files of HPCC and SimAI replace its topology or its traffic, and need no scenario.
+    """
     if link and not pcap:
         raise click.UsageError("--link needs --pcap")
-    scenario, captured = read_scenario(name, _changes(settings), trace), []
+    sections, option_of = _files_as_sections(**files)
+    changes, captured = sections | _changes(settings), []
+    if not (name or "topology" in changes):
+        raise click.UsageError("name a SCENARIO, or give --topology; see `kvlane fabric show`")
+    scenario = read_scenario(name, changes, trace, option_of)
+    for note in scenario.flows.notes:
+        click.echo(plain_text(note), err=True)
+    inputs = trace, Path(name) if Path(name).is_file() else None, *scenario.flows.files
     for path, other in ((report, pcap), (pcap, report)):
         if path:
-            check_can_write(path, other, trace, Path(name) if Path(name).is_file() else None)
+            check_can_write(path, other, *inputs)
     if pcap:
-        network, host = scenario.network, scenario.flows.rows[0]["host"]
-        ends = link.split(",") if link else network.name(host).split(">")
+        network, port = scenario.network, scenario.flows.rows[0]["host"]
+        ends = link.split(",") if link else network.name(port).split(">")
         if len(ends) != 2 or not (captured := network.ports_between(*ends)):
             raise ConfigError(f"--link: there is no link {link}; name two neighbours, as h0,s0")
     run = FabricRun(scenario, captured)
     click.echo(shown.as_json(run) if as_json else shown.as_text(run))
     if report:
-        write_page(report, shown.as_page(run))
+        write_page(
+            report, shown.as_page(run, run_of(click.get_current_context(), trace=str(trace or "")))
+        )
     if pcap:
         try:
             pcap.write_bytes(b"".join(run.simulation.captured()))
@@ -104,7 +151,11 @@ def simulate(
 @click.option("--listen", default="127.0.0.1:50058", help="TCP address; port 0 takes a free one.")
 @click.option("--ports", default=_USUAL.ports, help="Number of ports.")
 @click.option("--gbps", default=_USUAL.gbps, help="Rate of each port in Gb/s.")
-@click.option("--pfc", default=",".join(_USUAL.pfc), help="The lossless priorities, or off.")
+@click.option(
+    "--pfc",
+    default=",".join(_USUAL.pfc),
+    help="The lossless priorities, a mask of mlnx_qos, or off.",
+)
 @click.option(
     "--set",
     "settings",
@@ -119,6 +170,8 @@ def switch(settings: tuple[str, ...], as_json: bool, **values: object) -> None:
     NICs attach by their option switch. Anybody who reaches the address can attach. Its timing
     depends on this machine's load, so judge times only with simulate.
     """
+    if click.get_current_context().get_parameter_source("pfc") is ParameterSource.DEFAULT:
+        del values["pfc"]  # a profile may have its own
     values |= _changes(settings)
     chosen = LiveSwitchSettings.of(values, "command line")
     is_over, told = threading.Event(), None

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
 
 from emulator.fabric.simulation import OFF
-from emulator.fabric.state import PS_PER_MS
+from emulator.fabric.state import PS_PER_MS, PS_PER_S
+from kvlane.limits import MAX_FLOW_BYTES
 from kvlane.report.units import ms_text
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane_tools.fabric.playing import FabricRun
-from kvlane_tools.fabric.scenario import DSCPS_OF_A_PRIORITY
 from kvlane_tools.fabric.victims import victims
 
 _TIMEOUT_UNIT_MS = 0.004096
+_PACKETS_OF_AN_ACK = 32
+_MOST_NAMED_RANGES = 3
 
 
 class FabricFinding(NamedTuple):
@@ -27,19 +30,39 @@ class FabricFinding(NamedTuple):
 
 def findings(run: FabricRun) -> list[FabricFinding]:
     """Return the faults, causes before their effects."""
-    causes = _lossy_priority, _headroom, _late_ecn, _deadlock, _storm, _slow_host, _failed_link
-    checks = *causes, _early_timeout, _victim, _incomplete
+    settings = _lossy_priority, _headroom, _headroom_pool, _late_ecn, _window
+    checks = (
+        *settings,
+        _deadlock,
+        _storm,
+        _slow_host,
+        _failed_link,
+        _early_timeout,
+        _victim,
+        _incomplete,
+    )
     return [FabricFinding(check.__name__[1:], text) for check in checks for text in check(run)]
 
 
+def _ranges_text(numbers: list[int]) -> str:
+    runs = [[n for _, n in run] for _, run in groupby(enumerate(numbers), lambda p: p[1] - p[0])]
+    texts = [f"{e[0]} to {e[-1]}" if e[2:] else " or ".join(map(str, e)) for e in runs]
+    return " or ".join(texts[:_MOST_NAMED_RANGES])
+
+
 def _lossy_priority(run: FabricRun) -> Iterator[str]:
-    lossless = sorted(run.network.settings.lossless)
+    settings = run.network.settings
     for dscp in np.unique(run.flows.dscp).tolist():
-        priority = dscp // DSCPS_OF_A_PRIORITY
+        priority, other = settings.priority_of[dscp], ""
         drops = int(run.network.queues.refused_frames[run.network.host_count :, priority].sum())
-        if priority not in lossless and (lossless or drops):
-            first = DSCPS_OF_A_PRIORITY * lossless[0] if lossless else 0
-            other = f", or send with a DSCP from {first} to {first + 7}" * bool(lossless)
+        if dscps := settings.dscps_of(settings.lossless):
+            other = f", or send with DSCP {_ranges_text(dscps)}"
+        if not settings.dscp_map:
+            other += (
+                ". Here a priority is the DSCP divided by 8; for other switches set "
+                "switch.dscp_map, or switch.profile to sonic"
+            )
+        if priority not in settings.lossless and (settings.lossless or drops):
             yield (
                 f"Traffic with DSCP {dscp} is in priority {priority}, which has no PFC (lost "
                 f"frames: {drops:,}); add {priority} to switch.pfc{other}."
@@ -56,6 +79,7 @@ def _headroom(run: FabricRun) -> Iterator[str]:
         lost, most = int(drops[is_short].sum()), network.needed_headroom.max()
         ports = np.bincount(network.ports.switch[network.host_count :]).max()
         more_bytes = (most - network.settings.headroom_bytes) * ports * len(lossless)
+        more_bytes *= not network.settings.headroom_pool_bytes
         yield (
             f"Port {network.name(port)} has {network.ports.headroom_bytes[port]:,} bytes of "
             f"headroom, and its link needs {network.needed_headroom[port]:,} (frames lost despite "
@@ -65,18 +89,49 @@ def _headroom(run: FabricRun) -> Iterator[str]:
         )
 
 
+def _headroom_pool(run: FabricRun) -> Iterator[str]:
+    network, drops = run.network, run.network.switches.pool_drops
+    if drops.any():
+        is_own = network.ports.switch[network.host_count :] == (at := int(drops.argmax()))
+        is_used = network.queues.tx_xoffs[network.host_count :][is_own] > 0
+        needed = network.ports.headroom_bytes[network.host_count :][is_own] @ is_used.sum(axis=1)
+        yield (
+            f"The shared headroom of switch {network.switch_names[at]} has run out (frames lost "
+            f"despite PFC: {drops.sum():,}). Its ports that have paused may need {needed:,} bytes "
+            f"together; raise switch.headroom_pool_bytes."
+        )
+
+
+def _window(run: FabricRun) -> Iterator[str]:
+    nic, paths, nodes = run.scenario.nic, run.paths, run.network.nodes
+    in_flight_bytes = paths.trip_ps * paths.rate_bps / (8 * PS_PER_S)
+    in_flight_bytes *= run.flows.length > 2 * nic.window_bytes
+    if (most_bytes := in_flight_bytes[at := in_flight_bytes.argmax()]) > nic.window_bytes:
+        flow, gbps = run.flows[at], paths.rate_bps[at] / 1e9
+        needed_bytes = int(most_bytes) + 2 * _PACKETS_OF_AN_ACK * nic.mtu_bytes
+        needed_kib = min(1 << needed_bytes.bit_length(), MAX_FLOW_BYTES) >> 10
+        yield (
+            f"The window holds the flow from {nodes[flow.host]} to {nodes[flow.peer]} below "
+            f"{gbps * nic.window_bytes / most_bytes:,.0f} of {gbps:,g} Gb/s, because its round "
+            f"trip takes {ms_text(paths.trip_ps[at] / PS_PER_MS)}; set nic.window_bytes to "
+            f"{needed_kib}KiB."
+        )
+
+
 def _late_ecn(run: FabricRun) -> Iterator[str]:
     network, settings = run.network, run.network.settings
     own, switch = network.queues[network.host_count :], network.ports.switch[network.host_count :]
     xoffs, marks = (np.bincount(switch, own[n].sum(axis=1)) for n in ("tx_xoffs", "marked_frames"))
     most = (network.switches.shared_bytes * settings.alpha / (1 + settings.alpha)).astype(np.int64)
-    is_late = (xoffs > 0) & ((marks == 0) | (most <= settings.ecn_min_bytes))
+    marked_at = np.full(len(most), np.iinfo(np.int64).max)
+    np.minimum.at(marked_at, switch, network.ports.ecn_min_bytes[network.host_count :])
+    is_late = (xoffs > 0) & ((marks == 0) | (most <= marked_at))
     if run.scenario.nic.dcqcn != OFF and is_late.any():
         at = int(np.argmax(xoffs * is_late))
         yield (
             f"PFC acts before ECN in switch {network.switch_names[at]}: it has sent "
             f"{xoffs[at]:,.0f} XOFFs and {marks[at]:,.0f} marks. A port is paused at {most[at]:,} "
-            f"bytes or less, and marking begins at {settings.ecn_min_bytes:,}; lower "
+            f"bytes or less, and marking begins at {marked_at[at]:,}; lower "
             f"switch.ecn_min_bytes and ecn_max_bytes, or raise switch.alpha or buffer_bytes."
         )
 
@@ -105,7 +160,10 @@ def _storm(run: FabricRun) -> Iterator[str]:
         )
     elif sources:
         dropped = f"has made the watchdog drop frames ({network.queues.dropped_frames.sum():,})"
-        end = dropped if storms.any() else "holds its senders, and no watchdog has ended it"
+        end = "holds its senders, and no watchdog has ended it"
+        if network.ports.is_down[sources].all():
+            end = "has held its senders until its link failed"
+        end = dropped if storms.any() else end
         yield (
             f"A pause storm from {network.nodes[sources[0]]} {end}; find out why that node takes "
             f"no frames."
@@ -138,7 +196,7 @@ def _slow_host(run: FabricRun) -> Iterator[str]:
 def _failed_link(run: FabricRun) -> Iterator[str]:
     if (lost := run.network.ports.lost_frames).any():
         yield (
-            f"Failed links have lost frames ({lost.sum():,}), most at port "
+            f"Failed or lossy links have lost frames ({lost.sum():,}), most at port "
             f"{run.network.name(lost.argmax())}. A flow whose last frames are lost waits for its "
             f"ACK timeout, {_timeout_text(run)}; nic.ack_timeout_code sets it."
         )
@@ -158,7 +216,8 @@ def _early_timeout(run: FabricRun) -> Iterator[str]:
 
 
 def _victim(run: FabricRun) -> Iterator[str]:
-    if not (found := victims(run)):
+    found, are_all = victims(run)
+    if not found:
         return
     network, worst = run.network, max(found, key=lambda each: each.slowdown)
     ends = [network.nodes[worst.flow.host], network.nodes[worst.flow.peer]]
@@ -167,8 +226,9 @@ def _victim(run: FabricRun) -> Iterator[str]:
         remedy = ", or speed up that host"
     else:
         remedy = ", or set nic.dcqcn" * (run.scenario.nic.dcqcn == OFF)
+    count = "in all" if are_all else "or more"
     yield (
-        f"The flow from {source} to {target} is a victim ({len(found):,} in all): it took "
+        f"The flow from {source} to {target} is a victim ({len(found):,} {count}): it took "
         f"{ms_text(worst.took_ps / PS_PER_MS)}, {worst.slowdown:.1f} times as long as its path and "
         f"the traffic on it explain. Port {network.name(worst.paused)} was paused for the queue at "
         f"{network.name(worst.root)}; give the flow another lossless priority{remedy}."

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,11 +15,24 @@ from emulator.fabric.state import NEVER, PS_PER_MS, PS_PER_US
 from kvlane.errors import CapacityError
 from kvlane.limits import MAX_FABRIC_PACKETS
 from kvlane.verbs.enums import WrOpcode
+from kvlane_tools.fabric.paths import FlowPaths
 from kvlane_tools.fabric.scenario import FabricScenario
 
 CAPTURED_FRAMES = 10_000
 _MOST_SAMPLES, _FIRST_STEP_PS, _MOST_SEARCHES = 1024, 10 * PS_PER_US, 64
 _REROUTE = 0
+
+
+class Sample(NamedTuple):
+    """The state at one time. Queues are those of switches."""
+
+    at_ps: int
+    queue_bytes: int
+    """The longest queue."""
+    paused_ports: int
+    delivered_bytes: int
+    peak_queue_bytes: int
+    """The longest queue since the sample before."""
 
 
 class FabricRun:
@@ -31,8 +45,8 @@ class FabricRun:
         self.simulation.capture([*captured], CAPTURED_FRAMES * bool(captured))
         for host, rate_bps in scenario.receive_bps.items():
             self.network.ports.receive_bps[host] = rate_bps
-        self.samples: list[tuple[int, int, int, int]] = []
-        """Time, the longest queue of a switch, paused ports, and all delivered bytes."""
+        self.samples: list[Sample] = []
+        self.first_start_ps = int(self.flows.start[self.flows.start >= 0].min())
         self.cycle: list[int] = []
         """The ports of the first deadlock."""
         self._step_ps = _FIRST_STEP_PS
@@ -54,7 +68,8 @@ class FabricRun:
         return deque(sorted(changes, key=lambda change: change[0]))
 
     def _play(self) -> None:
-        network, changes, searches, sample_ps = self.network, self._changes(), 0, 0
+        network, changes, searches = self.network, self._changes(), 0
+        sample_ps = self.first_start_ps
         net, limit_ps = network.record, self.scenario.run.limit_ms * PS_PER_MS
         while not self.simulation.has_ended and network.now_ps < limit_ps:
             while changes and changes[0][0] <= network.now_ps:
@@ -62,9 +77,10 @@ class FabricRun:
                 network.ports.is_down[ports] += step
                 if step == _REROUTE:
                     network.route()
+                    self.simulation.attach_nics()
             if network.now_ps >= sample_ps:
                 sample_ps = self._sample()
-            network.run(min(sample_ps, limit_ps, changes[0][0] if changes else NEVER))
+            self.simulation.run(min(sample_ps, limit_ps, changes[0][0] if changes else NEVER))
             if net.lacks_packets:
                 raise CapacityError(
                     f"more than {MAX_FABRIC_PACKETS:,} frames are under way; make the buffers, the "
@@ -81,18 +97,33 @@ class FabricRun:
         network = self.network
         queued = network.queues.view(np.ndarray)["queued_bytes"][network.host_count :]
         paused = np.count_nonzero(network.ports.view(np.ndarray)["paused"])
-        delivered = int(network.record.delivered_bytes)
-        self.samples.append((network.now_ps, int(queued.max()), int(paused), delivered))
+        net, longest = network.record, int(queued.max())
+        facts = int(paused), int(net.delivered_bytes), int(net.peak_queue_bytes)
+        self.samples.append(Sample(network.now_ps, longest, *facts))
+        net.peak_queue_bytes = longest
         if len(self.samples) > _MOST_SAMPLES:
-            self.samples, self._step_ps = self.samples[::2], 2 * self._step_ps
+            self._thin_out()
         return network.now_ps + self._step_ps
+
+    def _thin_out(self) -> None:
+        """Keep every second sample, with the peak of the one before it."""
+        first, *rest = self.samples
+        self.samples, self._step_ps = [first], 2 * self._step_ps
+        for dropped, kept in zip(rest[::2], rest[1::2], strict=True):
+            peak = max(dropped.peak_queue_bytes, kept.peak_queue_bytes)
+            self.samples.append(kept._replace(peak_queue_bytes=peak))
+
+    @cached_property
+    def paths(self) -> FlowPaths:
+        """The paths of all flows."""
+        return FlowPaths(self.simulation, self.scenario.nic.mtu_bytes)
 
     @property
     def is_done(self) -> Any:
         """For each flow, whether it has completed."""
         return (self.flows.end != 0) & (self.flows.status == 0)
 
-    @property
+    @cached_property
     def is_own_write(self) -> Any:
         """For each flow, whether it is a WRITE that no other has started."""
         starts = np.array([row["start"] for row in self.scenario.flows.rows])
@@ -101,6 +132,11 @@ class FabricRun:
     def flow_times_ms(self) -> Any:
         """Return the completion time of each such WRITE that has completed."""
         return (self.flows.end - self.flows.start)[self.is_own_write & self.is_done] / PS_PER_MS
+
+    def slowdowns(self) -> Any:
+        """Return for each of these its time, divided by its time in an idle network."""
+        ideal_ms = self.paths.ideal_ps[self.is_own_write & self.is_done] / PS_PER_MS
+        return self.flow_times_ms() / ideal_ms
 
     def retrieve_times_ms(self) -> Any:
         """Return the time until each RETRIEVE has its last answer, or else until the end."""
@@ -126,8 +162,11 @@ class FabricRun:
         if len(rates := 1 / self.flow_times_ms()):
             rates *= self.flows.length[self.is_own_write & self.is_done]
             found["jain_index"] = float(rates.sum() ** 2 / (len(rates) * (rates**2).sum()))
+            median, p99 = np.percentile(self.slowdowns(), [50, 99])
+            found |= {"slowdown_median": float(median), "slowdown_p99": float(p99)}
             first_ps = self.flows.end[self.is_own_write & self.is_done].min()
-            late = [queued for at, queued, *_ in self.samples if first_ps / 2 <= at <= first_ps]
+            half_ps = (self.first_start_ps + first_ps) / 2
+            late = [each.queue_bytes for each in self.samples if half_ps <= each.at_ps <= first_ps]
             found["settled_queue_bytes"] = int(np.mean(late or [0]))
         found |= self.network.totals() | {"cnps": nics["np_cnp_sent"]}
         repeated = nics["retransmitted_packets"], nics["local_ack_timeout_err"]

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import yaml
 
-from emulator.fabric.network import Cable, FabricNetwork
+from emulator.fabric.network import FabricNetwork
 from emulator.fabric.settings import SwitchSettings, with_texts
 from emulator.fabric.simulation import OFF, SimulatedNicSettings
 from kvlane.errors import ConfigError
@@ -22,16 +22,25 @@ from kvlane.settings.config import load_mapping, setting
 from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line.overrides import put_setting
-from kvlane_tools.fabric.topologies import TOPOLOGIES, CableSettings, ListedCable, hosts_of, is_host
-from kvlane_tools.fabric.traffic import TRAFFIC, FlowTable, KvTraffic
+from kvlane_tools.fabric.ns3_files import FabricFileError, read_topology
+from kvlane_tools.fabric.topologies import (
+    MOST_GBPS,
+    TOPOLOGIES,
+    CableSettings,
+    HostNames,
+    ListedCable,
+    Topology,
+)
+from kvlane_tools.fabric.traffic import TRAFFIC, FlowFile, FlowTable, KvTraffic, Poisson
 from kvlane_tools.replay.workload import Workload
 
 T = TypeVar("T")
 Place = tuple[str | int, ...]
 READY = {path.stem: path for path in sorted(Path(__file__).with_name("scenarios").glob("*.yaml"))}
-DSCPS_OF_A_PRIORITY = 8
 FRAMING_BYTES = 98
 """Ethernet with preamble and gap, IPv4, UDP, BTH, RETH and ICRC."""
+_BUFFER_OF_A_FILE, _DSCP_OF_SONIC = "32MiB", 3
+"""The first is that of HPCC's and SimAI's configurations."""
 _LISTS = ("traffic", "failures", "slow_hosts")
 _SECTIONS = ("topology", "link", "switch", "nic", *_LISTS)
 
@@ -64,7 +73,9 @@ class SlowHost:
     """One entry of `slow_hosts`, whose receive buffer fills."""
 
     host: str = setting("", "The host.")
-    gbps: float = setting(0.0, "It takes frames at this rate; 0 never.", minimum=0, maximum=3200)
+    gbps: float = setting(
+        0.0, "It takes frames at this rate; 0 never.", minimum=0, maximum=MOST_GBPS
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +89,16 @@ class FabricScenario:
     failures: list[CableFailure]
     receive_bps: dict[int, int]
     run: RunSettings
+    topology: Topology
 
 
 class _ScenarioFile:
-    def __init__(self, where: str, text: str, changes: Mapping[str, object]) -> None:
-        self._where, self._text, self._changes = where, text, changes
+    def __init__(
+        self, where: str, changes: Mapping[str, object], options: Mapping[str, str]
+    ) -> None:
+        text = scenario_text(where) if where else "{}"
+        self._where, self._text = where or "the command line", text
+        self._changes, self._options = changes, options
         if not isinstance(document := parse_yaml(text, where), dict):
             raise ConfigError(f"{where}: it is no mapping of sections; see `kvlane fabric show`")
         self.document: dict[Any, Any] = document
@@ -96,11 +112,14 @@ class _ScenarioFile:
         """Give errors their line: that of the key with which they begin, or else of the place."""
         try:
             yield
+        except FabricFileError:
+            raise
         except ConfigError as error:
             text = str(error).removeprefix(": ")
             place += tuple(re.findall(r"^([^\s:]+)(?::| is an unknown)", text))
             if changed := self._change_behind(".".join(map(str, place)), text):
-                raise ConfigError(f"--set {changed}: {text}") from error
+                option = self._options.get(changed, f"--set {changed}")
+                raise ConfigError(f"{option}: {text}") from error
             where = f"line {line}" if (line := self._line(place)) else place[0]
             raise ConfigError(f"{self._where}: {where}: {text}") from error
 
@@ -112,6 +131,11 @@ class _ScenarioFile:
             if is_around or (path.startswith(f"{section}.") and key in re.findall(r"\w+", text)):
                 return name
         return None
+
+    def folder_of(self, section: str) -> Path:
+        """Return the folder from which a section's paths count."""
+        is_changed = any(name.partition(".")[0] == section for name in self._changes)
+        return Path() if is_changed else Path(self._where).parent
 
     def _line(self, place: Place) -> int:
         """Return the line of the innermost key that the file has, or 0."""
@@ -156,32 +180,33 @@ def scenario_text(name: str) -> str:
 
 
 def read_scenario(
-    name: str, changes: Mapping[str, object] | None = None, trace: Path | None = None
+    name: str,
+    changes: Mapping[str, object] | None = None,
+    trace: Path | None = None,
+    options: Mapping[str, str] | None = None,
 ) -> FabricScenario:
-    """Read and check a scenario; ``changes`` are values by dotted path."""
-    file = _ScenarioFile(name, scenario_text(name), changes or {})
+    """Read and check a scenario, or without a name an empty one.
+
+    ``changes`` are values by dotted path, and ``options`` name those that are not from ``--set``.
+    """
+    file = _ScenarioFile(name, changes or {}, options or {})
     parts = {section: file.document.pop(section, None) for section in _SECTIONS}
     for key in file.document.keys() - asdict(RunSettings()).keys():
         with file.at(key):
             known = ", ".join([*_SECTIONS, *asdict(RunSettings())])
             raise ConfigError(f"the key {str(key)[:40]!r} is unknown; write one of {known}")
     run = file.load(RunSettings, file.document)
-    switch = file.load(SwitchSettings, with_texts(parts["switch"]), "switch")
-    if isinstance(parts["nic"], dict) and isinstance(is_on := parts["nic"].get("dcqcn"), bool):
-        parts["nic"] = parts["nic"] | {"dcqcn": "default" if is_on else OFF}  # YAML's on and off
-    nic = file.load(SimulatedNicSettings, parts["nic"], "nic")
-    cables = _cables(file, parts["topology"], file.load(CableSettings, parts["link"], "link"))
+    switch, nic = _equipment(file, parts)
+    topology = _topology(file, parts["topology"], file.load(CableSettings, parts["link"], "link"))
     with file.at("topology"):
-        table = FlowTable(hosts_of(cables), nic.dscp, Random(run.seed))
-    _add_traffic(file, parts["traffic"], table, cables, Workload(trace, None, run.seed))
+        topology.validate()
+    table = FlowTable(topology, switch, nic.dscp, Random(run.seed))
+    _add_traffic(file, parts["traffic"], table, Workload(trace, None, run.seed))
     with file.at("switch"):
         sizes = nic.mtu_bytes + FRAMING_BYTES, MAX_FABRIC_PACKETS
-        network = FabricNetwork(table.hosts, cables, switch, *sizes, table.rng)
+        network = FabricNetwork(table.hosts, topology.cables, switch, *sizes, table.rng)
     with file.at("topology"):
-        for host, peer in {(row["host"], row["peer"]) for row in table.rows}:
-            if not network.has_route(host, peer):
-                ends = f"{table.hosts[host]} and {table.hosts[peer]}"
-                raise ConfigError(f"no path joins {ends}, which have traffic; add a link")
+        table.choose_ports(network)
     failures, receive_bps = [], {}
     for number, entry in enumerate(file.listed(parts["failures"], "failures")):
         failures.append(failure := file.load(CableFailure, entry, "failures", number))
@@ -191,37 +216,63 @@ def read_scenario(
     for number, entry in enumerate(file.listed(parts["slow_hosts"], "slow_hosts")):
         slow = file.load(SlowHost, entry, "slow_hosts", number)
         with file.at("slow_hosts", number):
-            receive_bps[table.host("host", slow.host)] = round(slow.gbps * 1e3) * 10**6
-    return FabricScenario(Path(name).stem, network, nic, table, failures, receive_bps, run)
+            ports = network.ports_of[table.hosts[table.host("host", slow.host)]]
+            receive_bps |= dict.fromkeys(ports, round(slow.gbps * 1e3) * 10**6)
+    title = Path(name or parts["topology"].get("file", "")).stem
+    return FabricScenario(title, network, nic, table, failures, receive_bps, run, topology)
 
 
-def _cables(file: _ScenarioFile, section: object, usual: CableSettings) -> list[Cable]:
-    kind, value = file.kind(section, [*TOPOLOGIES, "links"], "topology")
+def _equipment(
+    file: _ScenarioFile, parts: Mapping[str, Any]
+) -> tuple[SwitchSettings, SimulatedNicSettings]:
+    is_of_a_file = isinstance(parts["topology"], dict) and "file" in parts["topology"]
+    usual: dict[str, object] = {"buffer_bytes": _BUFFER_OF_A_FILE} if is_of_a_file else {}
+    switch = file.load(SwitchSettings, with_texts(parts["switch"]), "switch", **usual)
+    if isinstance(nic := parts["nic"], dict) and isinstance(is_on := nic.get("dcqcn"), bool):
+        nic = nic | {"dcqcn": "default" if is_on else OFF}  # YAML's on and off
+    usual = {"dscp": _DSCP_OF_SONIC} if switch.profile == "sonic" else {}
+    return switch, file.load(SimulatedNicSettings, nic, "nic", **usual)
+
+
+def _topology(file: _ScenarioFile, section: object, usual: CableSettings) -> Topology:
+    names = HostNames()
+    if isinstance(section, dict) and section.keys() == {"links", "hosts"}:
+        names = file.load(HostNames, {"hosts": section["hosts"]}, "topology")
+        section = {"links": section["links"]}
+    kind, value = file.kind(section, [*TOPOLOGIES, "links", "file"], "topology")
     place = "topology", kind
+    if kind == "file":
+        with file.at(*place):
+            if not (isinstance(value, str) and value):
+                raise ConfigError("it names no file; write file: PATH")
+        return read_topology(file.folder_of("topology") / value)
     if kind in TOPOLOGIES:
         topology: Any = file.load(TOPOLOGIES[kind], value, *place)
-        return [usual.between(*pair) for pair in islice(topology.pairs(), MAX_FABRIC_CABLES + 1)]
+        cables = [usual.between(*pair) for pair in islice(topology.pairs(), MAX_FABRIC_CABLES + 1)]
+        return Topology(names.among(cables), cables)
     entries = enumerate(file.listed(value, *place))
     listed = [file.load(ListedCable, entry, *place, n, **asdict(usual)) for n, entry in entries]
-    linked = set[str]()
-    for number, each in enumerate(listed):
+    cables = [each.between(each.a, each.b) for each in listed]
+    hosts = dict.fromkeys(names.among(cables))
+    for number, (a, b, *_) in enumerate(cables):
         with file.at(*place, number):
-            if twice := linked & (hosts := {*filter(is_host, (each.a, each.b))}):
-                raise ConfigError(f"host {min(twice)} has a link already; give it only one")
-        linked |= hosts
-    return [each.between(each.a, each.b) for each in listed]
+            if a in hosts and b in hosts:
+                raise ConfigError(
+                    f"{a} and {b} match {', '.join(names.hosts)[:80]}, so both are hosts; name the "
+                    f"hosts beside links, as hosts: [gpu-*]"
+                )
+    return Topology(list(hosts), cables)
 
 
-def _add_traffic(
-    file: _ScenarioFile, section: object, table: FlowTable, cables: list[Cable], source: Workload
-) -> None:
+def _add_traffic(file: _ScenarioFile, section: object, table: FlowTable, source: Workload) -> None:
     for number, entry in enumerate(file.listed(section, "traffic")):
         kind, value = file.kind(entry, [*TRAFFIC], "traffic", number)
         traffic: Any = file.load(TRAFFIC[kind], value, "traffic", number, kind)
         more: tuple[Any, ...] = ()
         if isinstance(traffic, KvTraffic):
-            requests = list(Workload(source.trace, traffic.requests, source.seed).requests())
-            more = requests, next(c.rate_bps for c in cables if table.hosts[-1] in c[:2])
+            more = (list(Workload(source.trace, traffic.requests, source.seed).requests()),)
+        elif isinstance(traffic, FlowFile | Poisson):
+            more = (file.folder_of("traffic"),)
         with file.at("traffic", number, kind):
             traffic.add_to(table, *more)
     with file.at("traffic"):

@@ -1,11 +1,15 @@
-"""The topologies of a scenario, each as pairs of names. A name that begins with h is a host."""
+"""The topologies of a scenario, and the names of their nodes."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from itertools import product
+from pathlib import Path
+from typing import NamedTuple
 
 from emulator.fabric.network import Cable
 from kvlane.errors import ConfigError
@@ -14,10 +18,8 @@ from kvlane.settings.config import setting
 
 Pairs = Iterator[tuple[str, str]]
 
-
-def is_host(name: str) -> bool:
-    """Return whether a node is a host."""
-    return name.startswith("h")
+MOST_GBPS, MOST_DELAY_NS = 14_400, 10**6
+USUAL_HOSTS = ("h*",)
 
 
 def require_at_most(count: int, most: int, what: str) -> None:
@@ -28,37 +30,52 @@ def require_at_most(count: int, most: int, what: str) -> None:
 
 def require_node(name: str) -> None:
     """Raise ``ConfigError`` unless a text can name a node."""
-    if not re.fullmatch(r"[a-z][a-z0-9_]{0,31}", name):
-        raise ConfigError(f"{name[:40]!r} is no name; write up to 32 small letters, digits and _")
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_./:-]{0,63}", name):
+        raise ConfigError(f"{name[:40]!r} is no name; write up to 64 letters, digits and _ . / : -")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CableSettings:
     """Every link, unless it has its own values."""
 
-    gbps: float = setting(100.0, "Rate.", unit="Gb/s", minimum=0.001, maximum=3200)
-    delay_ns: int = setting(1000, "Delay, one way.", unit="nanoseconds", minimum=0, maximum=10**6)
+    gbps: float = setting(100.0, "Rate.", unit="Gb/s", minimum=0.001, maximum=MOST_GBPS)
+    delay_ns: int = setting(
+        1000, "Delay, one way.", unit="nanoseconds", minimum=0, maximum=MOST_DELAY_NS
+    )
+    loss: float = setting(0.0, "Part of all frames that it loses.", minimum=0, maximum=1)
 
     def between(self, a: str, b: str) -> Cable:
         """Return such a link."""
-        return Cable(a, b, round(self.gbps * 1e9), self.delay_ns)
+        return Cable(a, b, round(self.gbps * 1e9), self.delay_ns, self.loss)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedCable(CableSettings):
-    """One entry of `links`, which may also have gbps and delay_ns."""
+    """One entry of `links`, with its own values. A host may have several links."""
 
-    a: str = setting(
-        "", "A node: up to 32 small letters, digits and _. Hosts begin with h.", check=require_node
-    )
+    a: str = setting("", "A node: up to 64 letters, digits and _ . / : -", check=require_node)
     b: str = setting("", "The node at the other end.", check=require_node)
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` unless it joins a switch to another node."""
+        """Raise ``ConfigError`` unless it joins two nodes."""
         if not (self.a and self.b) or self.a == self.b:
             raise ConfigError("a link joins two nodes; name them as a and b")
-        if is_host(self.a) and is_host(self.b):
-            raise ConfigError(f"{self.a} and {self.b} begin with h, so both are hosts; rename one")
+
+
+@dataclass(frozen=True, slots=True)
+class HostNames:
+    """The key beside `links`."""
+
+    hosts: tuple[str, ...] = setting(
+        USUAL_HOSTS, "The nodes that are hosts, by name or as gpu-*. All others are switches."
+    )
+
+    def among(self, cables: Sequence[Cable]) -> list[str]:
+        """Return the hosts in the order of their links."""
+        ends = dict.fromkeys(name for cable in cables for name in cable[:2])
+        patterns = [each for each in self.hosts if not set("*?[").isdisjoint(each)]
+        named = set(self.hosts)
+        return [n for n in ends if n in named or any(fnmatchcase(n, each) for each in patterns)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,13 +133,32 @@ TOPOLOGIES: dict[str, type[SingleSwitch | LeafSpine | FatTree]] = {
 }
 
 
-def hosts_of(cables: Sequence[Cable]) -> list[str]:
-    """Return the hosts in the order of their links, or raise ``ConfigError``."""
-    ends = dict.fromkeys(name for cable in cables for name in cable[:2])
-    hosts = list(filter(is_host, ends))
-    require_at_most(len(hosts), MAX_FABRIC_HOSTS, "hosts")
-    require_at_most(len(ends) - len(hosts), MAX_FABRIC_SWITCHES, "switches")
-    require_at_most(len(cables), MAX_FABRIC_CABLES, "links")
-    if len(hosts) < 2:
-        raise ConfigError("it has fewer than two hosts; their names begin with h")
-    return hosts
+class Topology(NamedTuple):
+    """Hosts and links. ``notes`` tell what was ignored in a file."""
+
+    hosts: list[str]
+    cables: list[Cable]
+    notes: Sequence[str] = ()
+    files: Sequence[Path] = ()
+
+    def validate(self) -> None:
+        """Raise ``ConfigError`` if it is too small or too large."""
+        hosts, ends = set(self.hosts), [name for cable in self.cables for name in cable[:2]]
+        require_at_most(len(hosts), MAX_FABRIC_HOSTS, "hosts")
+        require_at_most(len(set(ends) - hosts), MAX_FABRIC_SWITCHES, "switches")
+        require_at_most(len(self.cables), MAX_FABRIC_CABLES, "links")
+        if len(hosts) < 2:
+            raise ConfigError(
+                "it has fewer than two hosts; name them beside links, as hosts: [gpu-*]"
+            )
+
+    def host_rates_bps(self) -> list[int]:
+        """Return each host's rate into the fabric, without links such as NVLink beside it."""
+        hosts = set(self.hosts)
+        joined = {name for c in self.cables if hosts.isdisjoint(c[:2]) for name in c[:2]}
+        total, in_fabric = Counter[str](), Counter[str]()
+        for cable in self.cables:
+            for node, other in (cable[:2], cable[1::-1]):
+                total[node] += cable.rate_bps
+                in_fabric[node] += cable.rate_bps * (other in joined)
+        return [in_fabric[host] or total[host] for host in self.hosts]

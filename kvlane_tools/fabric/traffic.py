@@ -2,37 +2,48 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
 from random import Random
 
-from emulator.fabric.state import FLOW, PS_PER_NS, PS_PER_S, PS_PER_US
+import numpy as np
+
+from emulator.fabric.network import FabricNetwork
+from emulator.fabric.settings import SwitchSettings
+from emulator.fabric.state import FLOW, PS_PER_MS, PS_PER_NS, PS_PER_S, PS_PER_US
+from emulator.link.frames import DSCPS
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_FABRIC_BYTES, MAX_FABRIC_CONNECTIONS, MAX_FLOW_BYTES, MAX_FLOWS
+from kvlane.limits import MAX_FABRIC_BYTES, MAX_FLOW_BYTES, MAX_FLOWS
 from kvlane.settings.config import BYTES, setting
 from kvlane.trace.request import Request
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.records import RecordArray, new_records
-from kvlane_tools.fabric.topologies import require_at_most
+from kvlane_tools.fabric.ns3_files import FabricFileError, read_flows, read_sizes
+from kvlane_tools.fabric.topologies import Topology, require_at_most
 
 _OF_THE_NIC = -1
 _JITTER_PS = 10 * PS_PER_NS
 """Flows begin up to so much later, so that no port always wins a tie."""
 _CAPSULE_BYTES, _KEY_BYTES, _STATUS_BYTES = 64, 56, 16
-_MOST_QPS = 4000
 
 
 class FlowTable:
     """Collects flows, and refuses too many."""
 
-    def __init__(self, hosts: Sequence[str], dscp: int, rng: Random) -> None:
-        self.hosts, self.dscp, self.rng = hosts, dscp, rng
-        self._numbers = {name: number for number, name in enumerate(hosts)}
+    def __init__(self, topology: Topology, switch: SwitchSettings, dscp: int, rng: Random) -> None:
+        self.hosts, self.rates_bps = topology.hosts, topology.host_rates_bps()
+        self.switch, self.dscp, self.rng = switch, dscp, rng
+        self._numbers = {name: number for number, name in enumerate(self.hosts)}
         self.rows: list[dict[str, int]] = []
+        """``host`` and ``peer`` are positions in ``hosts``, and after ``choose_ports`` ports."""
         self.retrieves: list[list[int]] = []
         """The capsules of each RETRIEVE of a trace."""
-        self._bytes, self._connections, self._qps = 0, 0, Counter[int]()
+        self.notes, self.files = list(topology.notes), list(topology.files)
+        self._bytes = self._connections = 0
 
     def host(self, key: str, name: str) -> int:
         """Return the number of the host that a setting names."""
@@ -41,15 +52,18 @@ class FlowTable:
             raise ConfigError(f"{key}: there is no host {name[:40]!r}; name one of {known}")
         return self._numbers[name]
 
+    def use(self, file: str, folder: Path) -> Path:
+        """Note and return the path of a file with traffic."""
+        if not file:
+            raise ConfigError("file is missing; write file: PATH")
+        self.files.append(folder / file)
+        return self.files[-1]
+
     def connect(self, host: int, peer: int) -> int:
         """Return the number of a new pair of queue pairs."""
         if host == peer:
             raise ConfigError(f"host {self.hosts[host]} would send to itself; name another")
         self._connections += 1
-        self._qps.update((host, peer))
-        busiest = max(self._qps[host], self._qps[peer])
-        require_at_most(self._connections, MAX_FABRIC_CONNECTIONS, "connections")
-        require_at_most(busiest, _MOST_QPS, "connections at one host")
         return self._connections
 
     def add(self, host: int, peer: int, qp: int, opcode: int, length: int, **more: int) -> int:
@@ -61,6 +75,26 @@ class FlowTable:
         own = {"host": host, "peer": peer, "qp": qp, "opcode": opcode, "length": length}
         self.rows.append({"start": -1, "dscp": self.dscp, **own, **more})
         return len(self.rows) - 1
+
+    def write(self, host: int, peer: int, nbytes: int, start_ps: int, dscp: int) -> None:
+        """Add one WRITE on a connection of its own."""
+        start_ps += self.rng.randrange(_JITTER_PS)
+        path = host, peer, self.connect(host, peer)
+        self.add(*path, WrOpcode.RDMA_WRITE, nbytes, start=start_ps, dscp=dscp)
+
+    def choose_ports(self, network: FabricNetwork) -> None:
+        """Give each connection one of the nearest pairs of its hosts' ports, at random."""
+        nearest, chosen = cache(network.nearest_ports), dict[int, dict[int, int]]()
+        for row in self.rows:
+            hosts = row["host"], row["peer"]
+            if row["qp"] not in chosen:
+                names = [self.hosts[each] for each in hosts]
+                if not (pairs := nearest(*names)):
+                    ends = " and ".join(names)
+                    raise ConfigError(f"no path joins {ends}, which have traffic; add a link")
+                ports = self.rng.choice(pairs) if pairs[1:] else pairs[0]
+                chosen[row["qp"]] = dict(zip(hosts, ports, strict=True))
+            row["host"], row["peer"] = map(chosen[row["qp"]].__getitem__, hosts)
 
     def records(self) -> RecordArray:
         """Return the flows as ``FLOW`` records."""
@@ -84,9 +118,7 @@ class Writes:
         """Add a flow from each host to its peer."""
         dscp = table.dscp if self.dscp == _OF_THE_NIC else self.dscp
         for host, peer in pairs:
-            start = self.start_us * PS_PER_US + table.rng.randrange(_JITTER_PS)
-            path = host, peer, table.connect(host, peer)
-            table.add(*path, WrOpcode.RDMA_WRITE, self.flow_bytes, start=start, dscp=dscp)
+            table.write(host, peer, self.flow_bytes, self.start_us * PS_PER_US, dscp)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,6 +167,62 @@ class Permutation(Writes):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FlowFile:
+    """The flows of a file of HPCC or SimAI. Node 7 is h7, or among other names the eighth host."""
+
+    file: str = setting("", "Its path, from the scenario's folder.")
+
+    def add_to(self, table: FlowTable, folder: Path) -> None:
+        """Add the flows, each with a DSCP of its priority."""
+        flows, notes = read_flows(path := table.use(self.file, folder))
+        table.notes += notes
+        hosts = {at: at for at in range(len(table.hosts))}
+        if all(re.fullmatch("h[0-9]+", name) for name in table.hosts):
+            hosts = {int(name[1:]): at for at, name in enumerate(table.hosts)}
+        priority_of = table.switch.priority_of
+        dscps = {priority_of[dscp]: dscp for dscp in [*reversed(range(DSCPS)), table.dscp]}
+        for flow in flows:
+            try:
+                if unknown := {flow.source, flow.target} - hosts.keys():
+                    raise ConfigError(f"node {min(unknown)} is no host with a link; name another")
+                if flow.priority not in dscps:
+                    raise ConfigError(
+                        f"no DSCP has the priority {flow.priority}; add one to dscp_map"
+                    )
+                ends = hosts[flow.source], hosts[flow.target]
+                table.write(*ends, flow.nbytes, flow.start_ps, dscps[flow.priority])
+            except ConfigError as error:
+                raise FabricFileError(f"{path}: line {flow.line}: {error}") from error
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Poisson:
+    """Each host starts flows to random others at random times, as with HPCC's traffic_gen."""
+
+    file: str = setting("", "The distribution of their sizes, from the scenario's folder.")
+    load: float = setting(0.3, "Mean load of each host's links.", minimum=0.0001, maximum=10)
+    duration_ms: float = setting(
+        10.0, "Time in which flows start.", unit="milliseconds", minimum=0.001, maximum=10**6
+    )
+
+    def add_to(self, table: FlowTable, folder: Path) -> None:
+        """Add the flows. Sizes between two points of the distribution are equally likely."""
+        points = read_sizes(table.use(self.file, folder))
+        sizes, shares = np.array([(points[0][0], 0), *points]).T
+        mean_bytes = max(float(np.diff(shares) @ (sizes[1:] + sizes[:-1]) / 2), 1)
+        rng, count = table.rng, len(table.hosts)
+        for host, rate_bps in enumerate(table.rates_bps):
+            flows_per_ps = self.load * rate_bps / (8 * mean_bytes * PS_PER_S)
+            start_ps = 0.0
+            while (
+                start_ps := start_ps + rng.expovariate(flows_per_ps)
+            ) < self.duration_ms * PS_PER_MS:
+                nbytes = max(round(float(np.interp(rng.random(), shares, sizes))), 1)
+                peer = (host + rng.randrange(1, count)) % count
+                table.write(host, peer, nbytes, round(start_ps), table.dscp)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KvTraffic:
     """The requests of --trace, or of the synthetic chat, between hosts and agents."""
 
@@ -151,7 +239,7 @@ class KvTraffic:
         maximum=10,
     )
 
-    def add_to(self, table: FlowTable, requests: Sequence[Request], rate_bps: int) -> None:
+    def add_to(self, table: FlowTable, requests: Sequence[Request]) -> None:
         """Add a RETRIEVE of each request's known prefix, and a STORE of the rest."""
         if (hosts := len(table.hosts) - self.agents) < 1:
             raise ConfigError(f"agents: {self.agents} leave no host; have fewer, or more hosts")
@@ -163,7 +251,8 @@ class KvTraffic:
         if not seen:
             raise ConfigError("the trace has no blocks; name another")
         blocks = max(sum(len(part[side]) for part in parts) for side in (0, 1))
-        span_ps = 8 * blocks * self.block_bytes * PS_PER_S / (self.agents * rate_bps * self.load)
+        rate_bps = sum(table.rates_bps[hosts:])
+        span_ps = 8 * blocks * self.block_bytes * PS_PER_S / (rate_bps * self.load)
         times = [request.timestamp_ms for request in requests]
         if (first := min(times)) == (last := max(times)):
             times, first, last = list(range(len(times))), 0, len(times)
@@ -194,9 +283,11 @@ class KvTraffic:
         return capsule
 
 
-TRAFFIC: dict[str, type[OneFlow | Incast | Permutation | KvTraffic]] = {
+TRAFFIC: dict[str, type[OneFlow | Incast | Permutation | FlowFile | Poisson | KvTraffic]] = {
     "flow": OneFlow,
     "incast": Incast,
     "permutation": Permutation,
+    "flows": FlowFile,
+    "poisson": Poisson,
     "kv_cache": KvTraffic,
 }

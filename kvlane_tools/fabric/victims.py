@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from emulator.fabric.state import PS_PER_S
-from kvlane.verbs.enums import WrOpcode
 from kvlane_tools.fabric.playing import FabricRun
-from kvlane_tools.fabric.scenario import DSCPS_OF_A_PRIORITY, FRAMING_BYTES
+from kvlane_tools.fabric.scenario import FRAMING_BYTES
 
 _SLOWDOWN, _PAUSED = 1.5, 0.2
+_MOST_EXAMINED = 500
+"""Of the flows that may be victims, only so many with the highest slowdown are examined."""
 
 
 class VictimFlow(NamedTuple):
@@ -34,15 +35,7 @@ class _LinkLoads:
 
     def __init__(self, run: FabricRun) -> None:
         self._network, self._nic = run.network, run.scenario.nic
-        flows = run.flows.copy()
-        reads = flows[is_read := flows.opcode == WrOpcode.RDMA_READ]
-        flows.host[is_read], flows.peer[is_read] = reads.peer, reads.host
-        flows.qp[is_read] = reads.peer_qp
-        ways = np.stack([flows.host, flows.qp])
-        _, firsts, self.ways = np.unique(ways, axis=1, return_index=True, return_inverse=True)
-        self.ways = self.ways.ravel()
-        """For each flow, the number of its queue pair and direction."""
-        self.paths = [run.simulation.path(flow) for flow in flows[firsts]]
+        flows, self.ways, self.paths = run.flows, run.paths.ways, run.paths.paths
         # A flow begins when the one before it in its queue pair has ended.
         order = np.lexsort((flows.end, self.ways))
         self.starts, self.ends = np.array(flows.start), np.array(flows.end)
@@ -51,9 +44,10 @@ class _LinkLoads:
         self.starts[later] = np.maximum(self.starts[later], self.ends[earlier])
         self.starts = np.minimum(self.starts, self.ends - 1)
         self.members = np.split(order, np.flatnonzero(np.diff(self.ways[order])) + 1)
-        self.priorities = flows.dscp // DSCPS_OF_A_PRIORITY
+        self.priorities = np.array(run.network.settings.priority_of)[flows.dscp]
         self._bits = 8.0 * flows.length * (1 + FRAMING_BYTES / self._nic.mtu_bytes)
-        self._rates_bps = self._network.ports.rate_bps.copy()
+        self._rates_bps = np.array(self._network.ports.rate_bps)
+        self._delays_ps = np.array(self._network.ports.delay_ps)
         for host, bps in run.scenario.receive_bps.items():
             self._rates_bps[self._network.ports.peer[host]] = np.clip(bps, 1, self._rates_bps[host])
         crossing = defaultdict(list)
@@ -79,7 +73,7 @@ class _LinkLoads:
     def needed_ps(self, path: list[int], flows: Any) -> Any:
         """Return the time that the busiest link, the window and the round trip explain."""
         frame_ps = 8.0 * self._nic.mtu_bytes * PS_PER_S / self._rates_bps[path]
-        trip_ps = (2 * self._network.ports.delay_ps[path] + frame_ps).sum()
+        trip_ps = (2 * self._delays_ps[path] + frame_ps).sum()
         by_window = trip_ps * self._bits[flows] / 8 / self._nic.window_bytes
         return trip_ps + np.max([by_window, *(self.busy_ps(port, flows) for port in path)], axis=0)
 
@@ -98,21 +92,21 @@ class _LinkLoads:
         return root if is_saturated and root not in self.paths[self.ways[flow]] else None
 
 
-def victims(run: FabricRun) -> list[VictimFlow]:
-    """Return the victims of a run whose flows have all completed, without a storm."""
-    queues, found = run.network.settled_queues(), list[VictimFlow]()
-    if not queues.tx_xoffs.any() or queues.storms.any() or not run.is_done.all():
-        return found
-    loads = _LinkLoads(run)
+def victims(run: FabricRun) -> tuple[list[VictimFlow], bool]:
+    """Return the victims, and whether these are all. The flows must have ended without a storm."""
+    queues = run.network.settled_queues().view(np.ndarray)
+    if not queues["tx_xoffs"].any() or queues["storms"].any() or not run.is_done.all():
+        return [], True
+    loads, suspects = _LinkLoads(run), []
     for path, flows in zip(loads.paths, loads.members, strict=True):
-        if not (inner := path[1:-1]):
-            continue
-        paused_ps = queues.rx_pause_ps[inner, loads.priorities[flows[0]]]
-        took_ps, port = loads.ends[flows] - loads.starts[flows], inner[paused_ps.argmax()]
-        slowdowns = took_ps / loads.needed_ps(path, flows)
-        for at in np.flatnonzero((slowdowns > _SLOWDOWN) & (paused_ps.max() > _PAUSED * took_ps)):
-            if (root := loads.root(flows[at], port)) is not None:
-                found.append(
-                    VictimFlow(slowdowns[at], took_ps[at], run.flows[flows[at]], port, root)
-                )
-    return found
+        paused_ps = queues["rx_pause_ps"][inner := path[1:-1], loads.priorities[flows[0]]]
+        took_ps = loads.ends[flows] - loads.starts[flows]
+        if (is_paused := paused_ps.max(initial=0) > _PAUSED * took_ps).any():
+            slowdowns, port = took_ps / loads.needed_ps(path, flows), inner[paused_ps.argmax()]
+            for at in np.flatnonzero((slowdowns > _SLOWDOWN) & is_paused):
+                suspects.append((slowdowns[at], took_ps[at], flows[at], port))
+    found = []
+    for slowdown, took, flow, port in sorted(suspects, reverse=True)[:_MOST_EXAMINED]:
+        if (root := loads.root(flow, port)) is not None:
+            found.append(VictimFlow(slowdown, took, run.flows[flow], port, root))
+    return found, len(suspects) <= _MOST_EXAMINED

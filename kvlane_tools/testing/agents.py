@@ -121,6 +121,11 @@ class NvmeTargetUnderTest(AgentUnderTest):
         """Connect an ``NvmeHost`` that ends with the test, by default to the first address."""
         from kvlane_tools.nvme_host import NvmeHost
 
+        if switch := self._setup.options.switch:
+            arguments["device_options"] = {
+                "switch": switch,
+                **(arguments.get("device_options") or {}),
+            }
         host = NvmeHost(address or self.nvmeof[0], **{"nqn": self.nqn, **arguments})
         return self._undo.enter_context(host)
 

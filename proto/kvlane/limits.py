@@ -99,10 +99,10 @@ MAX_LOSSY_PASSES = 2
 
 DEFAULT_CONTROL_PORT = 50057
 MAX_FABRIC_HOSTS, MAX_FABRIC_SWITCHES, MAX_FABRIC_CABLES = 2048, 512, 8192
-MAX_FABRIC_CONNECTIONS, MAX_FLOWS = 16_384, 200_000
-MAX_FLOW_BYTES, MAX_FABRIC_BYTES = 256 << 20, 64 << 30
-MAX_SCENARIO_BYTES = 256 << 10
-"""The sizes of a scenario for ``kvlane fabric simulate``."""
+MAX_FABRIC_CONNECTIONS, MAX_PORT_CONNECTIONS, MAX_FLOWS = 16_384, 4000, 200_000
+MAX_FLOW_BYTES, MAX_FABRIC_BYTES = 256 << 20, 256 << 30
+MAX_SCENARIO_BYTES, MAX_FABRIC_FILE_BYTES = 256 << 10, 32 << 20
+"""The sizes of a scenario for ``kvlane fabric simulate``. Connections count while open."""
 MAX_FABRIC_PACKETS = 600_000
 """Frames in all its buffers and links at one time; each takes 4.3 KB."""
 MAX_SWITCH_BUFFER_BYTES = 1 << 30

@@ -34,10 +34,24 @@ def _variables(colours: Sequence[str], **others: str) -> str:
 
 
 _LIGHT = _variables(
-    COLOURS, ink="#1c1c1c", faint="#5a5a5a", grey="#b8b8b8", grid="#ddd", ground="#fff"
+    COLOURS,
+    ink="#1c1c1c",
+    faint="#5a5a5a",
+    grey="#b8b8b8",
+    grid="#ddd",
+    ground="#fff",
+    warning="#e08a00",
+    fault="#c4161c",
 )
 _DARK = _variables(
-    _DARK_COLOURS, ink="#e8e8e8", faint="#a8a8a8", grey="#666", grid="#3a3a3a", ground="#161616"
+    _DARK_COLOURS,
+    ink="#e8e8e8",
+    faint="#a8a8a8",
+    grey="#666",
+    grid="#3a3a3a",
+    ground="#161616",
+    warning="#ffb340",
+    fault="#ff5c5c",
 )
 
 
@@ -65,6 +79,10 @@ p {{ max-width: 46rem; margin: .5rem 0; }}
   grid-template-columns: repeat(auto-fill, minmax(min(100%, 30rem), 1fr));
 }}
 figure {{ margin: 0; min-width: 0; max-width: 36rem; }}
+figure.wide {{ max-width: none; }}
+.fault {{ border: solid var(--fault); border-width: 1px 1px 1px .5rem; padding: .5rem .75rem; }}
+.fault strong {{ display: block; color: var(--fault); }}
+.fault strong::first-letter {{ text-transform: uppercase; }}
 svg {{ display: block; width: 100%; height: auto; }}
 .legend {{
   display: flex; flex-wrap: wrap; gap: .1rem 1rem;
@@ -120,6 +138,11 @@ def paragraph(text: str) -> str:
 def note(text: str) -> str:
     """Render a paragraph in small, faint type."""
     return f'<p class="note">{escape(text)}</p>'
+
+
+def fault(name: str, text: str) -> str:
+    """Render a fault, so that it stands out."""
+    return f'<p class="fault" role="alert"><strong>{escape(name)}</strong>{escape(text)}</p>'
 
 
 def facts(pairs: Sequence[tuple[str, str]]) -> str:

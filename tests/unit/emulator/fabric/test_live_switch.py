@@ -80,6 +80,16 @@ def test_a_nic_that_does_not_read_pauses_only_that_priority_of_its_senders(undo)
     assert b.counters()["tx_prio3_pause"]
 
 
+def test_a_nic_learns_the_dscp_map_of_its_switch(undo):
+    switch, paused = started(undo, profile="sonic"), []
+    a, b = attached(undo, switch), attached(undo, switch)
+    a.on_pause = paused.append
+    send(a, b, [b"data"] * 40, 4 << 2)
+    assert (a.priority_of[[3, 26, 48, 63]].tolist(), paused) == ([3, 1, 6, 1], [1 << 4])
+    wait_until(lambda: received(a) or a.counters().get("tx_prio4_packets") == 40)
+    assert paused[-1] == 0
+
+
 def test_a_frame_for_nobody_is_counted_and_returns_its_credit(undo):
     switch, paused = started(undo), []
     a, elsewhere = attached(undo, switch), undo.enter_context(closing(UdpLink("127.0.0.1")))

@@ -11,29 +11,14 @@ from scapy.utils import rdpcap
 
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.command_line.main import main
-from kvlane_tools.fabric.findings import findings
-from kvlane_tools.fabric.playing import FabricRun
 from kvlane_tools.fabric.scenario import READY, read_scenario
+from tests.support.fabrics import kvlane_fabric, played, told
 from tests.support.tshark import needs_tshark, packet_fields
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 TUNED = {"nic.dcqcn": "tuned"}
 SHORT = {"traffic": [{"incast": {"flow_bytes": "1MiB"}}]}
 SLOW = [{"host": "h3", "gbps": 10}]
-
-
-def played(name, changes=None):
-    return FabricRun(read_scenario(name, changes))
-
-
-def told(run):
-    return {each.name: each.text for each in findings(run)}
-
-
-def kvlane_fabric(*words, exit_code=0):
-    result = CliRunner().invoke(main, ["fabric", *map(str, words)])
-    assert result.exit_code == exit_code, (result.output, result.exception)
-    return result.output
 
 
 @pytest.mark.slow
@@ -308,17 +293,17 @@ def test_a_mistake_names_its_line(tmp_path, line, text, cause):
     assert re.search(cause, kvlane_fabric("simulate", path, exit_code=2))
 
 
-def test_the_second_link_of_a_host_is_named_by_its_line(tmp_path):
-    links = [f"    - {{a: {a}, b: {b}}}" for a, b in (("h0", "s0"), ("h1", "s0"), ("s1", "h1"))]
+def test_a_link_between_two_hosts_is_named_by_its_line(tmp_path):
+    links = [f"    - {{a: {a}, b: {b}}}" for a, b in (("h0", "s0"), ("h1", "s0"), ("h0", "h1"))]
     (path := tmp_path / "s.yaml").write_text("\n".join(["topology:", "  links:", *links]))
-    assert "line 5: host h1 has a link" in kvlane_fabric("simulate", path, exit_code=2)
+    assert "line 5: h0 and h1 match h*" in kvlane_fabric("simulate", path, exit_code=2)
 
 
 @pytest.mark.parametrize(
     "change",
     [
         "topology={leaf_spine: {leaves: 500, spines: 500, hosts_per_leaf: 2000}}",
-        "traffic=[{incast: {flow_bytes: 256MiB}}, {incast: {flow_bytes: 256MiB}}]",
+        f"traffic={[{'incast': {'flow_bytes': '256MiB'}}] * 5}",
     ],
 )
 def test_a_scenario_that_is_too_large_is_refused(change):
