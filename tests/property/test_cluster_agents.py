@@ -18,7 +18,9 @@ from dpu_agent.features.backup import checkpoint, known_blocks, repository, save
 from dpu_agent.features.cluster.agreement import Agreement
 from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies
+from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.handover import Handover
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.replicas import MemberReplicas
 from dpu_agent.features.cluster.values import ClusterValues
@@ -27,6 +29,7 @@ from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
+from kvlane.errors import ConversationUnavailableError
 from kvlane.jit import JIT_ENABLED
 from kvlane.key_names import key_names
 from kvlane_tools.world.agents.lanes import put_blocks
@@ -113,6 +116,26 @@ def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_liste
 def test_the_heads_that_drops_leave_in_etcd_stop_no_commit(monkeypatch):
     monkeypatch.setattr(Agreement, "_delete_heads", do_nothing)
     assert run_seed(5130).faults == []
+
+
+@pytest.mark.sampled(1)
+def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(monkeypatch):
+    seek, hand_over_all, steps = ConversationMembers._seek, Handover.hand_over_all, []
+
+    async def fail_in_a_drain(self, conversation):
+        if inspect.stack(0)[1].function == "_have_copy_replaced":
+            steps.append("failure")
+            raise ConversationUnavailableError("etcd fails")
+        return await seek(self, conversation)
+
+    def note_blocks(self, terms):
+        steps.append("blocks")
+        return hand_over_all(self, terms)
+
+    monkeypatch.setattr(ConversationMembers, "_seek", fail_in_a_drain)
+    monkeypatch.setattr(Handover, "hand_over_all", note_blocks)
+    assert run_seed(5501).faults == []
+    assert steps[-2:] == ["failure", "blocks"]
 
 
 @pytest.mark.long

@@ -352,8 +352,8 @@ class ConversationMembers(Members):
 
     async def _have_copy_replaced(self, conversation: bytes) -> None:
         """Have a conversation's member give another one a copy."""
-        if (holder := (await self._seek(conversation)).holder) is not None:
-            with contextlib.suppress(KvlaneError):
+        with contextlib.suppress(KvlaneError):  # a leave counts the copies that are still needed
+            if (holder := (await self._seek(conversation)).holder) is not None:
                 call = ConversationCall(id=conversation, adopt=True)
                 await ask(self._edge, holder, call, LONG_CALL_S)
 

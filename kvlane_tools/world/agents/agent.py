@@ -283,9 +283,11 @@ class SimulatedAgent:
     async def leave(self) -> bool:
         """Do as ``kvlane cluster leave``; return whether the member may be removed."""
         self.member.require_heir()
-        await self.member.hand_over(leaves=True)
-        if not (has_left := self.member.node.journal.has_left):
-            self.member.cancel_drain()
+        try:
+            await self.member.hand_over(leaves=True)
+        finally:
+            if not (has_left := self.member.node.journal.has_left) and self.loop.is_alive:
+                self.member.cancel_drain()
         return has_left
 
     async def stop(self) -> None:
