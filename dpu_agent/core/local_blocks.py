@@ -303,6 +303,12 @@ class LocalBlocks(VersionedAccess):
             leaving = describe(store.arrays, slots[slots >= 0])
             unpin_held(store.arrays, leaving.slots, leaving.generations, True)
 
+    @property
+    def tier_names(self) -> list[str]:
+        """The names of the tiers from the top, as the metrics have them."""
+        has_hbm = len(self.stores) - self.has_files > 1
+        return [*["hbm"] * has_hbm, "memory", *["nvme"] * self.has_files]
+
     def count_by_tier(self, keys: KeyArray) -> list[int]:
         """Count the blocks by the highest tier that has them."""
         counts = []

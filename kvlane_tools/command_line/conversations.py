@@ -41,7 +41,7 @@ def _command(name: str) -> Callable[[Callable[..., FoundConversations]], click.C
             if as_json:
                 click.echo(json.dumps({"conversations": facts, "unheard": found.unheard}, indent=2))
             else:
-                click.echo((_details if name == "show" else _table)(facts))
+                click.echo({"show": _details, "drop": _dropped}.get(name, _table)(facts))
             if found.unheard:
                 silent = ", ".join(found.unheard)
                 click.echo(f"{silent} may have more, and does not answer", err=True)
@@ -123,6 +123,7 @@ def _facts_of(each: Conversation, *, has_blocks: bool) -> dict[str, Any]:
     if has_blocks:
         tiers = list(each.blocks_by_tier)
         facts |= {"blocks": each.blocks, "bytes": each.bytes, "blocks_by_tier": tiers}
+        facts["tiers"] = list(each.tiers) or [f"tier {n}" for n in range(1, len(tiers) + 1)]
         facts["lost_blocks"] = each.blocks - sum(tiers)
     return facts
 
@@ -144,16 +145,22 @@ def _table(facts: Sequence[dict[str, Any]]) -> str:
     return grid([_COLUMNS, *rows]) if rows else "no conversations"
 
 
+def _dropped(facts: Sequence[dict[str, Any]]) -> str:
+    rows = [("dropped", each["name"], "in", each["namespace"]) for each in facts]
+    return grid(rows) if rows else "no conversations"
+
+
 def _details(facts: Sequence[dict[str, Any]]) -> str:
     parts = []
     for each in facts:
         middle = "dropped" if each["drop_middle"] else "demoted"
         window = f"first {each['sink_tokens']} and last {each['window_tokens']:,}; middle {middle}"
-        tiers = ", ".join(f"{count:,}" for count in each["blocks_by_tier"])
+        counts = zip(each["blocks_by_tier"], each["tiers"], strict=True)
+        tiers = ", ".join(f"{count:,} in {tier}" for count, tier in counts)
         rows = [
             *((name, each[name]) for name in ("name", "namespace", "member") if each[name]),
             ("blocks", f"{each['blocks']:,} with {bytes_text(each['bytes'])}"),
-            ("by tier", f"{tiers} from the top; {each['lost_blocks']:,} lost"),
+            ("by tier", f"{tiers}; {each['lost_blocks']:,} lost"),
             ("window", window if each["window_tokens"] else "-"),
             *(
                 (name.replace("_", " "), _time(each[f"{name}_ms"]))

@@ -81,7 +81,7 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     if "nvme_device_bytes" in report.device_counters:
         yield "SSD wear", _wear(report.device_counters, number(report.agent, "uptime_ms"))
     for tenant in report.tenants[:_MOST_TENANTS]:
-        yield "tenant", _tenant(tenant)
+        yield "tenant", _tenant(tenant, report.device_counters)
     if (more := len(report.tenants) - _MOST_TENANTS) > 0:
         yield "tenant", f"{more:,} more; --json lists them"
     if (chats := report.conversations).get("kept"):
@@ -107,14 +107,16 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield "NIC", str(report.agent["device"])
 
 
-def _tenant(tenant: Mapping[str, Any]) -> str:
-    tiers = zip(tenant["used_bytes"], tenant["share_bytes"], strict=True)
-    held = " and ".join(f"{bytes_text(used)} of {bytes_text(share)}" for used, share in tiers)
-    counts = zip(tenant["blocks"], tenant["share_blocks"], strict=True)  # from earlier agents
-    held = held or " and ".join(f"{blocks:,} of {share:,} blocks" for blocks, share in counts)
+def _tenant(tenant: Mapping[str, Any], counters: Mapping[str, Value]) -> str:
+    lower = [tier for tier in ("memory", "nvme") if f"{tier}_blocks" in counters]
+    tiers = ["hbm" if "memory" in lower else "memory", *lower]
+    sizes = zip(tiers, tenant["used_bytes"], tenant["share_bytes"], strict=False)
+    held = [f"{bytes_text(used)} of its {bytes_text(share)} in {at}" for at, used, share in sizes]
+    counts = zip(tiers, tenant["blocks"], tenant["share_blocks"], strict=False)  # earlier agents
+    held = held or [f"{blocks:,} of its {share:,} blocks in {at}" for at, blocks, share in counts]
     limit = tenant["most_stored_bytes"]
     parts = (
-        held and f"{held} of its share",
+        ", ".join(held),
         limit and f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}",
         tenant["pipeline"],
     )

@@ -279,7 +279,8 @@ def test_the_command_lists_shows_holds_prefetches_forks_and_drops(agent, dpu, te
     (shown,) = command(agent, "show", "copy", own, "--json")
     assert (shown["tokens"], shown["bytes"], shown["blocks_by_tier"]) == (40, 40 * ROW_BYTES, [3])
     assert "version 1" in command(agent, "show", name, own)
-    command(agent, "drop", name, own)
+    assert " in memory" in command(agent, "show", name, own)
+    assert command(agent, "drop", name, own).startswith("dropped")
     assert "does not exist" in command(agent, "show", name, own, exit_code=2)
     assert heard(dpu.conversation("copy")) == said
 

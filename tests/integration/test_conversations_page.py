@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from tests.support.agent_process import AgentProcess
-from tests.support.chats import command, host, say
+from tests.support.chats import command
 from tests.support.repository import ROOT, run_python
 
 PAGE = (ROOT / "docs/conversations.md").read_text()
@@ -14,11 +14,8 @@ PAGE = (ROOT / "docs/conversations.md").read_text()
 @pytest.mark.slow
 def test_the_program_and_the_commands_run(tmp_path):
     with AgentProcess() as agent:
-        program = PAGE.split("```python\n")[1].split("```")[0].replace("emulated:", agent.control)
-        done = run_python(["-c", program], cwd=tmp_path)
+        program = PAGE.split("```python\n")[1].split("```")[0]
+        done = run_python(["-c", program.replace("127.0.0.1:50057", agent.control)], cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        command(agent, "drop", "user-42/retry")
-        with host(agent) as dpu:
-            say(dpu.conversation("user-42"), 0, 5)
-        for line in PAGE.split("```sh\n")[1].split("```")[0].splitlines():
+        for line in PAGE.partition("## By name")[2].split("```sh\n")[1].split("```")[0].splitlines():
             assert "user-42" in command(agent, *shlex.split(line, comments=True)[2:])

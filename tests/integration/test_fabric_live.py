@@ -109,3 +109,11 @@ def test_a_private_agent_and_its_host_attach_to_the_command():
             switch.terminate()
         ports = json.loads(switch.stdout.readlines()[-1])["ports"]
     assert (switch.returncode, ports["switch>nic0"]["SAI_QUEUE_STAT_PACKETS:0"] > 0) == (0, True)
+
+
+@pytest.mark.slow
+def test_the_rdma_host_of_an_nvme_target_attaches_to_the_switch(kvlane_nvmeof, kvlane_switch):
+    host = kvlane_nvmeof.host(kvlane_nvmeof.rdma)
+    host.store(b"k", b"value")
+    assert host.retrieve(b"k") == (b"value", 5)
+    assert kvlane_switch.totals()["frames"] > 0

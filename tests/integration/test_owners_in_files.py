@@ -47,7 +47,7 @@ def test_a_share_protects_the_blocks_of_an_earlier_start(tmp_path: Path) -> None
     assert not any(b"a secret" in path.read_bytes() for path in (tmp_path / "files").iterdir())
     with AgentProcess(*common, entry + ", share: 0.5}") as agent, host(agent, ENGINE) as dpu:
         lines = dict(overview(fetch_report(agent.control, "")))
-        shares = "0 B of 512 KiB and 1.2 MiB of 4.0 MiB of its share"
+        shares = "0 B of its 512 KiB in memory, 1.2 MiB of its 4.0 MiB in nvme"
         assert lines["tenant"] == f"team-b: {shares}; {AES}"
         flood(agent, "team-a")
         into = [bytearray(len(BLOCK)) for _ in keys]

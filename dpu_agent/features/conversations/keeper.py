@@ -160,6 +160,7 @@ class Keeper:
                 blocks = [each for each in await self._newest(facts.id) if each.length]
                 facts.blocks, facts.bytes = len(blocks), sum(each.length for each in blocks)
                 facts.blocks_by_tier[:] = self.blocks.count_by_tier(keys_of(blocks))
+                facts.tiers[:] = self.blocks.tier_names
         return page
 
     async def _newest(self, conversation: bytes) -> list[StoredBlock]:

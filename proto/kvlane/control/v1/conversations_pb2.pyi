@@ -47,7 +47,7 @@ class ConversationVersion(_message.Message):
     def __init__(self, number: _Optional[int] = ..., stamp: _Optional[bytes] = ..., tokens: _Optional[int] = ..., committed_ms: _Optional[int] = ..., commit_id: _Optional[int] = ...) -> None: ...
 
 class Conversation(_message.Message):
-    __slots__ = ("id", "namespace", "name", "versions", "terms", "row_bytes", "created_ms", "used_ms", "leases", "is_rival", "expires_ms", "member", "blocks", "bytes", "blocks_by_tier")
+    __slots__ = ("id", "namespace", "name", "versions", "terms", "row_bytes", "created_ms", "used_ms", "leases", "is_rival", "expires_ms", "member", "blocks", "bytes", "blocks_by_tier", "tiers")
     class LeasesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +70,7 @@ class Conversation(_message.Message):
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_BY_TIER_FIELD_NUMBER: _ClassVar[int]
+    TIERS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     namespace: str
     name: str
@@ -85,7 +86,8 @@ class Conversation(_message.Message):
     blocks: int
     bytes: int
     blocks_by_tier: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, id: _Optional[bytes] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., versions: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., terms: _Optional[_Union[ConversationTerms, _Mapping]] = ..., row_bytes: _Optional[int] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., leases: _Optional[_Mapping[str, int]] = ..., is_rival: bool = ..., expires_ms: _Optional[int] = ..., member: _Optional[str] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., blocks_by_tier: _Optional[_Iterable[int]] = ...) -> None: ...
+    tiers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[bytes] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., versions: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., terms: _Optional[_Union[ConversationTerms, _Mapping]] = ..., row_bytes: _Optional[int] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., leases: _Optional[_Mapping[str, int]] = ..., is_rival: bool = ..., expires_ms: _Optional[int] = ..., member: _Optional[str] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., blocks_by_tier: _Optional[_Iterable[int]] = ..., tiers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ConversationBlocks(_message.Message):
     __slots__ = ("keys", "starts", "counts", "lengths", "tokens")
