@@ -207,7 +207,7 @@ def read_scenario(
         network = FabricNetwork(table.hosts, topology.cables, switch, *sizes, table.rng)
     with file.at("topology"):
         table.choose_ports(network)
-    failures, receive_bps = [], {}
+    failures, receive_bps = [], dict[int, int]()
     for number, entry in enumerate(file.listed(parts["failures"], "failures")):
         failures.append(failure := file.load(CableFailure, entry, "failures", number))
         with file.at("failures", number):

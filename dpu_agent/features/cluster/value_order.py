@@ -6,7 +6,7 @@ import ctypes
 import struct
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -14,7 +14,7 @@ from dpu_agent.cache.stamps import FLOOR_COUNT, ORDER
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
 
-_Record: Any = np.ctypeslib.as_ctypes_type(ORDER)
+_Record: Any = np.ctypeslib.as_ctypes_type(cast(Any, ORDER))
 _WORDS = struct.Struct("<q8xq8x")
 
 
