@@ -10,7 +10,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 4791, runAsGroup: 4791}
   containers:
     - name: agent
-      image: localhost/kvlane:0.1.0
+      image: localhost/kvlane:0.2.0
       imagePullPolicy: IfNotPresent
       args:
         - agent
