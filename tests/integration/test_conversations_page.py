@@ -17,5 +17,7 @@ def test_the_program_and_the_commands_run(tmp_path):
         program = PAGE.split("```python\n")[1].split("```")[0]
         done = run_python(["-c", program.replace("127.0.0.1:50057", agent.control)], cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        for line in PAGE.partition("## By name")[2].split("```sh\n")[1].split("```")[0].splitlines():
+        for line in (
+            PAGE.partition("## By name")[2].split("```sh\n")[1].split("```")[0].splitlines()
+        ):
             assert "user-42" in command(agent, *shlex.split(line, comments=True)[2:])

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.documents import section
 from tests.support.ports import held_address
 from tests.support.repository import ROOT
 
@@ -81,11 +82,12 @@ class Reader:
 @pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("page", "start", "end"),
-    [("README.md", "## Install", "\n## "), ("docs/getting-started.md", "# ", "\n## More to try")],
+    ("page", "heading"), [("README.md", "Install"), ("docs/getting-started.md", "")]
 )
-def test_a_page_prints_what_it_shows(page: str, start: str, end: str, tmp_path: Path) -> None:
-    text = (ROOT / page).read_text().partition(start)[2].partition(end)[0]
+def test_a_page_prints_what_it_shows(page: str, heading: str, tmp_path: Path) -> None:
+    text = (ROOT / page).read_text()
+    if heading:
+        text = section(text, heading)
     with ExitStack() as stack:
         assert Reader(tmp_path, stack).follow(text) > 0
 

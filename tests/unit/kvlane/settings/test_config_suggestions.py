@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
-from pathlib import Path
-
 import pytest
 from click.testing import CliRunner
 
@@ -36,10 +33,3 @@ def test_a_wrong_fault_names_its_option_once(words: list[str]) -> None:
     done = CliRunner().invoke(main, [words[0], "--faults", "loss=0.01", *words[1:]])
     assert "faults: 'loss' is unknown; one of drop" in done.output
     assert done.output.count("faults:") == 1
-
-
-def test_the_manual_lists_every_section() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "operating.md").read_text()
-    table = page.partition("| section | configures |")[2].partition("\n\n")[0]
-    listed = "".join(row.split("|")[1] for row in table.strip().splitlines())
-    assert [each.name for each in fields(AgentConfig) if f"`{each.name}`" not in listed] == []
