@@ -168,16 +168,25 @@ class SwitchSettings(EcnSettings):
     )
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` for wrong thresholds or rates of ECN."""
+        """Raise ``ConfigError`` for a wrong mask, or wrong thresholds or rates of ECN."""
         EcnSettings.validate(self)
+        if len(set(self.pfc)) < len(self.pfc) and not self._is_mask:
+            raise ConfigError(
+                f"pfc: it has {len(self.pfc)} values, and some repeat; list each priority once, "
+                f"or write a mask of {PRIORITIES} values of 0 or 1"
+            )
         for gbps in self.ecn_by_gbps:
             if not re.fullmatch(r"[0-9]{1,5}(\.[0-9]{1,3})?", gbps):
                 raise ConfigError(f"ecn_by_gbps: {gbps[:40]!r} is no rate; write one such as 100")
 
     @property
+    def _is_mask(self) -> bool:
+        return len(self.pfc) == PRIORITIES and set(self.pfc) <= {"0", "1"}
+
+    @property
     def lossless(self) -> set[int]:
         """The priorities with PFC."""
-        if len(self.pfc) == PRIORITIES and set(self.pfc) <= {"0", "1"}:
+        if self._is_mask:
             return {priority for priority, bit in enumerate(self.pfc) if bit == "1"}
         return set(map(int, self.pfc))
 

@@ -131,7 +131,8 @@ def simulate(
         network, port = scenario.network, scenario.flows.rows[0]["host"]
         ends = link.split(",") if link else network.name(port).split(">")
         if len(ends) != 2 or not (captured := network.ports_between(*ends)):
-            raise ConfigError(f"--link: there is no link {link}; name two neighbours, as h0,s0")
+            first = network.name(port).replace(">", ",")
+            raise ConfigError(f"--link: there is no link {link}; name two neighbours, as {first}")
     run = FabricRun(scenario, captured)
     click.echo(shown.as_json(run) if as_json else shown.as_text(run))
     if report:

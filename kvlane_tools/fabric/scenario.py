@@ -201,6 +201,7 @@ def read_scenario(
     with file.at("topology"):
         topology.validate()
     table = FlowTable(topology, switch, nic.dscp, Random(run.seed))
+    table.notes += _unused_settings(parts, switch, topology)
     _add_traffic(file, parts["traffic"], table, Workload(trace, None, run.seed))
     with file.at("switch"):
         sizes = nic.mtu_bytes + FRAMING_BYTES, MAX_FABRIC_PACKETS
@@ -212,7 +213,8 @@ def read_scenario(
         failures.append(failure := file.load(CableFailure, entry, "failures", number))
         with file.at("failures", number):
             if not network.ports_between(failure.a, failure.b):
-                raise ConfigError("no link joins these nodes; name two neighbours as a and b")
+                ends = f"{failure.a} and {failure.b}"
+                raise ConfigError(f"no link joins {ends}; name two neighbours as a and b")
     for number, entry in enumerate(file.listed(parts["slow_hosts"], "slow_hosts")):
         slow = file.load(SlowHost, entry, "slow_hosts", number)
         with file.at("slow_hosts", number):
@@ -232,6 +234,18 @@ def _equipment(
         nic = nic | {"dcqcn": "default" if is_on else OFF}  # YAML's on and off
     usual = {"dscp": _DSCP_OF_SONIC} if switch.profile == "sonic" else {}
     return switch, file.load(SimulatedNicSettings, nic, "nic", **usual)
+
+
+def _unused_settings(
+    parts: Mapping[str, Any], switch: SwitchSettings, topology: Topology
+) -> Iterator[str]:
+    """Yield a note for each setting that this topology leaves without effect."""
+    if parts["link"] and topology.files:
+        yield f"the section link is not used, because {topology.files[0]} describes each link"
+    rates_bps = {cable.rate_bps for cable in topology.cables}
+    for gbps in switch.ecn_by_gbps:
+        if round(float(gbps) * 1e9) not in rates_bps:
+            yield f"switch.ecn_by_gbps: {gbps} is not used, because no link has that rate"
 
 
 def _topology(file: _ScenarioFile, section: object, usual: CableSettings) -> Topology:
@@ -277,6 +291,9 @@ def _add_traffic(file: _ScenarioFile, section: object, table: FlowTable, source:
             traffic.add_to(table, *more)
     with file.at("traffic"):
         if not table.rows:
-            raise ConfigError(f"there is no traffic; list some of {', '.join(TRAFFIC)}")
+            raise ConfigError(
+                f"there is no traffic; pass --flows or --sizes, or list some of "
+                f"{', '.join(TRAFFIC)}"
+            )
     if source.trace and not any("kv_cache" in entry for entry in file.listed(section, "traffic")):
         raise ConfigError("--trace needs traffic of the kind kv_cache; leave it out")

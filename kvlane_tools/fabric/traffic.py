@@ -91,7 +91,10 @@ class FlowTable:
                 names = [self.hosts[each] for each in hosts]
                 if not (pairs := nearest(*names)):
                     ends = " and ".join(names)
-                    raise ConfigError(f"no path joins {ends}, which have traffic; add a link")
+                    notes = "".join(f" ({note})" for note in self.notes)
+                    raise ConfigError(
+                        f"no path joins {ends}, which have traffic{notes}; add a link"
+                    )
                 ports = self.rng.choice(pairs) if pairs[1:] else pairs[0]
                 chosen[row["qp"]] = dict(zip(hosts, ports, strict=True))
             row["host"], row["peer"] = map(chosen[row["qp"]].__getitem__, hosts)
@@ -193,6 +196,11 @@ class FlowFile:
                 table.write(*ends, flow.nbytes, flow.start_ps, dscps[flow.priority])
             except ConfigError as error:
                 raise FabricFileError(f"{path}: line {flow.line}: {error}") from error
+        if all(flow.priority != priority_of[table.dscp] for flow in flows):
+            table.notes.append(
+                f"{path}: nic.dscp {table.dscp} is not used, because it has the priority "
+                f"{priority_of[table.dscp]}, and the file gives its flows others"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

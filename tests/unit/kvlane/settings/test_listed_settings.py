@@ -43,10 +43,12 @@ VALUES = {
     "hosts": ["nqn.2026-12.local.a:one", "nqn.2026-12.local.a:two"],
     "listen": ["tcp://127.0.0.1:1", "rdma://127.0.0.1:2"],
     "pfc": ["3", "4"],
+    "dscp_map": ["0-63=1", "3=3"],
+    "weights": ["14", "14", "14", "15", "15", "14", "14", "0"],
     "sources": ["h1", "h2"],
     "settings": ["a.b=1", "a.c=2"],
 }
-"""Two values for each setting that takes several, by its last name."""
+"""Values for each setting that takes several, by its last name."""
 
 
 def _sections() -> Iterator[type[Any]]:

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.fabric.scenario import read_scenario
 from tests.support.fabrics import kvlane_fabric, played, told
@@ -29,6 +30,12 @@ def flow(source, target, **more):
 @pytest.mark.parametrize("mask", ["0,0,0,1,0,0,0,0", [0, 0, 0, 1, 0, 0, 0, 0]])
 def test_a_mask_of_mlnx_qos_names_the_lossless_priorities(mask):
     assert read_scenario("incast", {"switch.pfc": mask}).network.settings.lossless == {3}
+
+
+@pytest.mark.parametrize("mask", ["0,0,0,1,0,0,0", "0,0,0,1,0,0,0,0,0", "0,0,0,2,0,0,0,0"])
+def test_a_mistyped_mask_is_refused(mask):
+    with pytest.raises(ConfigError, match="write a mask of 8 values"):
+        read_scenario("incast", {"switch.pfc": mask})
 
 
 @pytest.mark.parametrize(("dscp", "is_lossless"), [(3, True), (26, False), (63, False)])

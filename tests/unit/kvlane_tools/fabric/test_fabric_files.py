@@ -71,6 +71,24 @@ def test_the_files_of_hpcc_run_without_a_scenario(simulate):
     assert found["flows"][2]["slowdown"] == pytest.approx(1, abs=0.02)
 
 
+@pytest.mark.parametrize(
+    ("setting", "note"),
+    [
+        ("nic.dscp=40", "nic.dscp 40 is not used"),
+        ("link.gbps=10", "the section link is not used"),
+        ("switch.ecn_by_gbps={40: {ecn_max_bytes: 1MB}}", "40 is not used"),
+    ],
+)
+def test_a_setting_without_effect_gets_a_note(simulate, setting, note):
+    assert note in simulate("--set", setting, topology=HPCC, flows=FLOWS)
+    assert "is not used" not in simulate(topology=HPCC, flows=FLOWS)
+
+
+def test_a_missing_path_names_the_links_that_were_not_counted(simulate):
+    short = HPCC.replace("6 2 5", "6 2 4")
+    assert "line 7: the links from here on" in simulate(topology=short, flows=FLOWS, exit_code=2)
+
+
 def test_rates_and_delays_take_the_units_of_ns_3(tmp_path):
     (path := tmp_path / "t").write_text(HPCC)
     cables = [(each.rate_bps // 10**9, each.delay_ns) for each in read_topology(path).cables]
