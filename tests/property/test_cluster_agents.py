@@ -5,6 +5,7 @@ import inspect
 import subprocess
 import sys
 from contextlib import nullcontext
+from contextvars import ContextVar
 from itertools import count
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies
 from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.handover import Handover
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.replicas import MemberReplicas
@@ -91,6 +93,25 @@ def test_a_store_whose_block_an_offer_replaces_before_its_stamp_is_told_exists(m
     assert not [each for each in run_seed(3).faults if "other bytes count" in each]
     assert KeyStatus.EXISTS in answers
     assert KeyStatus.OK not in answers
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", [0, 1, 3])
+def test_a_value_that_is_overwritten_during_a_slow_survey_is_found(seed, monkeypatch):
+    search, locate, reading = Edge.search, ClusterValues.locate, ContextVar("reading")
+
+    async def note_read(self, *arguments, **keywords):
+        reading.set(True)
+        return await locate(self, *arguments, **keywords)
+
+    async def get_the_last_answer_late(self, *arguments):
+        answers = await search(self, *arguments)
+        await asyncio.sleep(0.02 * reading.get(False))
+        return answers
+
+    monkeypatch.setattr(ClusterValues, "locate", note_read)
+    monkeypatch.setattr(Edge, "search", get_the_last_answer_late)
+    assert run_seed(seed).faults == []
 
 
 def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_listed(monkeypatch):

@@ -31,6 +31,7 @@ from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import AgentUnreachableError
 
 _FETCH_PAUSES_S = 0, 0.005, 0.05
+_MOST_SURVEYS = 8
 
 
 class _Newest(NamedTuple):
@@ -112,7 +113,7 @@ class ClusterValues:
         """Return the place of the newest value. With ``fetches``, bring it here."""
         for pause_s in _FETCH_PAUSES_S:  # another Store may replace the value meanwhile
             await asyncio.sleep(pause_s)
-            newest = await self._find_newest(key)
+            newest = await self._find_or_rule_out(key)
             if newest.place is None:
                 if key.is_persistent:
                     self._require_absent(key, newest, self._node.settings.copies)
@@ -120,6 +121,20 @@ class ClusterValues:
             if not fetches or await self._bring(key, newest):
                 return newest.place
         raise self.refusal("the members that have its value do not send it; see their conditions")
+
+    async def _find_or_rule_out(self, key: ValueKey) -> _Newest:
+        """Return the newest value, or none once two surveys with the same floor have found none.
+
+        Members answer at different moments, so one survey can miss both values of an overwrite.
+        """
+        last_floor = None
+        for _ in range(_MOST_SURVEYS):
+            newest = await self._find_newest(key)
+            floor = int(self._journal.floors.of(key.places).max())
+            if newest.place is not None or floor == last_floor:
+                return newest
+            last_floor = floor
+        raise self.refusal("its key changes faster than the members answer; try again")
 
     async def _find_newest(self, key: ValueKey) -> _Newest:
         node, places = self._node, key.places
@@ -176,7 +191,8 @@ class ClusterValues:
             claims, until = self.claims if must_exist is not None else None, NEVER
             if claims is not None:
                 until = await claim.enter_async_context(claims.on(key.places[0].tobytes()))
-            newest = await self._find_newest(key)
+            find = self._find_newest if must_exist is None else self._find_or_rule_out
+            newest = await find(key)
             if must_exist is not None and newest.place is None:
                 has_copies = claims is not None and key.is_persistent
                 self._require_absent(key, newest, self._node.settings.copies if has_copies else 1)

@@ -24,6 +24,7 @@ from kvlane_tools.world.agents.nvme import NAMESPACE
 
 Forget = Callable[[SimulatedAgent, str], Awaitable[None]]
 _PURGE_S, _RACED = 0.1, 100
+_OVERWRITES, _READ_PAUSE_S = 3, 0.002
 _SETTLING_S, _PATIENCE_S, _QUIET_S, _SILENCE_S = 420, 45, 2, 7
 """The first covers the grace of a member that has stopped in order."""
 
@@ -199,6 +200,28 @@ class Claims:
         blocks = [self._blocks.store(agent, SECRET, [_RACED], persistent=True) for agent in agents]
         if not all(await asyncio.gather(*values, *blocks)):
             self._hosts.complain("a sound cluster refuses a write", "it has raced with others")
+        else:
+            await self._check_overwrites(agents)
+
+    async def _check_overwrites(self, agents: list[SimulatedAgent]) -> None:
+        """A key that is being overwritten reads as its old value or its new one."""
+        hosts = self._hosts
+
+        async def overwrite() -> None:
+            for agent in hosts.rng.choices(agents, k=_OVERWRITES):
+                await self._values.store(agent, b"raced")
+
+        async def read(agent: SimulatedAgent) -> None:
+            while not writer.done():
+                try:
+                    await self._values.retrieve(agent, b"raced")
+                except KvlaneError as error:
+                    hosts.complain("a sound cluster refuses a read", str(error))
+                await asyncio.sleep(hosts.rng.uniform(0, _READ_PAUSE_S))
+
+        hosts.is_sound, writer = True, asyncio.ensure_future(overwrite())
+        await asyncio.gather(writer, *map(read, agents))
+        hosts.is_sound = False
 
     async def _check_writers(self) -> None:
         """One silent member stops no writer."""
