@@ -148,14 +148,12 @@ class NvmeHost:
     def retrieve(self, key: bytes, nbytes: int | None = None) -> tuple[bytes, int]:
         """Return up to ``nbytes`` of a value, by default all, and its length."""
         room = _MESSAGE_BYTES if nbytes is None else nbytes
-        length, data = execute(
-            self.io, kv_command(Kv.RETRIEVE, key, room, nsid=self.nsid), b"", room
-        )
-        return (
-            self.retrieve(key, length)
-            if nbytes is None and length > room
-            else (data[:length], length)
-        )
+        while True:
+            command = kv_command(Kv.RETRIEVE, key, room, nsid=self.nsid)
+            length, data = execute(self.io, command, b"", room)
+            if nbytes is not None or length <= room:
+                return data[:length], length
+            room = length  # the value may grow again before the next command
 
     def exist(self, key: bytes) -> bool:
         """Return whether a key has a value."""

@@ -119,6 +119,22 @@ def test_readers_see_whole_values_while_others_overwrite(shared_agent):
         assert host.delete(b"contested")
 
 
+def test_a_value_that_grows_during_a_retrieve_comes_whole(shared_agent, monkeypatch):
+    lengths = [90_000, 30_000]
+    with NvmeHost(shared_agent.nvmeof[0]) as reader, NvmeHost(shared_agent.nvmeof[0]) as writer:
+
+        def grow_after_a_read(queue, *arguments):
+            answer = execute(queue, *arguments)
+            if queue is reader.io and lengths:
+                writer.store(b"growing", bytes(lengths.pop()))
+            return answer
+
+        writer.store(b"growing", bytes(10_000))
+        monkeypatch.setattr("kvlane_tools.nvme_host.host.execute", grow_after_a_read)
+        assert reader.retrieve(b"growing") == (bytes(90_000), 90_000)
+        writer.delete(b"growing")
+
+
 def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
     queues = [host.open_queue(number, 100, 4096) for number in (2, 3)]
     for number, queue in enumerate(queues):
