@@ -90,7 +90,7 @@ class Claims:
             if is_impatient and "blocks_withheld" in causes and not roster.away():
                 if agent.log_id not in cluster.cloned:  # or else its clone has taken its place
                     self._hosts.complain("a member withholds in vain", repr(causes))
-                await self._hosts.operate(agent, agent.member.deletions.admit(drops=True))
+                await cluster.drop_blocks(agent)
 
     def _unsettled(self) -> Iterator[str]:
         running = self._cluster.running()

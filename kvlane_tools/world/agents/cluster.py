@@ -45,7 +45,7 @@ class Cluster:
         self.runs: list[SimulatedAgent] = []
         """Every agent that was ever started."""
         self.former_disks: list[Disk] = []
-        """Those that were destroyed, or that a snapshot has replaced."""
+        """Those that were destroyed or dropped, or that a snapshot has replaced."""
         self.cloned: set[bytes] = set()
         """The log ids of the disks that two machines have had at once."""
         self._hosts_made, self._folders_made = itertools.count(), itertools.count()
@@ -93,6 +93,12 @@ class Cluster:
         machine.agent.kill(loses_power=True)
         self.former_disks.append(machine.disk)
         machine.disk = disk
+
+    async def drop_blocks(self, agent: SimulatedAgent) -> None:
+        """Run ``kvlane cluster drop``, by which the operator gives up a disk."""
+        disk = next(each.disk for each in self.machines if each.agent is agent)
+        self.former_disks.append(disk.copied_to(self.new_folder()))
+        await self._hosts.operate(agent, agent.member.deletions.admit(drops=True))
 
     async def stop(self, agent: SimulatedAgent) -> None:
         """Stop an agent in order."""
