@@ -113,9 +113,10 @@ OTHER_REASONS = {
     "tests/unit/kvlane_tools/planning/test_hierarchy.py": (
         "interpreted, so many accesses take hours"
     ),
-    "tests/unit/kvlane_tools/fabric/test_fabric_scenarios.py": (
-        "interpreted, the scenarios take hours"
-    ),
+    **{
+        f"tests/unit/kvlane_tools/fabric/test_fabric_{name}.py": "interpreted, scenarios take hours"
+        for name in ("scenarios", "files", "equipment", "report")
+    },
     "tests/unit/kvlane_tools/bench/test_bench_trace.py": "interpreted, five agents take minutes",
     "tests/unit/kvlane_tools/bench/test_bench_gains.py": "interpreted, the study takes minutes",
     "tests/integration/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
