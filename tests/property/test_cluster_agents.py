@@ -134,6 +134,11 @@ def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_liste
 
 
 @pytest.mark.sampled(1)
+def test_a_read_asks_the_members_that_an_empty_seed_meets_during_it():
+    assert run_seed(7082).faults == []
+
+
+@pytest.mark.sampled(1)
 def test_the_heads_that_drops_leave_in_etcd_stop_no_commit(monkeypatch):
     monkeypatch.setattr(Agreement, "_delete_heads", do_nothing)
     assert run_seed(5130).faults == []

@@ -121,6 +121,7 @@ class Agreement:
         self._copies.uncompared.update(self._roster.peers)
         if head.member not in self._roster.members:
             await self._edge.tell_peers()  # they may know that member
+        is_surveyed = head.member in self._roster.members
         found = await self._survey(record.facts.id)
         is_newest = all(parcels.supersedes(record, copy) for _, copy in found.copies)
         if found.holder is not None or not (is_newest or found.unheard):
@@ -129,7 +130,7 @@ class Agreement:
             )
         if is_newest and has_seen(record, head.stamp):
             return
-        if found.unheard or not (record.tips or head.member in self._roster.members):
+        if found.unheard or not (record.tips or is_surveyed):
             raise ConversationUnavailableError(
                 f"etcd names a version that {head.member} has committed, and not all members "
                 f"answer; start them, or run `kvlane cluster forget`, and drop the conversation "

@@ -166,15 +166,20 @@ class ConversationMembers(Members):
         """Return the answer of the member that has a conversation, or else the unheard members."""
         async with contextlib.aclosing(self._tries()) as tries:  # type: ignore[type-var]
             async for _ in tries:
+                known = self._edge.node.has_exchanged, set(self._roster.members)
                 async with self.turn(call.id):
                     if await self._keeper.load(call.id) is not None:
                         return ConversationAnswer(), []
                     found = await self._seek(call.id)
-                if found.holder is not None or not found.is_busy:
+                holder, unheard = found.holder, found.unheard
+                if holder is not None or (unheard and not found.is_busy):
                     break
-        holder, unheard = found.holder, found.unheard
-        if holder is None and not unheard and call.HasField("read"):
-            unheard = await self.agreement.unknown_writers(call.id)
+                if not found.is_busy:
+                    if call.HasField("read"):
+                        unheard = await self.agreement.unknown_writers(call.id)
+                    # A member that was met since the survey has not been asked.
+                    if known == (self._edge.node.has_exchanged, set(self._roster.members)):
+                        break
         return await ask(self._edge, holder, call, LONG_CALL_S) if holder else None, unheard
 
     async def find(self, call: ConversationCall) -> tuple[list[Conversation], list[str]]:
