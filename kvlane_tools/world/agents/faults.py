@@ -181,6 +181,8 @@ class Faults:
         self._cluster.cloned.add(snapshot.log_id)
         self._tell(f"{clone.host} starts from the snapshot of {machine.host}")
         await self._wait()
+        if clone not in self._cluster.machines:  # it has left meanwhile
+            return
         self._tell(f"{clone.host} is removed")
         clone.agent.kill()
         self._cluster.machines.remove(clone)
