@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
+from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
 from kvlane.cluster.roster import ALIVE
@@ -104,6 +105,36 @@ def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_
             wait_until(lambda: alone.figures()["repaired_blocks_total"] == 8)
             wait_until(lambda: "copies_missing" not in stats(alone).conditions)
             assert (chat.commit(), figure(newcomer, "copies")) == (1, 1)
+
+
+@pytest.mark.slow
+def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_met_another(tmp_path):
+    namespaces = "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}"
+    with cluster_of(0, *TWO_COPIES, "--nvmeof=tcp://127.0.0.1:0", namespaces) as cluster:
+        lost, other = cluster.add_together(files_in(tmp_path / name) for name in "ab")
+        cluster.settle()
+        with host(lost) as talker, NvmeHost(lost.nvmeof[0]) as device:
+            said = say(talker.conversation("a"), 0, 21)
+            device.store(b"key", b"value")
+        destroy(lost, tmp_path / "a")
+        other.kill()
+        seeds = f"--set=cluster.seeds={lost.address},{other.address}"
+        empty = restart(cluster, lost, seeds, *files_in(tmp_path / "new"))
+        with host(empty) as talker, NvmeHost(empty.nvmeof[0]) as device:
+            assert set(talker.delete(keys_of(4, 2)).tolist()) == {KeyStatus.ABORTED}
+            with pytest.raises(errors.ConversationUnavailableError, match="another member"):
+                talker.conversation("a").drop()
+            with pytest.raises(NvmeStatusError) as refusal:
+                device.exist(b"key")
+            assert refusal.value.status == Status.INTERNAL_ERROR
+            wait_until(lambda: "no deletion" in stats(empty).conditions.get("copies_missing", ""))
+
+            other = restart(cluster, other, *files_in(tmp_path / "b"))
+            wait_until(lambda: "/" in stats(empty).conditions.get("member_away", ""))
+            ClusterClient(empty.control).forget(stats(empty).conditions["member_away"].split()[0])
+            await_repair(cluster)
+            assert heard(talker.conversation("a")) == said
+            assert device.retrieve(b"key")[0] == b"value"
 
 
 def test_a_conversation_goes_on_while_its_member_restarts_and_is_dropped_for_good(tmp_path):

@@ -153,12 +153,10 @@ class Agreement:
 
     async def unknown_writers(self, conversation: bytes) -> list[str]:
         """Return the member that etcd names for a conversation, if this one has not met it."""
-        head = None if self._heads else Head()
+        head = Head()
         if self._heads is not None and self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):
                 head = await self._head_of(self._heads, conversation)
-        if head is None:  # the word of all members stands in, if this one knows them
-            return ["a seed"] if self._edge.node.awaits_seed else []
         # A member that has met no other may stand in for a former one at its own address.
         is_known = head.member in self._roster.members and self._edge.node.has_exchanged
         return [head.member] if head.member and not (head.dropped_at or is_known) else []
@@ -210,6 +208,11 @@ class Agreement:
     async def drop(self, record: ConversationRecord) -> None:
         """End a locked conversation on all members, or raise if one may go on with it."""
         node, conversation = self._edge.node, record.facts.id
+        if node.awaits_seed and self._copies.are_wanted:
+            raise ConversationUnavailableError(
+                "this member has met no other, so the drop is refused; start one, or check "
+                "cluster.seeds"
+            )
         self._require_final(record, self._unheard(()), len(node.around().copies.members))
         if self._heads is not None and self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side

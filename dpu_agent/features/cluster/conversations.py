@@ -56,6 +56,8 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.25
 _SEEKING_S = 60.0
 _UPKEEP_EVERY_S = 1.0
 _HEIRS_TRIED = 3
+_UNMET = "another member"
+"""The name of the unheard members while this one has not found its cluster."""
 
 
 class ConversationMembers(Members):
@@ -90,8 +92,9 @@ class ConversationMembers(Members):
         await self._edge.learn_members()
         members = others(self._edge, withholding=True)  # that rumor may be outdated
         away = self._roster.away()  # some may return before the answers have come
+        unmet = [_UNMET] if self._edge.node.awaits_seed else []
         answers, silent = await ask_each(self._edge, members, call, limit_s)
-        return answers, sorted({*away, *self._roster.away(), *silent})
+        return answers, sorted({*away, *self._roster.away(), *silent, *unmet})
 
     async def _survey(self, conversation: bytes) -> Survey:
         call = ConversationCall(id=conversation, ask=True)
@@ -99,7 +102,7 @@ class ConversationMembers(Members):
         holders = [member for member, answer in answers if answer.has]
         holder, rivals = next(iter(holders), None), [each.address for each in holders[1:]]
         is_busy = any(each.is_busy and not (each.withholds and holder) for _, each in answers)
-        have_all_answered = unheard == self._roster.away()
+        have_all_answered = {*unheard} - {_UNMET} == {*self._roster.away()}
         unheard += [member.address for member, answer in answers if answer.withholds]
         copies = [(member, record) for member, answer in answers for record in answer.records]
         if (own := await self._keeper.load(parcels.copy_id(conversation))) is not None:

@@ -213,6 +213,7 @@ class Copies:
         copies, members = self._node.settings.copies, len(self._node.around().copies.members)
         if members < copies > 1 and not self._node.roster.me.member.withholds:
             cause = f"{members} members keep copies, so nothing is acknowledged as persistent"
+            cause += ", and no deletion is confirmed" * self._node.awaits_seed
             return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
         if copies > 1 and (lacking := self._node.repairs.lacking):
             return {"copies_missing": f"{lacking:,} blocks or conversations lack a copy"}

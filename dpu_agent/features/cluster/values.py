@@ -86,7 +86,8 @@ class ClusterValues:
     @property
     def _complete_at(self) -> int:
         """The time from which a value that the directory lacks does not exist."""
-        return self._node.settled_at if self._is_sound else NEVER
+        knows_all = self._is_sound and not self._node.awaits_seed
+        return self._node.settled_at if knows_all else NEVER
 
     def _publish(self) -> None:
         self._order.publish(self._complete_at)
@@ -186,7 +187,7 @@ class ClusterValues:
     ) -> _Store | None:
         """Begin a Store; return None if its condition fails."""
         if self._node.awaits_seed:
-            raise self.refusal("this member has reached no seed; check cluster.seeds")
+            raise self.refusal("this member has met no other; start one, or check cluster.seeds")
         async with AsyncExitStack() as claim:
             claims, until = self.claims if must_exist is not None else None, NEVER
             if claims is not None:

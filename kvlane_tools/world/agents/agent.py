@@ -143,11 +143,10 @@ class SimulatedAgent:
 
     @property
     def serves(self) -> bool:
-        """Whether hosts use it. They do not before it has joined its cluster."""
+        """Whether it takes sessions."""
         if not (self.has_started and self.loop.is_alive):
             return False
-        node = self.member.node
-        is_open = not (node.roster.me.member.draining or node.awaits_seed)
+        is_open = not self.member.node.roster.me.member.draining
         return is_open and self.member.deletions.serves.is_set()
 
     @property

@@ -88,6 +88,11 @@ class DeletionJournal:
         """True if the member has missed no confirmed deletion."""
         return self.standing is Standing.CURRENT
 
+    @property
+    def has_met_members(self) -> bool:
+        """True if this run, or an earlier one on the same files, has met another member."""
+        return bool(self._runs)
+
     def state(self) -> Journal:
         """All but the deletions."""
         return Journal(

@@ -229,9 +229,14 @@ class Node:
     def awaits_seed(self) -> bool:
         """True while this member is alone, and cannot tell whether a cluster runs without it.
 
-        A seed can tell if it remembers other members, or if no other seed runs.
+        A seed can tell if it remembers other members, or if no other seed runs. With copies it
+        must have met a member once, since it may replace a lost one while the others are down.
         """
-        if self.has_exchanged or self.roster.peers or not self._has_other_seeds:
+        if self.has_exchanged or self.roster.peers:
+            return False
+        if self.settings.copies > 1 and not (self.roster.gone or self.journal.has_met_members):
+            return True
+        if not self._has_other_seeds:
             return False
         return not (self._is_seed and (self.roster.gone or not self._silent_seeds))
 
