@@ -134,6 +134,7 @@ interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; 
 
 cluster-soak: setup ## Inject faults into simulated clusters for hours, and a real one (root); TRACE=file
 	$(BIN)/python -m kvlane_tools.world agents --seeds 10000 --jobs $$(nproc)
+	$(BIN)/python -m kvlane_tools.world agents --seeds 500 --jobs $$(nproc) --dense
 	$(BIN)/python -m kvlane_tools.world faults --seeds 5000
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair

@@ -6,6 +6,7 @@ import gc
 import json
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -47,14 +48,15 @@ def faults(seed: int, seeds: int) -> None:
 @_seed
 @click.option("--seeds", type=click.IntRange(1), default=100, show_default=True)
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, help="Processes that play seeds.")
-def agents(seed: int, seeds: int, jobs: int) -> None:
+@click.option("--dense", "is_dense", is_flag=True, help="Twice the faults, of only a few kinds.")
+def agents(seed: int, seeds: int, jobs: int, is_dense: bool) -> None:
     """Play stories of whole agents with blocks, values and conversations, and check the claims."""
     from kvlane_tools.world.agents import story
 
     failed = calls = 0
     with ExitStack() as undo:
         each = undo.enter_context(ProcessPoolExecutor(jobs)).map if jobs > 1 else map
-        for verdict in each(story.run_seed, range(seed, seed + seeds)):
+        for verdict in each(partial(story.run_seed, is_dense=is_dense), range(seed, seed + seeds)):
             failed, calls = failed + bool(verdict.faults), calls + verdict.calls
             if seeds == 1:
                 click.echo(verdict)

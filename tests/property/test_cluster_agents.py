@@ -51,6 +51,13 @@ def test_all_claims_hold(seed):
 
 
 @pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_all_claims_hold_in_dense_stories(seed):
+    verdict = run_seed(seed, is_dense=True)
+    assert not verdict.faults, str(verdict)
+
+
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [11, 2626])
 def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
     for module in (block_entries, checkpoint, known_blocks, repository):

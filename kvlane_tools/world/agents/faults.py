@@ -32,9 +32,18 @@ class Faults:
         self._losses_left = hosts.copies - 1
         self.on_return: Callable[[Machine], object] = lambda _machine: None
         """Is called at the moment at which a machine may have the most outdated data."""
+        self._weights = self._all_kinds()
 
     def choose(self) -> Fault:
         """Return a random kind of fault."""
+        return self._rng.choices(list(self._weights), list(self._weights.values()))[0]
+
+    def narrow(self, count: int) -> None:
+        """Keep only so many random kinds, with equal weights, so that rare ones meet each other."""
+        kinds = self._rng.sample(list(self._weights), min(count, len(self._weights)))
+        self._weights = dict.fromkeys(kinds, 1)
+
+    def _all_kinds(self) -> dict[Fault, int]:
         weights: dict[Fault, int] = {
             self._kill: 4,
             self._stop: 2,
@@ -53,7 +62,7 @@ class Faults:
         }
         if self._site.config.cluster.etcd:
             weights |= {self._lose_etcd: 2, self._restore_etcd: 1, self._change_settings: 1}
-        return self._rng.choices(list(weights), list(weights.values()))[0]
+        return weights
 
     async def _wait(self, most_s: float = 15) -> None:
         await asyncio.sleep(self._rng.uniform(0, most_s))

@@ -32,6 +32,7 @@ from kvlane_tools.world.agents.sockets import PORT
 from kvlane_tools.world.network import Network
 
 _TROUBLE_S, _FAULTS, _CALLS = 25, 6, 120
+_DENSE_FAULTS, _DENSE_KINDS = 12, 5
 _BLOCKS, _VALUES, _CONTESTED = 8, 6, 2
 _LOOKS, _LOOK_EVERY_S = 100, 0.01
 _LONGEST_STORY_NS = 3600 * SECOND
@@ -46,17 +47,22 @@ class Verdict:
     story: list[str] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
     calls: int = 0
+    is_dense: bool = False
 
     def __str__(self) -> str:
         replay = f"replay it: python -m kvlane_tools.world agents --seed {self.seed} --seeds 1"
+        replay += " --dense" * self.is_dense
         return "\n".join([*self.story, *self.faults, *([replay] if self.faults else [])])
 
 
-def run_seed(seed: int) -> Verdict:
-    """Play and judge one story. An exception in an agent is a fault too."""
+def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
+    """Play and judge one story. An exception in an agent is a fault too.
+
+    A dense story has twice the faults, of only a few kinds.
+    """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
-        story = _Story(seed, Path(folder))
+        story = _Story(seed, Path(folder), is_dense=is_dense)
         with _errors_into(story.verdict.faults):
             story.run()
     return story.verdict
@@ -117,7 +123,7 @@ def _config_of(rng: Random, folder: Path) -> AgentConfig:
 
 
 class _Story:
-    def __init__(self, seed: int, folder: Path) -> None:
+    def __init__(self, seed: int, folder: Path, *, is_dense: bool) -> None:
         self._rng = rng = Random(seed)
         self._network = network = Network(Random(rng.random()))
         config = _config_of(rng, folder)
@@ -125,7 +131,7 @@ class _Story:
         self._size = max(3, copies + rng.randint(1, 2))
         heading = f"{self._size} machines, {copies} copies, {'with' if has_etcd else 'no'} etcd"
         self._hosts = hosts = Hosts(network, rng, copies, has_etcd=has_etcd)
-        self.verdict = Verdict(seed, [heading], hosts.faults)
+        self.verdict = Verdict(seed, [heading], hosts.faults, is_dense=is_dense)
         hosts.tell = self._tell
         self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
@@ -133,6 +139,9 @@ class _Story:
         cluster.site.on_removed = self._chats.check_removal
         self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
         self._faults.on_return = self._read_soon
+        self._fault_count = _DENSE_FAULTS if is_dense else _FAULTS
+        if is_dense:
+            self._faults.narrow(_DENSE_KINDS)
         self._readers: list[asyncio.Task[None]] = []
         self._claims = Claims(cluster, hosts, self._blocks, self._values, self._chats)
         self._names = [Chat(PLAIN, "held"), Chat(PLAIN, "other"), Chat(PLAIN, "unheld", False)]
@@ -169,7 +178,7 @@ class _Story:
             self._cluster.add()
         if not await self._claims.settle(self._faults.forget):
             return
-        steps = [self._fault] * _FAULTS + [self._call] * _CALLS
+        steps = [self._fault] * self._fault_count + [self._call] * _CALLS
         await asyncio.gather(*map(self._at_any_time, steps))
         await asyncio.gather(*self._readers)
         await self._claims.check_all(self._faults.forget)
