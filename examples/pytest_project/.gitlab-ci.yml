@@ -9,7 +9,7 @@ test:
     when: always
   script:
     - apt-get update
-    - apt-get install -y libibverbs-dev librdmacm-dev
+    - apt-get install -y libibverbs-dev librdmacm-dev ibverbs-utils
     - pip install "kvlane[pytest] @ ${KVLANE_SOURCE:?set this CI/CD variable}"
     - pytest --basetemp=evidence
   artifacts:

@@ -132,8 +132,9 @@ def as_text(run: FabricRun) -> str:
 
 
 def as_json(run: FabricRun) -> str:
-    """Return the figures, findings, flows and counters."""
+    """Return the figures, findings, notes, flows and counters."""
     facts = {"figures": run.figures(), "findings": [each._asdict() for each in findings(run)]}
+    facts["notes"] = run.scenario.flows.notes
     counters = {"ports": run.network.counters(), "nics": dict(run.simulation.nic_counters())}
     return json.dumps({**facts, "flows": _own_flows(run), "counters": counters}, indent=2)
 

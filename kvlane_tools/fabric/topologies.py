@@ -156,6 +156,9 @@ class Topology(NamedTuple):
         """Return each host's rate into the fabric, without links such as NVLink beside it."""
         hosts = set(self.hosts)
         joined = {name for c in self.cables if hosts.isdisjoint(c[:2]) for name in c[:2]}
+        if not joined:  # the fabric is then the switches with the most hosts
+            links = Counter(name for c in self.cables for name in c[:2] if name not in hosts)
+            joined = {name for name, count in links.items() if count == max(links.values())}
         total, in_fabric = Counter[str](), Counter[str]()
         for cable in self.cables:
             for node, other in (cable[:2], cable[1::-1]):

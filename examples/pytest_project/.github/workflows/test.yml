@@ -19,7 +19,7 @@ jobs:
           path: ~/.cache/kvlane
           key: kvlane-${{ runner.arch }}-${{ github.run_id }}
           restore-keys: kvlane-${{ runner.arch }}-
-      - run: sudo apt-get update && sudo apt-get install -y libibverbs-dev librdmacm-dev
+      - run: sudo apt-get update && sudo apt-get install -y libibverbs-dev librdmacm-dev ibverbs-utils
       - run: pip install "kvlane[pytest] @ ${KVLANE_SOURCE:?set this repository variable}"
       - run: pytest --basetemp=evidence
       - uses: actions/upload-artifact@v4

@@ -192,6 +192,18 @@ def test_random_flows_have_the_load_and_the_sizes(tmp_path, sizes):
     assert flows.start.max() < 0.251e-3 * PS_PER_S
 
 
+def test_nvlink_beside_a_single_switch_adds_nothing_to_the_load(tmp_path):
+    links = SIMAI.replace(" 7 400", " 6 400").splitlines()[2:-1]
+    (tmp_path / "t").write_text("\n".join(["7 2 2 1 8 H100", "4 5 6", *links]))
+    assert read_topology(tmp_path / "t").host_rates_bps() == [400 * 10**9] * 4
+
+
+def test_the_json_names_the_flows_that_are_not_counted(simulate):
+    printed = simulate("--json", topology=HPCC, flows=FLOWS.replace("3", "2", 1))
+    (note,) = json.loads(printed[printed.index("{") :])["notes"]
+    assert "line 4" in note
+
+
 def test_connections_are_open_only_around_their_flows(tmp_path, monkeypatch):
     monkeypatch.setattr("emulator.fabric.simulation._OPENED_AT_ONCE", 8)
     monkeypatch.setattr("emulator.fabric.simulation.MAX_FABRIC_CONNECTIONS", 60)
