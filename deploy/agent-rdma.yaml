@@ -25,7 +25,7 @@ device:
     traffic_class: 0
 
 store:
-  # Leave a quarter of the DPU's memory to everything else. It is pinned at the start.
+  # Leave 4 GB of memory, and more for the index of an SSD tier. It is pinned at the start.
   capacity_bytes: 1073741824
   policy: lru
 

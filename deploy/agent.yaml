@@ -20,7 +20,7 @@ device:
     mtu_bytes: 0
 
 store:
-  # Leave a quarter of the DPU's memory to everything else.
+  # Leave 4 GB of memory, and more for the index of an SSD tier.
   capacity_bytes: 1073741824
   policy: lru
 

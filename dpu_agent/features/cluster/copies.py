@@ -216,7 +216,8 @@ class Copies:
             cause += ", and no deletion is confirmed" * self._node.awaits_seed
             return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
         if copies > 1 and (lacking := self._node.repairs.lacking):
-            return {"copies_missing": f"{lacking:,} blocks or conversations lack a copy"}
+            cause = "lacked a copy at the last repair, or a member has not answered for them"
+            return {"copies_missing": f"{lacking:,} blocks or conversations {cause}"}
         return {}
 
     async def keep_repairing(

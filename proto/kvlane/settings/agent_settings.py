@@ -54,7 +54,7 @@ class StoreConfig:
         1 << 30,
         "Memory for blocks, which blocks of all sizes share.",
         unit=BYTES,
-        rule="Leave a quarter of the DPU's memory for everything else.",
+        rule="Leave 4 GB of the DPU's memory, and more for the index of an SSD tier.",
     )
     block_bytes: int = setting(
         0,
