@@ -1,5 +1,6 @@
 """With copies, persistent blocks and commits outlive the loss of machines with their files."""
 
+import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -108,7 +109,7 @@ def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_
 
 
 @pytest.mark.slow
-def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_met_another(tmp_path):
+def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_found_its_cluster(tmp_path):
     namespaces = "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}"
     with cluster_of(0, *TWO_COPIES, "--nvmeof=tcp://127.0.0.1:0", namespaces) as cluster:
         lost, other = cluster.add_together(files_in(tmp_path / name) for name in "ab")
@@ -120,6 +121,9 @@ def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_met_another(
         other.kill()
         seeds = f"--set=cluster.seeds={lost.address},{other.address}"
         empty = restart(cluster, lost, seeds, *files_in(tmp_path / "new"))
+        wait_until(lambda: "no deletion" in stats(empty).conditions.get("copies_missing", ""))
+        cluster.add(seeds, *files_in(tmp_path / "newcomer"))
+        wait_until(lambda: other.address in stats(empty).conditions.get("cluster_unreachable", ""))
         with host(empty) as talker, NvmeHost(empty.nvmeof[0]) as device:
             assert set(talker.delete(keys_of(4, 2)).tolist()) == {KeyStatus.ABORTED}
             with pytest.raises(errors.ConversationUnavailableError, match="another member"):
@@ -127,11 +131,11 @@ def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_met_another(
             with pytest.raises(NvmeStatusError) as refusal:
                 device.exist(b"key")
             assert refusal.value.status == Status.INTERNAL_ERROR
-            wait_until(lambda: "no deletion" in stats(empty).conditions.get("copies_missing", ""))
 
             other = restart(cluster, other, *files_in(tmp_path / "b"))
             wait_until(lambda: "/" in stats(empty).conditions.get("member_away", ""))
-            ClusterClient(empty.control).forget(stats(empty).conditions["member_away"].split()[0])
+            lost_files = re.search(r"\S+/\w+", stats(empty).conditions["member_away"])[0]
+            ClusterClient(empty.control).forget(lost_files)
             await_repair(cluster)
             assert heard(talker.conversation("a")) == said
             assert device.retrieve(b"key")[0] == b"value"

@@ -210,8 +210,7 @@ class Agreement:
         node, conversation = self._edge.node, record.facts.id
         if node.awaits_seed and self._copies.are_wanted:
             raise ConversationUnavailableError(
-                "this member has met no other, so the drop is refused; start one, or check "
-                "cluster.seeds"
+                "this member has not found its cluster, so the drop is refused; see `kvlane status`"
             )
         self._require_final(record, self._unheard(()), len(node.around().copies.members))
         if self._heads is not None and self.is_etcd_up():

@@ -233,7 +233,8 @@ class Edge:
         if self.is_twin(answer):
             return False
         if answer.boot == self.node.mail.boot:
-            self.node.note_own_name(address)
+            self.node.seeds.note_own_name(address)
+        self.node.seeds.unmet.discard(address)  # it may be a name
         self.node.merge(answer, self.now_ns())
         self.flush()
         return True

@@ -304,7 +304,7 @@ class ClusterMember:
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        causes = self._away()
+        causes = self._away() | self._unmet_seeds()
         for part in self._path, self.deletions, self._copies, self._conversations:
             causes |= part.causes()
         return causes
@@ -383,6 +383,13 @@ class ClusterMember:
         if not self.node.confirms_deletions():
             effect = "each DELETE answers ABORTED"
         return {"member_away": f"{named} may return with blocks, so {effect}"}
+
+    def _unmet_seeds(self) -> dict[str, str]:
+        node = self.node
+        if not (node.is_founding and node.roster.peers and node.seeds.unmet):
+            return {}
+        effect = "these new members refuse deletions and NVMe Stores"
+        return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
         self._known.changed.set()

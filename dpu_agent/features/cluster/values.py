@@ -187,7 +187,7 @@ class ClusterValues:
     ) -> _Store | None:
         """Begin a Store; return None if its condition fails."""
         if self._node.awaits_seed:
-            raise self.refusal("this member has met no other; start one, or check cluster.seeds")
+            raise self.refusal("this member has not found its cluster; see `kvlane status`")
         async with AsyncExitStack() as claim:
             claims, until = self.claims if must_exist is not None else None, NEVER
             if claims is not None:

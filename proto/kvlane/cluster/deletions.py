@@ -54,6 +54,8 @@ class DeletionJournal:
         self._current_until_ms = state.current_until_ms
         self.custody, self.awaited = set(state.custody), set(state.awaited)
         self.has_left = state.has_left
+        self.is_founding = state.is_founding or not state.serial
+        """True for new files, until their member has found its cluster or founded one."""
         self._boot = me.boot
         self._runs = list(state.runs)
         """The boot numbers that others have met, since an operator has admitted these files."""
@@ -88,11 +90,6 @@ class DeletionJournal:
         """True if the member has missed no confirmed deletion."""
         return self.standing is Standing.CURRENT
 
-    @property
-    def has_met_members(self) -> bool:
-        """True if this run, or an earlier one on the same files, has met another member."""
-        return bool(self._runs)
-
     def state(self) -> Journal:
         """All but the deletions."""
         return Journal(
@@ -103,6 +100,7 @@ class DeletionJournal:
             awaited=sorted(self.awaited),
             is_current=self.is_current,
             has_left=self.has_left,
+            is_founding=self.is_founding,
             runs=self._runs,
             stamp=self._clock.read(),
             base_stamp=self.base_stamp,
@@ -287,7 +285,7 @@ class DeletionJournal:
             return
         if self._restored_stamp:
             self._have_answered.add(peer.boot)
-            self._has_heard_current |= answer.is_current
+            self._has_heard_current |= answer.is_current and not answer.is_founding
         if not (self._files_id and peer.member.files_id):
             return
         self._heard[peer.member.files_id] = set(answer.awaited)
@@ -443,7 +441,8 @@ def _time_of(deletion: Deletion) -> int:
 def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
     lists = list(state.custody), list(state.awaited), list(state.runs)
-    return *lists, state.has_left, is_given_up, state.base_stamp, state.restored_stamp
+    flags = state.has_left, state.is_founding, is_given_up
+    return *lists, *flags, state.base_stamp, state.restored_stamp
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

@@ -37,6 +37,7 @@ from kvlane.cluster.publisher import Publisher
 from kvlane.cluster.requests import Requests, Rounds
 from kvlane.cluster.roster import DEAD, SUSPECT, Roster, Rumor
 from kvlane.cluster.search import Search
+from kvlane.cluster.seeds import Seeds
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.stamps import StampClock, Versions
 from kvlane.cluster.timing import TIMINGS, Timing
@@ -101,10 +102,7 @@ class Node:
         self.versions: Callable[[KeyArray], Versions] | None = None
         """Gives the version of each of the agent's blocks."""
         self._exist = exist
-        self._seeds, self._is_seed = seeds, False
-        self._silent_seeds = set(seeds) - {me.address}
-        """The seeds that may run: they are not this member, and have refused no connection."""
-        self._has_other_seeds = bool(self._silent_seeds)
+        self.seeds = Seeds(seeds, me.address, now)
         self.has_exchanged = False
         """True once another member has told all members that it knows."""
         self._around: Surroundings | None = None
@@ -124,6 +122,8 @@ class Node:
     def tick(self, now: int) -> None:
         """Do what is due."""
         self.membership.tick(now)
+        if self.is_founding and self.roster.peers:  # the membership calls them while it is alone
+            self.mail.exchanges += self.seeds.due_calls(now)
         self.requests.note_time(now)
         self._take_changes(now)
         for part in (self.directory, self.publisher, self.requests):
@@ -161,12 +161,15 @@ class Node:
 
     def all_members(self) -> Packet:
         """This node's half of an exchange."""
-        return Packet(push_pull=True, rumors=[each.raw for each in self.roster.members.values()])
+        rumors = [each.raw for each in self.roster.members.values()]
+        return Packet(push_pull=True, rumors=rumors, is_founding=self.journal.is_founding)
 
     def merge(self, packet: Packet, now: int) -> None:
         """Take in the other half of an exchange."""
         was_alone = not self.roster.peers
         self.has_exchanged |= packet.boot != self.mail.boot
+        self.seeds.unmet.discard(packet.sender)
+        self.journal.is_founding &= packet.is_founding
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
             self.roster.unsent = {self.mail.address: [0, self.roster.me.raw]}
@@ -204,14 +207,9 @@ class Node:
 
     def note_refusal(self, address: str, now: int) -> None:
         """Take in that a connection to this address was refused."""
-        self._silent_seeds.discard(address)
+        self.seeds.silent.discard(address)
         self.roster.note_refusal(address, now)
         self._take_changes(now)
-
-    def note_own_name(self, address: str) -> None:
-        """Take in that this member itself has answered at an address."""
-        self._is_seed |= address in self._seeds
-        self._silent_seeds.discard(address)
 
     def reaches_all(self, noted: int = 0) -> bool:
         """False while a member may serve blocks that a DELETE from here would miss.
@@ -227,18 +225,24 @@ class Node:
 
     @property
     def awaits_seed(self) -> bool:
-        """True while this member is alone, and cannot tell whether a cluster runs without it.
+        """True while this member cannot tell whether a cluster runs without it.
 
-        A seed can tell if it remembers other members, or if no other seed runs. With copies it
-        must have met a member once, since it may replace a lost one while the others are down.
+        A seed that is alone can tell if it remembers other members, or if no other seed runs.
         """
-        if self.has_exchanged or self.roster.peers:
-            return False
-        if self.settings.copies > 1 and not (self.roster.gone or self.journal.has_met_members):
+        if self.is_founding:
             return True
-        if not self._has_other_seeds:
+        seeds = self.seeds
+        if self.has_exchanged or self.roster.peers or not seeds.has_others:
             return False
-        return not (self._is_seed and (self.roster.gone or not self._silent_seeds))
+        return not (seeds.has_this_member and (self.roster.gone or not seeds.silent))
+
+    @property
+    def is_founding(self) -> bool:
+        """True while members with new files may only replace lost ones of a cluster with copies.
+
+        Once all seeds are met and as many members as copies, one of them would remember it.
+        """
+        return self.settings.copies > 1 and self.journal.is_founding
 
     @property
     def settled_at(self) -> int:
@@ -270,9 +274,9 @@ class Node:
 
     def follow_journal(self, now: int) -> None:
         """Bring the journal's clock and standing up to date."""
-        self.journal.follow(
-            self.roster, awaits_seed=self._has_other_seeds and not self.has_exchanged
-        )
+        is_alone = self.seeds.has_others and not self.has_exchanged
+        lacks_seeds = self.is_founding and bool(self.seeds.unmet)
+        self.journal.follow(self.roster, awaits_seed=is_alone or lacks_seeds)
         self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
         self._withhold_if_given_up(now)
 
@@ -421,6 +425,8 @@ class Node:
         return distance + _SUSPECTED * (peer.state == SUSPECT)
 
     def _take_changes(self, now: int) -> None:
+        if not self.seeds.unmet and len(self.roster.members) >= max(2, self.settings.copies):
+            self.journal.is_founding = False
         changes, self.roster.changes = self.roster.changes, []
         for old, new in changes:
             if old is None or _role_of(old) != _role_of(new):

@@ -14,6 +14,7 @@ from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane_tools.world.checkers import Hosts, block_of, directory_faults, membership_faults
 from kvlane_tools.world.fault_mix import chain_of
+from kvlane_tools.world.files import Files
 from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World, address_of
 
@@ -277,12 +278,40 @@ def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
 def test_an_empty_seed_is_a_cluster_only_if_no_other_seed_runs(other_refuses: bool) -> None:
     world = World(0)
     first = world.start(0)
-    first.node.note_own_name(first.address)
+    first.node.seeds.note_own_name(first.address)
     first.node.merge(first.node.mail.open(first.node.mail.seal(Packet())), first.now)
     if other_refuses:
         first.node.note_refusal(address_of(1), first.now)
     status = KeyStatus.NOT_FOUND if other_refuses else KeyStatus.ABORTED
     assert set(call(world, first, Opcode.DELETE).values()) == {status}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_new_members_with_copies_confirm_no_delete_until_all_seeds_are_met(restarts: bool) -> None:
+    world = World(0, settings=SharedSettings(copies=2))
+    disks = {number: Files(number + 1) for number in (0, 2, 3)}
+    for _ in range(1 + restarts):
+        machines = [world.start(number, files=files) for number, files in disks.items()]
+        world.network.run(20 * SECOND)
+    for each in machines:
+        assert len(each.node.roster.peers) == 2
+        assert set(call(world, each, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
+    world.start(1)
+    world.network.run(5 * SECOND)
+    for each in machines:
+        assert set(call(world, each, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
+
+
+def test_a_founded_cluster_needs_only_one_seed_for_a_restart_and_a_join() -> None:
+    world = World(0, settings=SharedSettings(copies=2))
+    files = Files(1)
+    world.start(0, files=files)
+    other = world.start(1)
+    world.network.run(20 * SECOND)
+    other.is_up = False
+    machines = world.start(0, files=files), world.start(2)
+    world.network.run(20 * SECOND)
+    assert not any(each.node.awaits_seed for each in machines)
 
 
 def test_a_delete_is_aborted_while_another_member_knows_of_a_newcomer() -> None:
