@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import subprocess
 import sys
+import weakref
 from contextlib import nullcontext
 from contextvars import ContextVar
 from itertools import count
@@ -34,6 +35,7 @@ from kvlane.cluster.limits import NEVER
 from kvlane.errors import ConversationUnavailableError
 from kvlane.jit import JIT_ENABLED
 from kvlane.key_names import key_names
+from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
@@ -67,6 +69,19 @@ def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
     verdict = run_seed(seed)
     assert not verdict.faults, str(verdict)
     assert any("restores the backup" in line for line in verdict.story)
+
+
+def test_a_story_frees_its_agents(monkeypatch):
+    open_agent, agents = SimulatedAgent.open, []
+
+    def note_agent(self):
+        agents.append(weakref.ref(self))
+        open_agent(self)
+
+    run_seed(2)  # the first call of a kernel may keep its caller's frames
+    monkeypatch.setattr(SimulatedAgent, "open", note_agent)
+    run_seed(2)
+    assert {each() for each in agents} == {None}
 
 
 def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeypatch):

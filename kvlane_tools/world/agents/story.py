@@ -62,9 +62,13 @@ def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
     """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
-        story = _Story(seed, Path(folder), is_dense=is_dense)
-        with _errors_into(story.verdict.faults):
-            story.run()
+        # No name may hold the story when the collection comes, or its agents stay.
+        return _verdict_of(_Story(seed, Path(folder), is_dense=is_dense))
+
+
+def _verdict_of(story: _Story) -> Verdict:
+    with _errors_into(story.verdict.faults):
+        story.run()
     return story.verdict
 
 
