@@ -99,6 +99,19 @@ def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeyp
     assert any("rows were lost before they had their copies" in line for line in verdict.story)
 
 
+def test_a_commit_whose_replaced_blocks_are_collected_is_acknowledged(monkeypatch):
+    has_lost_rows, answers = Keeper._has_lost_rows, []
+
+    async def add_a_collected_block(self, conversation, keys):
+        drafted = np.concatenate([key_rows([bytes(32)]), keys])
+        answers.append(await has_lost_rows(self, conversation, drafted))
+        return answers[-1]
+
+    monkeypatch.setattr(Keeper, "_has_lost_rows", add_a_collected_block)
+    assert run_seed(3).faults == []
+    assert set(answers) == {False}
+
+
 def test_a_store_whose_block_an_offer_replaces_before_its_stamp_is_told_exists(monkeypatch):
     keep, answers = Copies.keep, []
 

@@ -48,6 +48,7 @@ from kvlane.errors import (
     StaleVersionError,
     StorageError,
 )
+from kvlane.key_names import key_names
 
 T = TypeVar("T")
 _STAMP_BYTES = 8
@@ -278,12 +279,22 @@ class Keeper:
             record = await self._commit_in_turn(draft, request)
             # A keeper passes over the blocks that are gone, since older ones may be evicted.
             has_copies = is_whole and not self.ledger.commits_alone()
-            if has_copies and not self.blocks.is_readable(keys).all():
+            if has_copies and await self._has_lost_rows(draft.conversation, keys):
                 raise ConversationUnavailableError(
                     "rows were lost before they had their copies, so the commit may or may not "
                     "last; see `kvlane status`, then commit again"
                 )
             return record
+
+    async def _has_lost_rows(self, conversation: bytes, keys: KeyArray) -> bool:
+        """Return whether the newest version lacks a block of its draft.
+
+        Blocks that a longer one or a window has replaced do not count, since they are collected.
+        """
+        if not (gone := set(key_names(keys[~self.blocks.is_readable(keys)]))):
+            return False
+        listed = key_names(keys_of(await self._newest(conversation)))
+        return not (listed and gone.isdisjoint(listed))
 
     async def _commit_in_turn(
         self, draft: Draft, request: messages.WriteConversationRequest
