@@ -95,6 +95,14 @@ def test_the_parts_of_a_scaled_cluster_name_each_other() -> None:
     assert CliRunner().invoke(main, [*hook, "--help"]).exit_code == 0
 
 
+def test_as_many_pods_as_copies_are_seeds_by_name() -> None:
+    values = VALUES["scaled"] | {"config": {"cluster": {"shared": {"copies": 2}}}}
+    (members,) = (each for each in rendered(values) if each["kind"] == "StatefulSet")
+    service = "kv-members.default.svc:50058"
+    seeds = f"--set=cluster.seeds=[{service},kv-agent-0.{service},kv-agent-1.{service}]"
+    assert seeds in arguments_of(members["spec"]["template"]["spec"])
+
+
 def test_the_query_of_the_scaled_object_gives_the_highest_recommendation(tmp_path: Path) -> None:
     (trigger,) = rendered(VALUES["scaled"])[-1]["spec"]["triggers"]
     name = "kvlane_cluster_recommended_members"

@@ -18,7 +18,6 @@ from dpu_agent.features.cluster.sockets import (
     endpoint_text,
     is_refusal,
     reason_of,
-    resolve,
 )
 from dpu_agent.features.cluster.troubles import (
     ADDRESS_SHARED,
@@ -118,10 +117,10 @@ class Checkup:
         answers: list[Packet] = []
         failure, has_gossip = None, False
         try:
-            place = await asyncio.wait_for(resolve(address, me.address), self._patience_s)
-            pinging = edge.spawn(edge.ping(endpoint_text(*place), self._patience_s))
+            place = await asyncio.wait_for(edge.resolve(address), self._patience_s)
+            pinging = edge.spawn(edge.ping(place, self._patience_s))
             try:
-                await asyncio.wait_for(self._read(endpoint_text(*place), answers), self._patience_s)
+                await asyncio.wait_for(self._read(place, answers), self._patience_s)
             finally:
                 has_gossip = await pinging
         except PEER_ERRORS as error:

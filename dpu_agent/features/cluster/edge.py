@@ -12,7 +12,14 @@ from typing import Any, cast
 
 from dpu_agent.base.environment import Environment
 from dpu_agent.base.rate_limiter import RateLimiter
-from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel, Secure, Sockets, reason_of
+from dpu_agent.features.cluster.sockets import (
+    PEER_ERRORS,
+    Channel,
+    Secure,
+    Sockets,
+    addresses_of,
+    reason_of,
+)
 from dpu_agent.features.cluster.troubles import ADDRESS_SHARED, CLOCK_REFUSED, REFUSED, Troubles
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER, SECOND
@@ -211,15 +218,32 @@ class Edge:
             await self.exchange(packet.sender)
         return self.node.roster.by_boot.get(packet.boot)
 
+    async def resolve(self, name: str) -> str:
+        """Return any one address of a name.
+
+        The member's own comes last, or one that is cut off would take itself for the only seed.
+        """
+        found = await addresses_of(name, self.node.mail.address)
+        self.node.seeds.note_addresses(name, found)
+        if len(found) == 1:
+            return found[0]
+        return self.random.choice([each for each in found if each != self.node.mail.address])
+
     async def exchange(self, address: str) -> bool:
-        """Exchange all members with another agent; False when it does not answer."""
+        """Exchange all members with an agent, by address or name; False if it does not answer."""
+        called, ours = address, self.node.all_members()
+
+        async def ask() -> Packet:
+            nonlocal called
+            called = await self.resolve(address)
+            return await self.ask(called, ours)
+
         try:
-            asked = self.ask(address, self.node.all_members())
-            answer = await asyncio.wait_for(asked, TCP_TIMEOUT_S)
+            answer = await asyncio.wait_for(ask(), TCP_TIMEOUT_S)
         except PEER_ERRORS as error:
             self.on_contact(address, None)
             if isinstance(error, ConnectionRefusedError):
-                self.node.note_refusal(address, self.now_ns())
+                self.node.note_refusal(called, self.now_ns())
                 self.flush()
             if not self.node.roster.peers:
                 self.warn(
@@ -233,8 +257,8 @@ class Edge:
         if self.is_twin(answer):
             return False
         if answer.boot == self.node.mail.boot:
-            self.node.seeds.note_own_name(address)
-        self.node.seeds.unmet.discard(address)  # it may be a name
+            self.node.seeds.note_own_name(called)
+        self.node.seeds.unmet.discard(called)  # its member may advertise another address
         self.node.merge(answer, self.now_ns())
         self.flush()
         return True

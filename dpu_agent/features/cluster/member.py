@@ -386,7 +386,7 @@ class ClusterMember:
 
     def _unmet_seeds(self) -> dict[str, str]:
         node = self.node
-        if not (node.is_founding and node.roster.peers and node.seeds.unmet):
+        if not (node.needs_all_seeds and node.roster.peers and node.seeds.unmet):
             return {}
         effect = "these new members refuse deletions and NVMe Stores"
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}

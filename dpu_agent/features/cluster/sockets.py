@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 import socket
 import ssl
 import struct
@@ -34,21 +33,16 @@ def endpoint_text(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-async def resolve(address: str, own_address: str) -> tuple[str, int]:
-    """Host and port of any one address of a name, in the family of this member's own.
-
-    That own one comes last, or a member that is cut off would take itself for the only seed.
-    """
-    host, port = parse_endpoint(address)
+async def addresses_of(name: str, own_address: str) -> list[str]:
+    """Return the numeric addresses of ``host:port``, in the family of this member's own."""
+    host, port = parse_endpoint(name)
     family = socket.AF_INET6 if own_address.startswith("[") else socket.AF_INET
     try:
         socket.inet_pton(family, host)
     except OSError:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, family=family)
-        hosts = [str(each[4][0]) for each in found]
-        others = [each for each in hosts if endpoint_text(each, port) != own_address]
-        host = secrets.choice(others or hosts)
-    return host, port
+        return sorted({endpoint_text(str(each[4][0]), port) for each in found})
+    return [name]
 
 
 def is_refusal(error: BaseException) -> bool:
@@ -125,8 +119,8 @@ class Channel:
 
     @classmethod
     async def connect(cls, mail: Mail, address: str, secure: Secure | None = None) -> Channel:
-        """Connect to a member, or to any one address of a name."""
-        streams = await asyncio.open_connection(*await resolve(address, mail.address))
+        """Connect to a member."""
+        streams = await asyncio.open_connection(*parse_endpoint(address))
         return cls(mail, *(await secure(streams[1], False) if secure else streams))
 
     def send(self, packet: Packet) -> None:

@@ -104,6 +104,10 @@ class ConnectedLoop(VirtualLoop):
         for connection in list(self.connections):
             connection.abort()
 
+    async def getaddrinfo(self, host: str, port: int, **_: Any) -> list[Any]:
+        """Any name stands for all machines that have ever started."""
+        return [(0, 0, 0, "", (each, port)) for each in self._loops]
+
     # UDP
 
     def sendto(self, datagram: bytes, address: tuple[str, int]) -> None:

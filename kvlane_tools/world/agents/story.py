@@ -8,7 +8,7 @@ import logging
 import os
 import tempfile
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -58,7 +58,7 @@ class Verdict:
 def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
     """Play and judge one story. An exception in an agent is a fault too.
 
-    A dense story has twice the faults, of only a few kinds.
+    A dense story has twice the faults, of only a few kinds. Every second lists a DNS name as seed.
     """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
@@ -104,12 +104,13 @@ def _errors_into(faults: list[str]) -> Iterator[None]:
         logger.propagate = former[1]
 
 
-def _config_of(rng: Random, folder: Path) -> AgentConfig:
+def config_of(rng: Random, folder: Path, seeds: Sequence[str]) -> AgentConfig:
+    """Make the key files of a cluster with these seed hosts, and choose its other settings."""
     add_key(folder / "cluster.keys")
     shared = {"copies": rng.choice((1, 2, 2, 2, 3)), "mirror_members": rng.choice((0, 16, 16))}
     cluster = {
         "listen": f"{host_of(0)}:{PORT}",
-        "seeds": [f"{host_of(number)}:{PORT}" for number in range(2)],
+        "seeds": [f"{host}:{PORT}" for host in seeds],
         "key_file": str(folder / "cluster.keys"),
         "network": "local",
         "etcd": rng.choice(([], ["etcd:2379"])),
@@ -130,7 +131,8 @@ class _Story:
     def __init__(self, seed: int, folder: Path, *, is_dense: bool) -> None:
         self._rng = rng = Random(seed)
         self._network = network = Network(Random(rng.random()))
-        config = _config_of(rng, folder)
+        has_name = is_dense and seed % 2
+        config = config_of(rng, folder, ["members"] if has_name else [host_of(0), host_of(1)])
         copies, has_etcd = config.cluster.shared.copies, bool(config.cluster.etcd)
         self._size = max(3, copies + rng.randint(1, 2))
         heading = f"{self._size} machines, {copies} copies, {'with' if has_etcd else 'no'} etcd"

@@ -122,7 +122,7 @@ class Node:
     def tick(self, now: int) -> None:
         """Do what is due."""
         self.membership.tick(now)
-        if self.is_founding and self.roster.peers:  # the membership calls them while it is alone
+        if self.needs_all_seeds and self.roster.peers:  # while it is alone, the membership calls
             self.mail.exchanges += self.seeds.due_calls(now)
         self.requests.note_time(now)
         self._take_changes(now)
@@ -225,22 +225,22 @@ class Node:
 
     @property
     def awaits_seed(self) -> bool:
-        """True while this member cannot tell whether a cluster runs without it.
+        """True while this member cannot tell whether a cluster runs without it."""
+        return self.needs_all_seeds or self._may_be_cut_off()
 
-        A seed that is alone can tell if it remembers other members, or if no other seed runs.
-        """
-        if self.is_founding:
-            return True
+    def _may_be_cut_off(self) -> bool:
+        """A seed that is alone is not, if it remembers other members or no other seed runs."""
         seeds = self.seeds
         if self.has_exchanged or self.roster.peers or not seeds.has_others:
             return False
         return not (seeds.has_this_member and (self.roster.gone or not seeds.silent))
 
     @property
-    def is_founding(self) -> bool:
-        """True while members with new files may only replace lost ones of a cluster with copies.
+    def needs_all_seeds(self) -> bool:
+        """True while this member wants copies, and has met only members with new files.
 
-        Once all seeds are met and as many members as copies, one of them would remember it.
+        They may have replaced lost members of a running cluster. Among all seeds, and as many
+        members as there are copies, one would remember that cluster.
         """
         return self.settings.copies > 1 and self.journal.is_founding
 
@@ -275,7 +275,7 @@ class Node:
     def follow_journal(self, now: int) -> None:
         """Bring the journal's clock and standing up to date."""
         is_alone = self.seeds.has_others and not self.has_exchanged
-        lacks_seeds = self.is_founding and bool(self.seeds.unmet)
+        lacks_seeds = self.needs_all_seeds and bool(self.seeds.unmet)
         self.journal.follow(self.roster, awaits_seed=is_alone or lacks_seeds)
         self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
         self._withhold_if_given_up(now)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from kvlane.cluster.limits import SECOND
 
+_CALLED_AT_ONCE = 16
+
 
 class Seeds:
-    """A seed is an address or a name, which may stand for this member itself."""
+    """A listed seed is an address or a name. Each address of a name counts as a seed."""
 
     def __init__(self, listed: Sequence[str], own_address: str, now: int) -> None:
-        self._listed = listed
+        self._own_address = own_address
+        self._addresses = {seed: {seed} for seed in listed}
+        """A name stands for itself until it is resolved."""
         self.unmet = set(listed) - {own_address}
         """The seeds that have not told their members."""
         self.silent = set(self.unmet)
@@ -20,14 +24,31 @@ class Seeds:
         self.has_this_member = False
         self._call_at = now + SECOND
 
+    def note_addresses(self, name: str, addresses: Collection[str]) -> None:
+        """Take in the present addresses of a name, if that is listed."""
+        if name not in self._addresses:
+            return
+        former = self._all()
+        self._addresses[name] = set(addresses)
+        present = self._all()
+        new = present - former - {self._own_address}
+        self.unmet = (self.unmet & present) | new
+        self.silent = (self.silent & present) | new
+
     def note_own_name(self, address: str) -> None:
         """Take in that this member itself has answered at an address."""
-        self.has_this_member |= address in self._listed
+        self.has_this_member |= address in self._all()
         self.silent.discard(address)
 
     def due_calls(self, now: int) -> list[str]:
-        """Return the unmet seeds, once a second."""
+        """Return some unmet seeds once a second, and their names, whose addresses may change."""
         if now < self._call_at:
             return []
         self._call_at = now + SECOND
-        return sorted(self.unmet)
+        # Each member begins after its own address, so that not all call the same ones.
+        in_turn = sorted(self.unmet, key=lambda seed: (seed < self._own_address, seed))
+        names = (name for name, each in self._addresses.items() if (each - {name}) & self.unmet)
+        return sorted({*in_turn[:_CALLED_AT_ONCE], *names})
+
+    def _all(self) -> set[str]:
+        return set().union(*self._addresses.values())

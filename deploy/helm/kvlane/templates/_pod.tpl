@@ -2,6 +2,19 @@
 {{ dict "app.kubernetes.io/name" "kvlane" "app.kubernetes.io/instance" .Release.Name | toJson }}
 {{- end }}
 
+{{/*
+The Service lists only pods that have an address. With copies, so many pods are seeds by name too:
+else new pods could found a second cluster while the old ones wait for a node.
+*/}}
+{{- define "kvlane.seeds" -}}
+{{- $service := printf "%s-members.%s.svc:50058" .Release.Name .Release.Namespace }}
+{{- $copies := dig "cluster" "shared" "copies" 1 .Values.config | int }}
+{{- $service }}
+{{- if gt $copies 1 }}
+{{- range until $copies }},{{ $.Release.Name }}-agent-{{ . }}.{{ $service }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* The agent's pod, in the DaemonSet and in the StatefulSet. */}}
 {{- define "kvlane.pod" -}}
 {{- $service := .Values.serviceDaemonSet }}
@@ -57,7 +70,7 @@ spec:
         {{- end }}
         {{- if $set.enabled }}
         - --set=cluster.listen=$(POD_IP):50058
-        - --set=cluster.seeds=[{{ .Release.Name }}-members.{{ .Release.Namespace }}.svc:50058]
+        - --set=cluster.seeds=[{{ include "kvlane.seeds" . }}]
         - --set=cluster.key_file=/run/kvlane/keys/cluster.keys
         {{- end }}
         {{- if .Values.tlsSecret }}
