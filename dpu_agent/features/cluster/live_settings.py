@@ -2,7 +2,8 @@
 
 No command ever waits for either. A source that fails or has a mistake leaves the last settings.
 etcd's document overrides the settings that it names. Its number of copies outlasts it, because a
-lower one discards data: members pass that number on until a document names another.
+lower one discards data: members pass that number on until a document names another. A new
+member that has reached neither etcd nor its cluster acts as if there were two copies.
 """
 
 from __future__ import annotations
@@ -59,9 +60,11 @@ class LiveSettings:
         self.are_current = not config.etcd
         """False until etcd has given this run a valid document, or has said that there is none."""
         self.has_asked_etcd = asyncio.Event()
+        self._assumes_copies = False
         self._apply(self._named)
         if saved.revision:
             self._take(saved.revision, saved.document)
+        edge.before_flush.append(self._stop_assuming_copies)
 
     def check(self, config: ClusterConfig, tenants: Tenants) -> None:
         """Raise ``ConfigError`` if a reloaded file's shares do not fit the shared settings."""
@@ -105,12 +108,15 @@ class LiveSettings:
                         self.has_etcd = True
                         self._edge.troubles.end(ETCD_FAILED, "")
                         self.are_current |= self._take(revision, document.decode(errors="replace"))
+                        self._stop_assuming_copies()
                         self.has_asked_etcd.set()
             except KvlaneError as error:
                 self.has_etcd = False
                 self.has_asked_etcd.set()
                 self._edge.warn("etcd at %s fails (%s), so settings cannot change", address, error)
-                self._edge.troubles.note(ETCD_FAILED, "", f"etcd at {address} fails ({error})")
+                effect = ", so this new member assumes 2 copies" * self._assumes_copies
+                cause = f"etcd at {address} fails ({error}){effect}"
+                self._edge.troubles.note(ETCD_FAILED, "", cause)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     def _take(self, revision: int, document: str) -> bool:
@@ -136,7 +142,8 @@ class LiveSettings:
         self._named = named
         self._etcd_copies = named.get("copies", self._etcd_copies)
         node, now = self._edge.node, self._edge.now_ns()
-        node.configure(settings, now)
+        self._assumes_copies = settings.copies == 1 and not self._knows_copies()
+        node.configure(replace(settings, copies=2) if self._assumes_copies else settings, now)
         told = node.roster.me.member
         sums = settings.sums()
         if sums != list(told.shared_sums) or self._etcd_copies != told.etcd_copies:
@@ -144,6 +151,15 @@ class LiveSettings:
         self._choose_key()
         self._save_soon()
         self._edge.flush()
+
+    def _knows_copies(self) -> bool:
+        node = self._edge.node
+        may_lack_its_cluster = node.journal.is_founding and node.seeds.has_others
+        return self.are_current or bool(self.revision) or not may_lack_its_cluster
+
+    def _stop_assuming_copies(self) -> None:
+        if self._assumes_copies and self._knows_copies():
+            self._apply(self._named)
 
     def _save_soon(self) -> None:
         self._known.etcd = EtcdSettings(self.revision, self._document, self._etcd_copies)

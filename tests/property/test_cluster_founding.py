@@ -1,0 +1,172 @@
+"""Members with new disks promise nothing while a cluster may run without them."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvlane.capsule import KeyStatus
+from kvlane.cluster.limits import SECOND
+from kvlane.cluster.settings import SharedSettings
+from kvlane_tools.world.agents.agent import Site
+from kvlane_tools.world.agents.cluster import Cluster, host_of
+from kvlane_tools.world.agents.etcd import SETTINGS_KEY
+from kvlane_tools.world.agents.hosts import PLAIN, Hosts, key_of
+from kvlane_tools.world.agents.sockets import PORT
+from kvlane_tools.world.agents.story import config_of
+from kvlane_tools.world.network import Network
+
+pytestmark = pytest.mark.slow
+KEY = key_of(PLAIN, 0)
+NAME, ADDRESSES = ["members"], [host_of(0), host_of(1)]
+
+
+class Operated(Cluster):
+    """A simulated cluster whose calls block the test."""
+
+    def wait(self, seconds=20):
+        self.site.network.run(seconds * SECOND)
+
+    def start(self, count):
+        machines = [self.add() for _ in range(count)]
+        self.wait()
+        return machines
+
+    def cut_off(self, *numbers):
+        some = frozenset(map(host_of, numbers))
+        rest = frozenset(map(host_of, range(9))) - some
+        self.site.network.cuts += [(some, rest), (rest, some)]
+
+    def renew_disk(self, machine):
+        self.replace_disk(machine, self.new_disk())
+        self.restart(machine)
+
+    def call(self, machine, name, argument, **keywords):
+        agent = machine.agent
+        work = getattr(agent.lane, name)(agent.session(PLAIN), argument, **keywords)
+        return agent.loop.wait_for(work)[0]
+
+    def store(self, machine):
+        return self.call(machine, "store", {KEY: KEY}, persistent=True)
+
+    def delete(self, machine):
+        return self.call(machine, "delete", [KEY])
+
+    def retrieve(self, machine):
+        return self.call(machine, "retrieve", [KEY])
+
+
+@pytest.fixture
+def new_cluster(tmp_path):
+    rng, made = Random(0), []
+    network = Network(rng)
+
+    def make(seeds, copies, etcd=()):
+        config = config_of(rng, tmp_path, seeds)
+        section = replace(config.cluster, etcd=etcd, shared=SharedSettings(copies=copies))
+        hosts = Hosts(network, rng, copies, has_etcd=bool(etcd))
+        made.append(Operated(Site(network, replace(config, cluster=section)), hosts, tmp_path))
+        return made[0]
+
+    yield make
+    errors = [error for agent in made[0].runs for error in agent.loop.errors]
+    for agent in made[0].runs:
+        agent.kill()
+    network.run(0)
+    assert errors == []
+
+
+@pytest.mark.parametrize("seeds", [NAME, ADDRESSES], ids=["name", "addresses"])
+def test_a_replaced_member_and_a_newcomer_found_no_second_cluster(seeds, new_cluster):
+    cluster = new_cluster(seeds, copies=2)
+    replaced, other, _ = cluster.start(3)
+    assert cluster.store(other) == KeyStatus.OK
+    cluster.cut_off(0, 3)
+    cluster.renew_disk(replaced)
+    cluster.add()
+    cluster.wait(60)
+    assert cluster.delete(replaced) == KeyStatus.ABORTED
+    assert f"until seed {other.host}" in replaced.agent.causes()["cluster_unreachable"]
+    cluster.site.network.cuts.clear()
+    cluster.wait()
+    assert not any(each.agent.member.node.awaits_seed for each in cluster.machines)
+
+
+def test_an_address_that_leaves_a_seed_s_name_is_not_awaited(new_cluster):
+    cluster = new_cluster(NAME, copies=2)
+    (failed := cluster.add()).agent.kill()
+    first, _ = cluster.start(2)
+    assert cluster.delete(first) == KeyStatus.ABORTED
+    del cluster.site.loops[failed.host]
+    cluster.wait(5)
+    assert cluster.delete(first) == KeyStatus.NOT_FOUND
+
+
+def test_a_name_gives_the_own_address_only_if_it_has_no_other(new_cluster):
+    cluster = new_cluster(NAME, copies=1)
+    for number in range(2):
+        cluster.start(1)
+        agent = cluster.machines[0].agent
+        calls = (agent.member.edge.resolve(f"members:{PORT}") for _ in range(20))
+        assert set(map(agent.loop.wait_for, calls)) == {f"{host_of(number)}:{PORT}"}
+        assert cluster.delete(cluster.machines[0]) == KeyStatus.NOT_FOUND
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+@pytest.mark.parametrize("reached", ["etcd", "cluster"])
+def test_a_new_member_acknowledges_no_store_before_it_knows_the_copies(
+    reached, copies, new_cluster
+):
+    cluster = new_cluster(ADDRESSES, copies=1, etcd=("etcd:2379",))
+    etcd = cluster.site.etcd
+    etcd.put(SETTINGS_KEY, b"{copies: 3}" if copies == 3 else None)
+    cluster.start(3)
+    cluster.cut_off(3)
+    etcd.unreachable_from.add(host_of(3))
+    (new,) = cluster.start(1)
+    assert cluster.store(new) == KeyStatus.NOT_PERSISTENT
+    assert "assumes 2 copies" in str(new.agent.member.edge.troubles.causes())
+    (etcd.unreachable_from if reached == "etcd" else cluster.site.network.cuts).clear()
+    cluster.wait()
+    assert new.agent.member.node.settings.copies == copies
+    is_refused = cluster.store(new) == KeyStatus.NOT_PERSISTENT
+    assert is_refused == (reached == "etcd" and copies == 3)
+
+
+def test_a_delete_at_a_replaced_seed_holds_when_the_stopped_members_return(new_cluster):
+    cluster = new_cluster(ADDRESSES, copies=1)
+    replaced, *others = cluster.start(3)
+    assert cluster.store(others[0]) == KeyStatus.OK
+    for each in others:
+        each.agent.kill()
+    cluster.renew_disk(replaced)
+    cluster.wait()
+    assert cluster.delete(replaced) == KeyStatus.NOT_FOUND
+    for each in others:
+        cluster.restart(each)
+    cluster.wait()
+    assert not any(each.agent.serves for each in others)
+    (lost_files,) = (agent := others[0].agent).member.node.roster.away()
+    agent.loop.wait_for(agent.forget(lost_files))
+    cluster.wait()
+    assert all(each.agent.serves for each in others)
+    assert list(map(cluster.retrieve, cluster.machines)) == [None] * 3
+
+
+def test_a_restored_cluster_serves_once_all_its_seeds_have_started(new_cluster):
+    cluster = new_cluster(ADDRESSES, copies=2)
+    first, late, third = cluster.start(3)
+    assert cluster.store(first) == KeyStatus.OK
+    for each in cluster.machines:
+        each.agent.loop.wait_for(each.agent.back_up(each.backups))
+    for each in cluster.machines:
+        cluster.replace_disk(each, cluster.new_disk())
+        each.restores_at_start = True
+    cluster.restart(first)
+    cluster.restart(third)
+    cluster.wait()
+    assert not first.agent.serves
+    assert f"until seed {late.host}" in first.agent.causes()["cluster_unreachable"]
+    cluster.restart(late)
+    cluster.wait()
+    assert list(map(cluster.retrieve, cluster.machines)) == [KEY] * 3
