@@ -11,6 +11,7 @@ from kvlane.jit import JIT_ENABLED
 from kvlane_tools.fabric.ns3_files import read_flows, read_sizes, read_topology
 from kvlane_tools.fabric.scenario import read_scenario
 from tests.support.fabrics import kvlane_fabric, played, told
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 HPCC = """6 2 5
@@ -69,6 +70,15 @@ def test_the_files_of_hpcc_run_without_a_scenario(simulate):
     assert found["flows"][0]["completion_ms"] > 200_000 * 8 / 25e6
     assert found["flows"][1]["slowdown"] > 2, "it waits behind the first"
     assert found["flows"][2]["slowdown"] == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.parametrize("traffic", ["flows", "sizes"])
+def test_the_example_files_run(simulate, traffic):
+    folder = ROOT / "examples" / "fabric"
+    texts = {name: (folder / f"{name}.txt").read_text() for name in ("topology", traffic)}
+    flows = json.loads(simulate("--json", **texts))["flows"]
+    assert len(flows) >= 6
+    assert all(each["completion_ms"] for each in flows)
 
 
 @pytest.mark.parametrize(
