@@ -77,7 +77,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     view = ClusterClient(target, tls_directory=tls_directory).view()
     figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
     figures = dict(sorted((dict.fromkeys(_NEWER_FIGURES, 0) | figures).items()))
-    source = "the agent's file"
+    settings, source = json.loads(view.settings), "the agent's file"
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
@@ -99,10 +99,10 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
         *[("advice", f"{figures.get('recommended_members')} members: {view.advice}")][
             : bool(view.advice)
         ],
-        ("settings", f"from {source}"),
+        ("settings", f"from {source}; copies: {settings.get('copies', 1)}"),
         ("keys", f"{figures['keys']}, sealing with epoch {figures['key_epoch']}"),
     ]
-    facts = {"address": view.address, **figures, "settings": json.loads(view.settings)}
+    facts = {"address": view.address, **figures, "settings": settings}
     facts |= {"name": view.name, "advice": view.advice}
     _show(facts | {"conditions": conditions}, as_json, rows)
 

@@ -24,7 +24,7 @@ class _Look(NamedTuple):
 
 
 _LOOKS = (
-    _Look("idle", "stroke:var(--grey);stroke-width:.8;stroke-dasharray:2 4"),
+    _Look("idle", "stroke:var(--grey);stroke-width:1;stroke-dasharray:3 3"),
     _Look("in use", "stroke:var(--grey);stroke-width:1"),
     _Look("busy for half of the run", "stroke:var(--line-0);stroke-width:2.2"),
     _Look(

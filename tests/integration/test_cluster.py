@@ -107,6 +107,7 @@ def test_operators_see_the_cluster(cluster: LocalCluster) -> None:
     }
     assert all(each.address in command(agent, "members") for each in cluster.agents)
     assert "1, sealing with epoch 1" in command(agent, "status")
+    assert "from the agent's file; copies: 1" in command(agent, "status")
     assert command(agent, "status", "--json")["settings"]["call_timeout_ms"] == 20_000
     assert "64 digits" in command(agent, "where", "abc", exit_code=2)
 

@@ -125,12 +125,23 @@ def test_a_new_member_acknowledges_no_store_before_it_knows_the_copies(
     etcd.unreachable_from.add(host_of(3))
     (new,) = cluster.start(1)
     assert cluster.store(new) == KeyStatus.NOT_PERSISTENT
-    assert "assumes 2 copies" in str(new.agent.member.edge.troubles.causes())
+    assert "assumes 2" in new.agent.causes()["copies_missing"]
     (etcd.unreachable_from if reached == "etcd" else cluster.site.network.cuts).clear()
     cluster.wait()
     assert new.agent.member.node.settings.copies == copies
     is_refused = cluster.store(new) == KeyStatus.NOT_PERSISTENT
     assert is_refused == (reached == "etcd" and copies == 3)
+
+
+@pytest.mark.parametrize("document", [None, b"{replicas: 1}"])
+def test_a_lone_member_remembers_over_a_restart_that_etcd_names_no_copies(document, new_cluster):
+    cluster = new_cluster(NAME, copies=1, etcd=("etcd:2379",))
+    cluster.site.etcd.put(SETTINGS_KEY, document)
+    (lone,) = cluster.start(1)
+    cluster.site.etcd.unreachable_from.add(lone.host)
+    cluster.restart(lone)
+    cluster.wait()
+    assert (cluster.store(lone), cluster.delete(lone)) == (KeyStatus.OK, KeyStatus.OK)
 
 
 def test_a_delete_at_a_replaced_seed_holds_when_the_stopped_members_return(new_cluster):

@@ -27,7 +27,7 @@ class EtcdSettings(NamedTuple):
     revision: int = 0
     document: str = ""
     copies: int = 0
-    """The number of copies that a document has last named; 0 for none."""
+    """The number of copies that a document has last named, or else 1; 0 until etcd answers."""
 
 
 class _Saved(NamedTuple):

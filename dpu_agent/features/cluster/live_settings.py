@@ -76,6 +76,13 @@ class LiveSettings:
         self._config, self._tenants = config, tenants
         self._apply(self._named)
 
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        if not self._assumes_copies:
+            return {}
+        cause = "neither etcd nor its cluster has told this new member the number of copies"
+        return {"copies_missing": f"{cause}, so it assumes 2"}
+
     def note_member(self, member: Rumor) -> None:
         """Take over a higher number of copies that another member has had from etcd."""
         is_named = self.are_current and "copies" in self._named
@@ -114,9 +121,7 @@ class LiveSettings:
                 self.has_etcd = False
                 self.has_asked_etcd.set()
                 self._edge.warn("etcd at %s fails (%s), so settings cannot change", address, error)
-                effect = ", so this new member assumes 2 copies" * self._assumes_copies
-                cause = f"etcd at {address} fails ({error}){effect}"
-                self._edge.troubles.note(ETCD_FAILED, "", cause)
+                self._edge.troubles.note(ETCD_FAILED, "", f"etcd at {address} fails ({error})")
             await asyncio.sleep(_LOOK_EVERY_S)
 
     def _take(self, revision: int, document: str) -> bool:
@@ -129,6 +134,7 @@ class LiveSettings:
                 self._note_stale("etcd", "the last settings stay in use: %s", error)
                 return False
             self.revision, self._document = revision, document
+            self._etcd_copies = self._etcd_copies or 1
             self._save_soon()
             _log.info("the shared settings of revision %d are in use", revision)
         self._edge.troubles.end(SETTINGS_STALE, "etcd")
@@ -155,7 +161,7 @@ class LiveSettings:
     def _knows_copies(self) -> bool:
         node = self._edge.node
         may_lack_its_cluster = node.journal.is_founding and node.seeds.has_others
-        return self.are_current or bool(self.revision) or not may_lack_its_cluster
+        return self.are_current or self._etcd_copies > 0 or not may_lack_its_cluster
 
     def _stop_assuming_copies(self) -> None:
         if self._assumes_copies and self._knows_copies():

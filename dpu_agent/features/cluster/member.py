@@ -305,7 +305,7 @@ class ClusterMember:
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         causes = self._away() | self._unmet_seeds()
-        for part in self._path, self.deletions, self._copies, self._conversations:
+        for part in self._path, self.deletions, self._copies, self._settings, self._conversations:
             causes |= part.causes()
         return causes
 
