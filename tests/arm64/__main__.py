@@ -25,6 +25,8 @@ TESTS = (
     "tests/unit/kvlane/test_keys.py",
     "tests/property/test_segment_layout.py",
 )
+HANG_S = 1200
+"""qemu emulates floating point, so fitting a codec's tables takes minutes."""
 
 
 def first_block_s(python: Path | str, variables: dict[str, str]) -> float:
@@ -48,6 +50,7 @@ def run(work: Path, rounds: int) -> int:
     for model, folder in PROCESSORS.items():
         told = {"QEMU_CPU": model, "WANTED_FOLDER": folder, "NATIVE_PYTHON": sys.executable}
         command = [python, "-m", "pytest", "-q", f"--basetemp={work / model}", *TESTS]
+        command.append(f"-ofaulthandler_timeout={HANG_S}")
         with (work / f"{model}.log").open("w") as log:
             runs.append(subprocess.Popen(command, cwd=work / "suite", env=plain | told, stdout=log))
     statuses = [each.wait() for each in runs]
