@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -9,6 +10,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.settings import SharedSettings
 from kvlane_tools.world.agents.agent import Site
+from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster, host_of
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
 from kvlane_tools.world.agents.hosts import PLAIN, Hosts, key_of
@@ -49,6 +51,11 @@ class Operated(Cluster):
     def store(self, machine):
         return self.call(machine, "store", {KEY: KEY}, persistent=True)
 
+    def commit(self, machine):
+        chats = Chats(self._hosts, self)
+        with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
+            return machine.agent.loop.wait_for(chats.append(machine.agent, Chat(PLAIN, "chat")))
+
     def delete(self, machine):
         return self.call(machine, "delete", [KEY])
 
@@ -85,11 +92,30 @@ def test_a_replaced_member_and_a_newcomer_found_no_second_cluster(seeds, new_clu
     cluster.renew_disk(replaced)
     cluster.add()
     cluster.wait(60)
+    assert cluster.store(replaced) == KeyStatus.NOT_PERSISTENT
     assert cluster.delete(replaced) == KeyStatus.ABORTED
     assert f"until seed {other.host}" in replaced.agent.causes()["cluster_unreachable"]
     cluster.site.network.cuts.clear()
     cluster.wait()
     assert not any(each.agent.member.node.awaits_seed for each in cluster.machines)
+
+
+@pytest.mark.parametrize("seeds", [NAME, ADDRESSES], ids=["name", "addresses"])
+@pytest.mark.parametrize("copies", [1, 2])
+def test_newcomers_acknowledge_no_write_before_they_have_the_cluster_s_clock(
+    copies, seeds, new_cluster
+):
+    cluster = new_cluster(seeds, copies)
+    cluster.start(3)
+    cluster.cut_off(3, 4)
+    new, _ = cluster.start(2)
+    cluster.wait(60)
+    assert bool(new.agent.member.node.roster.peers) == (seeds is NAME)
+    assert (cluster.store(new), cluster.commit(new)) == (KeyStatus.NOT_PERSISTENT, False)
+    assert "no persistent write" in new.agent.causes()["cluster_unreachable"]
+    cluster.site.network.cuts.clear()
+    cluster.wait()
+    assert (cluster.store(new), cluster.commit(new)) == (KeyStatus.EXISTS, True)
 
 
 def test_an_address_that_leaves_a_seed_s_name_is_not_awaited(new_cluster):
@@ -130,7 +156,7 @@ def test_a_new_member_acknowledges_no_store_before_it_knows_the_copies(
     cluster.wait()
     assert new.agent.member.node.settings.copies == copies
     is_refused = cluster.store(new) == KeyStatus.NOT_PERSISTENT
-    assert is_refused == (reached == "etcd" and copies == 3)
+    assert is_refused == (reached == "etcd")
 
 
 @pytest.mark.parametrize("document", [None, b"{replicas: 1}"])

@@ -36,6 +36,12 @@ class Survey(NamedTuple):
     """The members that have a second side of it, beside the holder's."""
 
 
+def _without_cluster(call: str) -> ConversationUnavailableError:
+    return ConversationUnavailableError(
+        f"this member has not found its cluster, so the {call} is refused; see `kvlane status`"
+    )
+
+
 class Agreement:
     """Lives on the agent's loop. Without ``heads``, it orders commits only by their copies."""
 
@@ -71,6 +77,8 @@ class Agreement:
         """
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
         copies = self._copies.are_wanted and self._copies.require_members()
+        if self._edge.node.lacks_cluster_clock:
+            raise _without_cluster("commit")
         if self._heads is not None:
             await self._heads.require_room()
             head = await self._head_of(self._heads, conversation)
@@ -209,9 +217,7 @@ class Agreement:
         """End a locked conversation on all members, or raise if one may go on with it."""
         node, conversation = self._edge.node, record.facts.id
         if node.awaits_seed and self._copies.are_wanted:
-            raise ConversationUnavailableError(
-                "this member has not found its cluster, so the drop is refused; see `kvlane status`"
-            )
+            raise _without_cluster("drop")
         self._require_final(record, self._unheard(()), len(node.around().copies.members))
         if self._heads is not None and self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side

@@ -68,6 +68,8 @@ class Copies:
         Until then they are cache, which an offer may have replaced. Such a key is EXISTS.
         """
         keys, written = store.keys, np.asarray(store.checksums)
+        if self._node.lacks_cluster_clock:
+            return np.full(len(keys), KeyStatus.NOT_PERSISTENT, np.uint8)
         async with self._intake.turns.on(keys):
             is_replaced = (written != UNWRITTEN) & (written != self._own.versions(keys)["checksum"])
             self._own.stamp(keys, stamp := self._node.clock.new_stamp())

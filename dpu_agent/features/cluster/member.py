@@ -386,9 +386,10 @@ class ClusterMember:
 
     def _unmet_seeds(self) -> dict[str, str]:
         node = self.node
-        if not (node.needs_all_seeds and node.roster.peers and node.seeds.unmet):
+        is_waiting = node.needs_all_seeds if node.roster.peers else node.lacks_cluster_clock
+        if not (is_waiting and node.seeds.unmet):
             return {}
-        effect = "these new members refuse deletions and NVMe Stores"
+        effect = "this new member confirms no deletion and no persistent write"
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:

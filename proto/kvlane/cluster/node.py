@@ -237,12 +237,20 @@ class Node:
 
     @property
     def needs_all_seeds(self) -> bool:
-        """True while this member wants copies, and has met only members with new files.
+        """True while this member has met only new ones, which may all lack a running cluster.
 
-        They may have replaced lost members of a running cluster. Among all seeds, and as many
+        They may replace lost members, or have met through a name. Among all seeds, and as many
         members as there are copies, one would remember that cluster.
         """
-        return self.settings.copies > 1 and self.journal.is_founding
+        if not self.journal.is_founding:
+            return False
+        return self.settings.copies > 1 or self.seeds.may_list_newcomers
+
+    @property
+    def lacks_cluster_clock(self) -> bool:
+        """True while an earlier deletion could outrank the stamp of a durable write from here."""
+        is_durable = self.settings.copies > 1 or bool(self.roster.me.member.files_id)
+        return self.journal.is_founding and is_durable and self.awaits_seed
 
     @property
     def settled_at(self) -> int:

@@ -24,6 +24,11 @@ class Seeds:
         self.has_this_member = False
         self._call_at = now + SECOND
 
+    @property
+    def may_list_newcomers(self) -> bool:
+        """True if a name has several addresses, since DNS may add each new member to it."""
+        return any(len(addresses) > 1 for addresses in self._addresses.values())
+
     def note_addresses(self, name: str, addresses: Collection[str]) -> None:
         """Take in the present addresses of a name, if that is listed."""
         if name not in self._addresses:
