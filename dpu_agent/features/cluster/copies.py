@@ -68,14 +68,13 @@ class Copies:
         Until then they are cache, which an offer may have replaced. Such a key is EXISTS.
         """
         keys, written = store.keys, np.asarray(store.checksums)
-        if self._node.lacks_cluster_clock:
-            return np.full(len(keys), KeyStatus.NOT_PERSISTENT, np.uint8)
         async with self._intake.turns.on(keys):
             is_replaced = (written != UNWRITTEN) & (written != self._own.versions(keys)["checksum"])
             self._own.stamp(keys, stamp := self._node.clock.new_stamp())
+            may_be_outranked = self._node.lacks_cluster_clock
         statuses = np.where(is_replaced, KeyStatus.EXISTS, OK).astype(np.uint8)
         is_secure = await self.secure(keys, stamp, store.owner, store.buffer_bytes)
-        statuses[~is_secure] = KeyStatus.NOT_PERSISTENT
+        statuses[~is_secure | may_be_outranked] = KeyStatus.NOT_PERSISTENT
         return statuses
 
     async def secure(
