@@ -36,9 +36,9 @@ class Survey(NamedTuple):
     """The members that have a second side of it, beside the holder's."""
 
 
-def _without_cluster(call: str) -> ConversationUnavailableError:
+def _without_cluster(effect: str) -> ConversationUnavailableError:
     return ConversationUnavailableError(
-        f"this member has not found its cluster, so the {call} is refused; see `kvlane status`"
+        f"this member has not found its cluster, so {effect}; see `kvlane status`"
     )
 
 
@@ -67,6 +67,11 @@ class Agreement:
 
     # Commits
 
+    def require_clock(self) -> None:
+        """Raise while this member lacks its cluster's clock."""
+        if self._edge.node.lacks_cluster_clock:
+            raise _without_cluster("nothing is committed")
+
     @contextlib.asynccontextmanager
     async def committing(
         self, record: ConversationRecord, stamp: bytes
@@ -77,8 +82,7 @@ class Agreement:
         """
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
         copies = self._copies.are_wanted and self._copies.require_members()
-        if self._edge.node.lacks_cluster_clock:
-            raise _without_cluster("commit")
+        self.require_clock()
         if self._heads is not None:
             await self._heads.require_room()
             head = await self._head_of(self._heads, conversation)
@@ -217,7 +221,7 @@ class Agreement:
         """End a locked conversation on all members, or raise if one may go on with it."""
         node, conversation = self._edge.node, record.facts.id
         if node.awaits_seed and self._copies.are_wanted:
-            raise _without_cluster("drop")
+            raise _without_cluster("the drop is refused")
         self._require_final(record, self._unheard(()), len(node.around().copies.members))
         if self._heads is not None and self.is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side

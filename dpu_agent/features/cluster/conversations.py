@@ -398,6 +398,10 @@ class ConversationMembers(Members):
         """Return whether it is sure that even the unheard members have no commit of it."""
         return await self.agreement.is_uncommitted(conversation)
 
+    def require_clock(self) -> None:
+        """Raise while an earlier deletion could outrank the stamps of a commit."""
+        self.agreement.require_clock()
+
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now."""
         self._keeper.blocks.stamp(keys, self._edge.node.clock.new_stamp())

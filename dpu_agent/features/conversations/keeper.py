@@ -266,6 +266,7 @@ class Keeper:
     async def _commit(
         self, draft: Draft, request: messages.WriteConversationRequest
     ) -> ConversationRecord:
+        self.members.require_clock()  # before the rows get their stamps
         keys = keys_of(draft.blocks)
         is_whole = await self.secure(keys, draft.namespace, is_held=draft.is_held)
         if draft.is_held and request.row_bytes and not is_whole:
