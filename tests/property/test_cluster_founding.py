@@ -1,14 +1,18 @@
 """Members with new disks promise nothing while a cluster may run without them."""
 
+import asyncio
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
 import pytest
 
+from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.settings import SharedSettings
+from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
+from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.agent import Site
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster, host_of
@@ -20,6 +24,7 @@ from kvlane_tools.world.network import Network
 
 pytestmark = pytest.mark.slow
 KEY = key_of(PLAIN, 0)
+CHAT = Chat(PLAIN, "chat", is_held=False)
 NAME, ADDRESSES = ["members"], [host_of(0), host_of(1)]
 
 
@@ -54,7 +59,11 @@ class Operated(Cluster):
     def commit(self, machine):
         chats = Chats(self._hosts, self)
         with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
-            return machine.agent.loop.wait_for(chats.append(machine.agent, Chat(PLAIN, "chat")))
+            return machine.agent.loop.wait_for(chats.append(machine.agent, CHAT))
+
+    def change(self, machine, **change):
+        request = ChangeConversationRequest(conversation=CHAT.named, **change)
+        return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
 
     def delete(self, machine):
         return self.call(machine, "delete", [KEY])
@@ -116,6 +125,44 @@ def test_newcomers_acknowledge_no_write_before_they_have_the_cluster_s_clock(
     cluster.site.network.cuts.clear()
     cluster.wait()
     assert (cluster.store(new), cluster.commit(new)) == (KeyStatus.EXISTS, True)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("etcd", [(), ("etcd:2379",)], ids=["alone", "etcd"])
+def test_an_earlier_drop_ends_no_hold_of_a_newcomer_with_a_slow_clock(etcd, copies, new_cluster):
+    cluster, hold = new_cluster(ADDRESSES, copies, etcd), {"ttl_ms": 600_000}
+    first, *_ = cluster.start(3)
+    cluster.cut_off(3)
+    first.clock.skew_ms = 2000
+    (new := cluster.add()).clock.skew_ms = -2000
+    cluster.wait()
+    assert cluster.commit(first)
+    cluster.change(first, drop=True)
+    with pytest.raises(ConversationUnavailableError):
+        cluster.change(new, hold=hold)
+    cluster.site.network.cuts.clear()
+    cluster.wait()
+    cluster.change(new, hold=hold)
+    cluster.wait()
+    assert cluster.change(new).leases
+
+
+def test_a_newcomer_that_joins_during_a_commit_acknowledges_no_rows_with_its_own_stamps(
+    new_cluster, monkeypatch
+):
+    cluster, secure = new_cluster(ADDRESSES, copies=2), Keeper.secure
+
+    async def join_after_the_stamps(*arguments, **keywords):
+        is_whole = await secure(*arguments, **keywords)
+        cluster.site.network.cuts.clear()
+        await asyncio.sleep(20)
+        return is_whole
+
+    cluster.start(3)
+    cluster.cut_off(3)
+    (new,) = cluster.start(1)
+    monkeypatch.setattr(Keeper, "secure", join_after_the_stamps)
+    assert not cluster.commit(new)
 
 
 def test_an_address_that_leaves_a_seed_s_name_is_not_awaited(new_cluster):

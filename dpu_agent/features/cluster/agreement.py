@@ -70,7 +70,7 @@ class Agreement:
     def require_clock(self) -> None:
         """Raise while this member lacks its cluster's clock."""
         if self._edge.node.lacks_cluster_clock:
-            raise _without_cluster("nothing is committed")
+            raise _without_cluster("nothing is committed or held")
 
     @contextlib.asynccontextmanager
     async def committing(

@@ -399,7 +399,7 @@ class ConversationMembers(Members):
         return await self.agreement.is_uncommitted(conversation)
 
     def require_clock(self) -> None:
-        """Raise while an earlier deletion could outrank the stamps of a commit."""
+        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
         self.agreement.require_clock()
 
     def stamp(self, keys: KeyArray) -> None:

@@ -377,6 +377,8 @@ class Keeper:
 
     async def hold(self, record: ConversationRecord, asked: messages.ConversationHold) -> None:
         """Change a lease of a locked conversation, which may be new."""
+        if asked.ttl_ms:
+            self.members.require_clock()
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         await self.secure(key_rows(keys), record.facts.namespace, is_held=True)

@@ -89,7 +89,7 @@ class Members:
         return False
 
     def require_clock(self) -> None:
-        """Raise while an earlier deletion could outrank the stamps of a commit."""
+        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
 
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now, so that no earlier DELETE ends them."""

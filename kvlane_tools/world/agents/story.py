@@ -58,7 +58,8 @@ class Verdict:
 def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
     """Play and judge one story. An exception in an agent is a fault too.
 
-    A dense story has twice the faults, of only a few kinds. Every second lists a DNS name as seed.
+    A dense story has twice the faults, of only a few kinds. In half of the dense stories, the
+    members find each other through a DNS name.
     """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
