@@ -102,9 +102,9 @@ def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeyp
 def test_a_commit_whose_replaced_blocks_are_collected_is_acknowledged(monkeypatch):
     has_lost_rows, answers = Keeper._has_lost_rows, []
 
-    async def add_a_collected_block(self, conversation, keys):
+    async def add_a_collected_block(self, committed, keys):
         drafted = np.concatenate([key_rows([bytes(32)]), keys])
-        answers.append(await has_lost_rows(self, conversation, drafted))
+        answers.append(await has_lost_rows(self, committed, drafted))
         return answers[-1]
 
     monkeypatch.setattr(Keeper, "_has_lost_rows", add_a_collected_block)

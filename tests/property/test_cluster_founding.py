@@ -1,95 +1,18 @@
 """Members with new disks promise nothing while a cluster may run without them."""
 
 import asyncio
-from dataclasses import replace
-from random import Random
-from unittest.mock import patch
 
 import pytest
 
 from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.limits import SECOND
-from kvlane.cluster.settings import SharedSettings
-from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.agent import Site
-from kvlane_tools.world.agents.chats import Chat, Chats
-from kvlane_tools.world.agents.cluster import Cluster, host_of
+from kvlane_tools.world.agents.cluster import host_of
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
-from kvlane_tools.world.agents.hosts import PLAIN, Hosts, key_of
 from kvlane_tools.world.agents.sockets import PORT
-from kvlane_tools.world.agents.story import config_of
-from kvlane_tools.world.network import Network
+from tests.support.operated_cluster import ADDRESSES, KEY, NAME
 
 pytestmark = pytest.mark.slow
-KEY = key_of(PLAIN, 0)
-CHAT = Chat(PLAIN, "chat", is_held=False)
-NAME, ADDRESSES = ["members"], [host_of(0), host_of(1)]
-
-
-class Operated(Cluster):
-    """A simulated cluster whose calls block the test."""
-
-    def wait(self, seconds=20):
-        self.site.network.run(seconds * SECOND)
-
-    def start(self, count):
-        machines = [self.add() for _ in range(count)]
-        self.wait()
-        return machines
-
-    def cut_off(self, *numbers):
-        some = frozenset(map(host_of, numbers))
-        rest = frozenset(map(host_of, range(9))) - some
-        self.site.network.cuts += [(some, rest), (rest, some)]
-
-    def renew_disk(self, machine):
-        self.replace_disk(machine, self.new_disk())
-        self.restart(machine)
-
-    def call(self, machine, name, argument, **keywords):
-        agent = machine.agent
-        work = getattr(agent.lane, name)(agent.session(PLAIN), argument, **keywords)
-        return agent.loop.wait_for(work)[0]
-
-    def store(self, machine):
-        return self.call(machine, "store", {KEY: KEY}, persistent=True)
-
-    def commit(self, machine):
-        chats = Chats(self._hosts, self)
-        with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
-            return machine.agent.loop.wait_for(chats.append(machine.agent, CHAT))
-
-    def change(self, machine, **change):
-        request = ChangeConversationRequest(conversation=CHAT.named, **change)
-        return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
-
-    def delete(self, machine):
-        return self.call(machine, "delete", [KEY])
-
-    def retrieve(self, machine):
-        return self.call(machine, "retrieve", [KEY])
-
-
-@pytest.fixture
-def new_cluster(tmp_path):
-    rng, made = Random(0), []
-    network = Network(rng)
-
-    def make(seeds, copies, etcd=()):
-        config = config_of(rng, tmp_path, seeds)
-        section = replace(config.cluster, etcd=etcd, shared=SharedSettings(copies=copies))
-        hosts = Hosts(network, rng, copies, has_etcd=bool(etcd))
-        made.append(Operated(Site(network, replace(config, cluster=section)), hosts, tmp_path))
-        return made[0]
-
-    yield make
-    errors = [error for agent in made[0].runs for error in agent.loop.errors]
-    for agent in made[0].runs:
-        agent.kill()
-    network.run(0)
-    assert errors == []
 
 
 @pytest.mark.parametrize("seeds", [NAME, ADDRESSES], ids=["name", "addresses"])
@@ -144,7 +67,7 @@ def test_an_earlier_drop_ends_no_hold_of_a_newcomer_with_a_slow_clock(etcd, copi
     cluster.wait()
     cluster.change(new, hold=hold)
     cluster.wait()
-    assert cluster.change(new).leases
+    assert [len(each.leases) for each in cluster.change(new, prefetch=True).conversations] == [1]
 
 
 def test_a_newcomer_that_joins_during_a_commit_acknowledges_no_rows_with_its_own_stamps(

@@ -280,21 +280,29 @@ class Keeper:
             record = await self._commit_in_turn(draft, request)
             # A keeper passes over the blocks that are gone, since older ones may be evicted.
             has_copies = is_whole and not self.ledger.commits_alone()
-            if has_copies and await self._has_lost_rows(draft.conversation, keys):
+            if has_copies and await self._has_lost_rows(record, keys):
                 raise ConversationUnavailableError(
                     "rows were lost before they had their copies, so the commit may or may not "
                     "last; see `kvlane status`, then commit again"
                 )
             return record
 
-    async def _has_lost_rows(self, conversation: bytes, keys: KeyArray) -> bool:
-        """Return whether the newest version lacks a block of its draft.
+    async def _has_lost_rows(self, committed: ConversationRecord, keys: KeyArray) -> bool:
+        """Return whether a committed version lacks a block of its draft.
 
         Blocks that a longer one or a window has replaced do not count, since they are collected.
         """
         if not (gone := set(key_names(keys[~self.blocks.is_readable(keys)]))):
             return False
-        listed = key_names(keys_of(await self._newest(conversation)))
+
+        def blocks_of_version() -> list[StoredBlock]:
+            record = self.ledger.catalogue.load(committed.facts.id) or ConversationRecord()
+            for version, tip in zip(record.facts.versions, record.tips, strict=True):
+                if version.stamp == stamp_of(committed):
+                    return self.ledger.tree.path(tip)
+            return []
+
+        listed = key_names(keys_of(await self.run(blocks_of_version)))
         return not (listed and gone.isdisjoint(listed))
 
     async def _commit_in_turn(

@@ -1,0 +1,33 @@
+"""The fixture that makes a simulated cluster."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvlane.cluster.settings import SharedSettings
+from kvlane_tools.world.agents.agent import Site
+from kvlane_tools.world.agents.hosts import Hosts
+from kvlane_tools.world.agents.story import config_of
+from kvlane_tools.world.network import Network
+from tests.support.operated_cluster import Operated
+
+
+@pytest.fixture
+def new_cluster(tmp_path):
+    rng, made = Random(0), []
+    network = Network(rng)
+
+    def make(seeds, copies, etcd=()):
+        config = config_of(rng, tmp_path, seeds)
+        section = replace(config.cluster, etcd=etcd, shared=SharedSettings(copies=copies))
+        hosts = Hosts(network, rng, copies, has_etcd=bool(etcd))
+        made.append(Operated(Site(network, replace(config, cluster=section)), hosts, tmp_path))
+        return made[0]
+
+    yield make
+    errors = [error for agent in made[0].runs for error in agent.loop.errors]
+    for agent in made[0].runs:
+        agent.kill()
+    network.run(0)
+    assert errors == []

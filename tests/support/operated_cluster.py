@@ -1,0 +1,57 @@
+"""A simulated cluster that a test operates step by step."""
+
+from unittest.mock import patch
+
+from kvlane.cluster.limits import SECOND
+from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
+from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.cluster import Cluster, host_of
+from kvlane_tools.world.agents.hosts import PLAIN, key_of
+
+KEY = key_of(PLAIN, 0)
+CHAT = Chat(PLAIN, "chat", is_held=False)
+NAME, ADDRESSES = ["members"], [host_of(0), host_of(1)]
+
+
+class Operated(Cluster):
+    """A simulated cluster whose calls block the test."""
+
+    def wait(self, seconds=20):
+        self.site.network.run(seconds * SECOND)
+
+    def start(self, count):
+        machines = [self.add() for _ in range(count)]
+        self.wait()
+        return machines
+
+    def cut_off(self, *numbers):
+        some = frozenset(map(host_of, numbers))
+        rest = frozenset(map(host_of, range(9))) - some
+        self.site.network.cuts += [(some, rest), (rest, some)]
+
+    def renew_disk(self, machine):
+        self.replace_disk(machine, self.new_disk())
+        self.restart(machine)
+
+    def call(self, machine, name, argument, **keywords):
+        agent = machine.agent
+        work = getattr(agent.lane, name)(agent.session(PLAIN), argument, **keywords)
+        return agent.loop.wait_for(work)[0]
+
+    def store(self, machine):
+        return self.call(machine, "store", {KEY: KEY}, persistent=True)
+
+    def commit(self, machine):
+        chats = Chats(self._hosts, self)
+        with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
+            return machine.agent.loop.wait_for(chats.append(machine.agent, CHAT))
+
+    def change(self, machine, **change):
+        request = ChangeConversationRequest(conversation=CHAT.named, **change)
+        return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
+
+    def delete(self, machine):
+        return self.call(machine, "delete", [KEY])
+
+    def retrieve(self, machine):
+        return self.call(machine, "retrieve", [KEY])
