@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
 from dpu_agent.config import ConversationsConfig
+from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import KvlaneError, StaleVersionError, TransferError
@@ -69,12 +70,19 @@ class Chats:
         cluster, hosts = self._cluster, self._hosts
         disks = [*(each.disk for each in cluster.machines), *cluster.former_disks]
         for chat, history in self.histories.items():
-            if chat in self.void or len(history.turns) > _KEPT_VERSIONS:
+            if chat in self.void or len(history.turns) + history.reverts > _KEPT_VERSIONS:
                 continue
             for token in sorted(set(history.owed(hosts.now)).intersection(commits)):
                 if (count := sum(token in disk.commits for disk in disks)) < hosts.copies:
                     detail = f"{host} removes {token} of {chat.name}, which {count} disks have"
                     hosts.complain("a commit has too few copies", detail)
+
+    def sides_of(self, chat: Chat) -> Iterator[tuple[messages.Conversation, list[int]]]:
+        """Yield the facts and tokens of a conversation and its forks, from all catalogues."""
+        for agent in self._cluster.running():
+            for record in agent.keeper.ledger.catalogue.records(OWN):
+                if record.facts.name.partition("~fork-")[0] == chat.name and record.tips:
+                    yield record.facts, agent.tokens_of(record)
 
     async def read(
         self, agent: SimulatedAgent, chat: Chat

@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.features.conversations.catalogue import OWN
 from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.cluster.roster import ALIVE
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
@@ -33,10 +33,17 @@ class Claims:
     """Plays the operator, who ends what faults have left, and then checks."""
 
     def __init__(
-        self, cluster: Cluster, hosts: Hosts, blocks: Blocks, values: Values, chats: Chats
+        self,
+        cluster: Cluster,
+        hosts: Hosts,
+        blocks: Blocks,
+        values: Values,
+        chats: Chats,
+        changes: ChatChanges,
     ) -> None:
         self._cluster, self._hosts = cluster, hosts
         self._blocks, self._values, self._chats = blocks, values, chats
+        self._changes = changes
 
     async def check_all(self, forget: Forget) -> None:
         """Check everything, once before and once after a member is silent."""
@@ -119,7 +126,7 @@ class Claims:
             owed += [places_of(key)] if None not in history.possible(hosts.now, ()) else []
         for chat, said in self._chats.histories.items():
             held = {token for token in said.owed(hosts.now) if said.turns[token].is_held}
-            for tokens in self._sides_of(chat) if chat not in self._chats.void else ():
+            for _, tokens in self._chats.sides_of(chat) if chat not in self._chats.void else ():
                 if held.intersection(tokens):
                     owed += [[block.key] for block in chat.blocks(tokens)]
         for keys in owed:
@@ -163,6 +170,7 @@ class Claims:
                     hosts.complain("members do not converge", f"{key!r} is {found}")
             for chat in self._chats.histories:
                 await self._check_chat(chat, agents)
+            await self._changes.check(agents[0])
         except KvlaneError as error:
             hosts.complain("a sound cluster refuses a read", str(error))
         hosts.is_sound = False
@@ -181,17 +189,8 @@ class Claims:
         found = [(await chats.read(agent, chat))[0] for agent in agents]
         if any(tokens != found[0] for tokens in found):
             hosts.complain("members do not converge", f"{chat.name} is {found}")
-        chats.judge(chat, [found[0], *self._sides_of(chat, only_forks=True)], hosts.now, "the end")
-
-    def _sides_of(self, chat: Chat, *, only_forks: bool = False) -> list[list[int]]:
-        """Return the tokens of a conversation and its forks, from the members' catalogues."""
-        sides = []
-        for agent in self._cluster.running():
-            for record in agent.keeper.ledger.catalogue.records(OWN):
-                name, mark, _ = record.facts.name.partition("~fork-")
-                if name == chat.name and record.tips and (mark or not only_forks):
-                    sides.append(agent.tokens_of(record))
-        return sides
+        forks = [tokens for facts, tokens in chats.sides_of(chat) if facts.name != chat.name]
+        chats.judge(chat, [found[0], *forks], hosts.now, "the end")
 
     async def _check_races(self) -> None:
         """In a sound cluster, all members may write one key at once."""

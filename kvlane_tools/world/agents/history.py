@@ -92,6 +92,7 @@ class ConversationHistory:
 
     turns: dict[int, Turn] = field(default_factory=dict)
     drops: list[Call] = field(default_factory=list)
+    reverts: int = 0
 
     def owed(self, begin: int) -> Iterator[int]:
         """Yield the tokens that were acknowledged before a time, and that no drop may have ended.

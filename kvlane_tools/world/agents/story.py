@@ -22,6 +22,7 @@ from kvlane.errors import KvlaneError
 from kvlane.settings.config import load_mapping
 from kvlane.settings.key_file import add_key
 from kvlane_tools.world.agents.agent import SimulatedAgent, Site
+from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.claims import Claims
 from kvlane_tools.world.agents.cluster import Cluster, Machine, host_of
@@ -58,8 +59,8 @@ class Verdict:
 def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
     """Play and judge one story. An exception in an agent is a fault too.
 
-    A dense story has twice the faults, of only a few kinds. In half of the dense stories, the
-    members find each other through a DNS name.
+    A dense story has twice the faults, of only a few kinds, and its hosts also hold, fork and
+    revert. In half of the dense stories, the members find each other through a DNS name.
     """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
@@ -143,6 +144,7 @@ class _Story:
         self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
         self._chats = Chats(hosts, cluster)
+        self._changes = ChatChanges(hosts, self._chats)
         cluster.site.on_removed = self._chats.check_removal
         self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
         self._faults.on_return = self._read_soon
@@ -150,7 +152,9 @@ class _Story:
         if is_dense:
             self._faults.narrow(_DENSE_KINDS)
         self._readers: list[asyncio.Task[None]] = []
-        self._claims = Claims(cluster, hosts, self._blocks, self._values, self._chats)
+        self._claims = Claims(
+            cluster, hosts, self._blocks, self._values, self._chats, self._changes
+        )
         self._names = [Chat(PLAIN, "held"), Chat(PLAIN, "other"), Chat(PLAIN, "unheld", False)]
         self._names += Chat(PLAIN, "brief", False, idle_s=4), Chat(SECRET, "secret")
         self._chats.void.add(self._names[-2])
@@ -242,4 +246,11 @@ class _Story:
             (lambda at: chats.read(at, chat)): 2,
             (lambda at: chats.drop(at, chat)): 1,
         }
+        if self.verdict.is_dense:
+            weights |= {
+                (lambda at: self._changes.hold(at, chat)): 4,
+                self._changes.release: 1,
+                (lambda at: self._changes.fork(at, chat)): 2,
+                (lambda at: self._changes.revert(at, chat)): 2,
+            }
         return rng.choices(list(weights), list(weights.values()))[0]

@@ -1,0 +1,95 @@
+"""The hosts' holds, forks and reverts of conversations, and the claims on them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from kvlane.control.v1 import conversations_pb2 as messages
+from kvlane.errors import KvlaneError
+from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.hosts import Hosts
+
+_HOLD_MS = 20 * 86_400_000
+"""It outlasts the jumps of the clocks."""
+
+
+class _Hold(NamedTuple):
+    chat: Chat
+    lease: str
+    token: int
+    """The newest one at the time."""
+
+
+class _Fork(NamedTuple):
+    source: Chat
+    chat: Chat
+    tokens: list[int]
+
+
+class ChatChanges:
+    """Each lease and each fork has a name of its own."""
+
+    def __init__(self, hosts: Hosts, chats: Chats) -> None:
+        self._hosts, self._chats = hosts, chats
+        self._numbers = itertools.count()
+        self._holds: list[_Hold] = []
+        self._forks: list[_Fork] = []
+
+    async def hold(self, agent: SimulatedAgent, chat: Chat) -> None:
+        """Hold a conversation without a commit."""
+        lease = f"lease-{next(self._numbers)}"
+        for facts in await self._change(agent, chat, hold={"lease": lease, "ttl_ms": _HOLD_MS}):
+            if tokens := [each.commit_id for each in facts.versions if each.commit_id]:
+                self._holds.append(_Hold(chat, lease, tokens[-1]))
+
+    async def release(self, agent: SimulatedAgent) -> None:
+        """End the oldest hold."""
+        if self._holds:
+            chat, lease, _ = self._holds.pop(0)
+            await self._change(agent, chat, hold={"lease": lease})
+
+    async def fork(self, agent: SimulatedAgent, source: Chat) -> None:
+        """Fork the version that a read gives."""
+        tokens, answer = await self._chats.read(agent, source)
+        chat = source._replace(name=f"branch-{next(self._numbers)}")
+        for version in answer.conversation.versions[-1:]:
+            fork = {"name": chat.name, "version": version.number, "stamp": version.stamp}
+            if await self._change(agent, source, fork=fork):
+                self._forks.append(_Fork(source, chat, tokens))
+
+    async def revert(self, agent: SimulatedAgent, chat: Chat) -> None:
+        """Commit the newest version once more, so that all its tokens are still owed."""
+        _, answer = await self._chats.read(agent, chat)
+        for version in answer.conversation.versions[-1:]:
+            self._chats.histories[chat].reverts += 1
+            revert = {"version": version.number, "base": version.stamp}
+            await self._change(agent, chat, revert=revert)
+
+    async def check(self, agent: SimulatedAgent) -> None:
+        """Complain of each acknowledged hold or fork that a sound cluster lacks."""
+        hosts, chats = self._hosts, self._chats
+        for chat, lease, token in self._holds:
+            if chat in chats.void or token not in chats.histories[chat].owed(hosts.now):
+                continue
+            held = [tokens for facts, tokens in chats.sides_of(chat) if lease in facts.leases]
+            if not any(token in tokens for tokens in held):
+                hosts.complain("an acknowledged hold is lost", f"{lease} of {chat.name}")
+        for source, chat, tokens in self._forks:
+            if source not in chats.void and (await chats.read(agent, chat))[0] != tokens:
+                hosts.complain("an acknowledged fork is lost", f"{chat.name} had {tokens}")
+
+    async def _change(
+        self, agent: SimulatedAgent, chat: Chat, **change: Any
+    ) -> Sequence[messages.Conversation]:
+        """Return the changed conversation, or none if the call fails."""
+        request = messages.ChangeConversationRequest(conversation=chat.named, **change)
+        try:
+            answer = await self._hosts.call(agent, agent.conversations.change(request))
+            outcome = "OK"
+        except KvlaneError as error:
+            answer, outcome = messages.ChangeConversationResponse(), str(error)
+        self._hosts.tell(f"{agent.loop.host} changes {chat.name} by {change}: {outcome}")
+        return answer.conversations
