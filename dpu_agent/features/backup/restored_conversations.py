@@ -12,7 +12,7 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import stamp_of
-from dpu_agent.features.conversations.parcels import supersedes
+from dpu_agent.features.conversations.parcels import inherit_holds, supersedes
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.tiers.lower_tier import key_rows
@@ -126,6 +126,7 @@ class RestoredConversations:
         former = ledger.catalogue.load(record.facts.id)
         if former is not None:
             record.born, record.keepers[:] = former.born, former.keepers
+            inherit_holds(ledger, record, former)
         elif ledger.order is not None:
             ledger.order.note_birth(record)  # an operator's restore undoes the drops
         # A failed transaction and collection both give the numbers of nodes to others.

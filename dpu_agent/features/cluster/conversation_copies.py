@@ -23,6 +23,7 @@ from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
+from dpu_agent.features.conversations.leases import unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, is_cold, number_of, stamp_of
 from dpu_agent.features.conversations.order import has_ended
 from dpu_agent.features.conversations.tree import root_of
@@ -128,6 +129,16 @@ class ConversationCopies:
             await ask_each(self._edge, surplus, call, self._edge.call_timeout_s)
         return True
 
+    async def take_holds(self, copy: ConversationRecord) -> None:
+        """Give a conversation the holds that only a copy has."""
+        keeper = self._keeper
+        async with keeper.members.turn(copy.copy_of):
+            if (record := await keeper.load(copy.copy_of)) is None:
+                return
+            keys = await keeper.run(self._ledger.take_holds, record, copy)
+            await keeper.secure(key_rows(keys), record.facts.namespace, is_held=True)
+            await keeper.members.copy(record)
+
     def _note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
         if (record := self._ledger.catalogue.load(conversation)) is not None:
             record.keepers[:] = keepers
@@ -174,7 +185,10 @@ class ConversationCopies:
             return False
         keeper.is_used = True
         async with self.blocks_of(parcel, sender):
-            return await keeper.run(parcels.keep_copy, self._ledger, parcel)
+            copy = await keeper.run(parcels.keep_copy, self._ledger, parcel)
+        if copy is not None and unseen_leases(parcel.record, copy):
+            self._node.repairs.ask(self._edge.now_ns())
+        return copy is not None
 
     def note_arrival(self, record: ConversationRecord) -> None:
         """Stamp a record that comes from an earlier release."""
@@ -238,13 +252,13 @@ class ConversationCopies:
         await self._remove([parcels.copy_id(each) for each in _ids_in(conversations)])
 
     async def discard_superseded(self, originals: Sequence[ConversationRecord]) -> None:
-        """Remove the copies of these records. A repair decides on those with other commits."""
+        """Remove the copies of these records. A repair decides on those that have more."""
 
         def remove() -> bool:
             load = self._ledger.catalogue.load
             pairs = [(each, load(parcels.copy_id(each.facts.id))) for each in originals]
             present = [(original, copy) for original, copy in pairs if copy is not None]
-            old = [copy for original, copy in present if parcels.supersedes(original, copy)]
+            old = [copy for original, copy in present if parcels.replaces(original, copy)]
             self._remove_records(old)
             return len(old) == len(present)
 
@@ -397,7 +411,7 @@ class ConversationCopies:
                 found |= await self._elsewhere(ids)
             for copy in copies:
                 others_have = *found[copy.copy_of], *found[copy.facts.id]
-                keepers = [m.boot for m, record in others_have if parcels.supersedes(record, copy)]
+                keepers = [m.boot for m, record in others_have if parcels.replaces(record, copy)]
                 needed += not self._node.may_leave_to(keepers)
         return needed
 
@@ -414,6 +428,13 @@ class ConversationCopies:
                 # The copy has commits of its own, so the two sides are compared.
                 await self.promote(conversation, is_restored=False)
                 self.uncompared.update(member.address for member, _ in found[conversation])
+            elif not any(parcels.replaces(each, copy) for each in originals):
+                holders, call = (
+                    [each for each, _ in found[conversation]],
+                    ConversationCall(holds=copy),
+                )
+                await ask_each(self._edge, holders, call, LONG_CALL_S)
+                lacking += 1  # the next repair sees whether they have the holds
             elif not self.are_wanted:
                 holder, original = found[conversation][0]
                 if self._agrees_on_copies(holder):

@@ -242,6 +242,8 @@ class ConversationMembers(Members):
                     if (record := await keeper.load(call.id)) is not None:
                         answer.has = True
                         await self.copy(record)
+            case "holds":
+                await self.copies.take_holds(call.holds)
             case "promote":
                 await self.copies.promote(call.id, is_restored=call.promote)
             case "discard" if call.originals:
@@ -410,10 +412,9 @@ class ConversationMembers(Members):
         """Return False while the member withholds."""
         return not self._roster.me.member.withholds
 
-    async def copy(self, record: ConversationRecord) -> None:
-        """Bring the copies of a locked conversation up to date, as far as members take them."""
-        if self.copies.are_wanted:
-            await self.copies.spread(record.facts.id)
+    async def copy(self, record: ConversationRecord) -> bool:
+        """Bring the copies of a locked conversation up to date; return whether it has enough."""
+        return not self.copies.are_wanted or await self.copies.spread(record.facts.id)
 
     async def drop_everywhere(self, record: ConversationRecord) -> None:
         """End a locked conversation on all members for good, or raise."""

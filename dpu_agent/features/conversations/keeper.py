@@ -390,7 +390,11 @@ class Keeper:
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         await self.secure(key_rows(keys), record.facts.namespace, is_held=True)
-        await self.members.copy(record)
+        if not await self.members.copy(record) and asked.ttl_ms:
+            raise ConversationUnavailableError(
+                "too few members have synced the hold, so it may or may not last; see `kvlane "
+                "cluster status`, then hold again"
+            )
 
     async def _fork(
         self, source: ConversationRecord, asked: messages.ConversationFork

@@ -16,6 +16,7 @@ from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
+from dpu_agent.features.conversations.leases import set_leases, unseen_leases
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
 from dpu_agent.features.conversations.windows import split_by_window
@@ -281,19 +282,36 @@ class Ledger:
 
     def hold(self, record: ConversationRecord, asked: ConversationHold, now_ms: int) -> list[bytes]:
         """Change a lease, and end those that have run out. Return the keys of a new hold."""
-        facts, was_held, drafts = record.facts, bool(record.facts.leases), list[Draft]()
+        facts = record.facts
         leases = {name: end for name, end in facts.leases.items() if end > now_ms}
         former_ms = leases.pop(asked.lease, 0)
         if asked.ttl_ms:
             leases[asked.lease] = max(now_ms + asked.ttl_ms, former_ms if asked.lease else 0)
             facts.used_ms = now_ms
-        if len(leases) > MAX_LEASES:
+        if len(leases) > MAX_LEASES and asked.ttl_ms and not former_ms:  # two sides may add up
             raise CapacityError(f"a conversation has {MAX_LEASES} leases at most; release one")
-        sign, turned = bool(leases) - was_held, list[tuple[bytes, int]]()
         self._note_write(record)
+        return self._change_leases(record, leases)
+
+    def leases_with(
+        self, record: ConversationRecord, other: ConversationRecord | None
+    ) -> dict[str, int]:
+        """Return a record's leases with those of another side or copy; empty if that adds none."""
+        unseen = unseen_leases(record, other) if other and self.admits(other) else {}
+        return {**record.facts.leases, **unseen} if unseen else {}
+
+    def take_holds(
+        self, record: ConversationRecord, other: ConversationRecord | None
+    ) -> list[bytes]:
+        """Add the holds of another side or copy to a saved record, and return as ``hold``."""
+        leases = self.leases_with(record, other)
+        return self._change_leases(record, leases) if leases else []
+
+    def _change_leases(self, record: ConversationRecord, leases: dict[str, int]) -> list[bytes]:
+        facts, drafts = record.facts, list[Draft]()
+        sign, turned = bool(leases) - bool(facts.leases), list[tuple[bytes, int]]()
         with self.changing(record):
-            facts.leases.clear()
-            facts.leases.update(leases)
+            set_leases(record, leases)
             if sign:
                 drafts = [each for each in self.drafts.of(facts.id) if each.is_held != bool(leases)]
                 turned = [each for tip in record.tips for each in self.tree.hold(tip, sign)]

@@ -98,8 +98,9 @@ class Members:
         """Return False while the conversations here may be outdated."""
         return True
 
-    async def copy(self, record: ConversationRecord) -> None:
-        """Bring the copies of a locked conversation up to date, as far as members take them."""
+    async def copy(self, record: ConversationRecord) -> bool:
+        """Bring the copies of a locked conversation up to date; return whether it has enough."""
+        return True
 
     async def drop_everywhere(self, record: ConversationRecord) -> None:
         """End a locked conversation on all members for good, or raise."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import blake2b
 
+from dpu_agent.features.conversations.leases import set_leases, unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, number_of, stamp_of
 from dpu_agent.features.conversations.order import has_ended
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
@@ -58,11 +59,20 @@ def unpack(ledger: Ledger, parcel: ConversationParcel) -> None:
     record = _arrived(parcel.record)
     ledger.require_room()
     _fork_diverged_copy(ledger, record)
+    inherit_holds(ledger, record, ledger.catalogue.load(copy_id(record.facts.id)))
     with ledger.changing(record):
         _place(ledger, record, parcel)
         _remove_within(ledger, copy_id(record.facts.id))
     ledger.counts["taken_total"] += 1
     ledger.list_rivals()
+
+
+def inherit_holds(
+    ledger: Ledger, new: ConversationRecord, replaced: ConversationRecord | None
+) -> None:
+    """Give a record that is not saved yet the holds of the one that it replaces."""
+    if leases := ledger.leases_with(new, replaced):
+        set_leases(new, leases)
 
 
 def _arrived(sent: ConversationRecord) -> ConversationRecord:
@@ -105,14 +115,15 @@ def takes_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
     return supersedes(sent, kept)
 
 
-def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
-    """Add or replace the copy of another member's conversation; return as ``takes_copy``."""
+def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> ConversationRecord | None:
+    """Add or replace the copy of another member's conversation; return it, or None if refused."""
     if not takes_copy(ledger, parcel):
-        return False
+        return None
     record = ConversationRecord()
     record.CopyFrom(parcel.record)
     record.copy_of, record.facts.id = record.facts.id, copy_id(record.facts.id)
     kept = ledger.catalogue.load(record.facts.id)
+    inherit_holds(ledger, record, kept)
     ledger.require_room()
     with ledger.changing(record):
         if kept is not None and parcel.HasField("shared_blocks"):
@@ -125,12 +136,13 @@ def keep_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
         else:
             _place(ledger, record, parcel)
         _remove_within(ledger, record.facts.id)
-    return True
+    return record
 
 
 def demote(ledger: Ledger, record: ConversationRecord) -> None:
     """Keep a conversation that has moved to another member as a copy."""
     _fork_diverged_copy(ledger, record)
+    ledger.take_holds(record, ledger.catalogue.load(copy_id(record.facts.id)))
     conversation = record.copy_of = record.facts.id
     record.facts.id = copy_id(conversation)
     with ledger.changing(record):
@@ -178,6 +190,11 @@ def settle(
 
     if rank(ours, theirs, 0) > rank(theirs, ours, 1):
         return True
+    if continues(theirs, ours) and theirs.copy_of:
+        if (copy := ledger.catalogue.load(theirs.facts.id)) is not None:
+            ledger.take_holds(copy, ours)
+    elif unseen_leases(theirs, ours):
+        stays_as_copy = True  # until a repair has brought the winner these holds
     if stays_as_copy and continues(theirs, ours) and ledger.admits(ours):
         demote(ledger, ours)
     elif continues(theirs, ours) or not ledger.admits(ours):
@@ -191,6 +208,7 @@ def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
     """Remove the copy beside a conversation that is here, or keep it as a fork."""
     _fork_diverged_copy(ledger, record)
     if (copy := ledger.catalogue.load(copy_id(record.facts.id))) is not None:
+        ledger.take_holds(record, copy)
         ledger.remove([copy])
 
 
@@ -209,7 +227,12 @@ def fork_of(record: ConversationRecord) -> tuple[bytes, str]:
 
 def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
     facts, (fork, name) = record.facts, fork_of(record)
-    if ledger.catalogue.load(fork) is not None:  # it was made from the same version
+    twin = ledger.catalogue.load(fork)  # it was made from the same version
+    if twin is not None and not unseen_leases(twin, record):
+        ledger.remove([record])
+        return
+    if twin is not None and (copy := ledger.catalogue.load(copy_id(fork))) is not None:
+        ledger.take_holds(copy, record)
         ledger.remove([record])
         return
     former = facts.id
@@ -217,9 +240,16 @@ def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
     facts.name = name
     facts.is_rival = True
     record.copy_of = b""
+    if twin is not None:  # a repair takes the holds from this copy, with the twin's lock
+        record.copy_of, facts.id = fork, copy_id(fork)
     with ledger.changing(record):
         ledger.catalogue.delete(former)
     ledger.list_rivals()
+
+
+def replaces(record: ConversationRecord, copy: ConversationRecord) -> bool:
+    """Return whether a record has all commits and all holds of a copy."""
+    return supersedes(record, copy) and not unseen_leases(record, copy)
 
 
 def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:

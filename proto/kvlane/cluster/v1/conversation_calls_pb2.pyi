@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ConversationCall(_message.Message):
-    __slots__ = ("id", "ask", "read", "change", "find", "take", "adopt", "compare", "judge", "release", "copy", "promote", "discard", "originals")
+    __slots__ = ("id", "ask", "read", "change", "find", "take", "adopt", "compare", "judge", "release", "copy", "promote", "discard", "holds", "originals")
     ID_FIELD_NUMBER: _ClassVar[int]
     ASK_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,7 @@ class ConversationCall(_message.Message):
     COPY_FIELD_NUMBER: _ClassVar[int]
     PROMOTE_FIELD_NUMBER: _ClassVar[int]
     DISCARD_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
     ORIGINALS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ask: bool
@@ -36,8 +37,9 @@ class ConversationCall(_message.Message):
     copy: ConversationParcel
     promote: bool
     discard: bytes
+    holds: _conversations_pb2.ConversationRecord
     originals: _containers.RepeatedCompositeFieldContainer[_conversations_pb2.ConversationRecord]
-    def __init__(self, id: _Optional[bytes] = ..., ask: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationRequest, _Mapping]] = ..., change: _Optional[_Union[_conversations_pb2.ChangeConversationRequest, _Mapping]] = ..., find: _Optional[_Union[_conversations_pb2.FindConversationsRequest, _Mapping]] = ..., take: bool = ..., adopt: bool = ..., compare: _Optional[bytes] = ..., judge: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., release: _Optional[bytes] = ..., copy: _Optional[_Union[ConversationParcel, _Mapping]] = ..., promote: bool = ..., discard: _Optional[bytes] = ..., originals: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[bytes] = ..., ask: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationRequest, _Mapping]] = ..., change: _Optional[_Union[_conversations_pb2.ChangeConversationRequest, _Mapping]] = ..., find: _Optional[_Union[_conversations_pb2.FindConversationsRequest, _Mapping]] = ..., take: bool = ..., adopt: bool = ..., compare: _Optional[bytes] = ..., judge: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., release: _Optional[bytes] = ..., copy: _Optional[_Union[ConversationParcel, _Mapping]] = ..., promote: bool = ..., discard: _Optional[bytes] = ..., holds: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., originals: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ...) -> None: ...
 
 class ConversationParcel(_message.Message):
     __slots__ = ("record", "blocks", "parents", "stored_keys", "stored_lengths", "shared_blocks", "versions")

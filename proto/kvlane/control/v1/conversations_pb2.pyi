@@ -252,7 +252,7 @@ class ChangeConversationResponse(_message.Message):
     def __init__(self, conversations: _Optional[_Iterable[_Union[Conversation, _Mapping]]] = ...) -> None: ...
 
 class ConversationRecord(_message.Message):
-    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped")
+    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped", "seen_leases")
     class TakeoversEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -275,6 +275,7 @@ class ConversationRecord(_message.Message):
     BORN_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     DROPPED_FIELD_NUMBER: _ClassVar[int]
+    SEEN_LEASES_FIELD_NUMBER: _ClassVar[int]
     facts: Conversation
     scope: bytes
     tips: _containers.RepeatedScalarFieldContainer[int]
@@ -290,4 +291,5 @@ class ConversationRecord(_message.Message):
     born: int
     written: int
     dropped: int
-    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ...) -> None: ...
+    seen_leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ..., seen_leases: _Optional[_Iterable[int]] = ...) -> None: ...

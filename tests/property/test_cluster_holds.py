@@ -1,0 +1,108 @@
+"""An acknowledged hold outlasts lost members and partitions, and a released one stays released."""
+
+import pytest
+
+from dpu_agent.features.conversations.catalogue import COPIES
+from kvlane.errors import ConversationUnavailableError
+from kvlane.limits import MAX_LEASES
+from tests.support.operated_cluster import ADDRESSES
+
+pytestmark = pytest.mark.slow
+ETCD = ("etcd:2379",)
+with_and_without_etcd = pytest.mark.parametrize("etcd", [(), ETCD], ids=["alone", "etcd"])
+
+
+def hold(cluster, machine, lease="", ttl_ms=3_600_000):
+    cluster.change(machine, hold={"lease": lease, "ttl_ms": ttl_ms})
+
+
+def records(machine, where="1"):
+    return machine.agent.keeper.ledger.catalogue.records(where)
+
+
+def leases(machines):
+    """Return the leases of the conversation and of each copy."""
+    return [set(record.facts.leases) for each in machines for record in records(each)]
+
+
+def committed(cluster, count):
+    """Return the member with the conversation, the one with its copy, and then the others."""
+    first, *others = cluster.start(count)
+    assert cluster.commit(first)
+    return first, *sorted(others, key=lambda each: not records(each, COPIES))
+
+
+def part(cluster, *machines):
+    cluster.cut_off(*map(cluster.machines.index, machines))
+    cluster.wait()
+
+
+def heal(cluster):
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    assert not any(each.agent.causes() for each in cluster.machines)
+
+
+@with_and_without_etcd
+def test_a_hold_without_its_copies_is_refused_and_a_release_is_not(etcd, new_cluster):
+    first, *_ = committed(cluster := new_cluster(ADDRESSES, 2, etcd), 3)
+    part(cluster, first)
+    with pytest.raises(ConversationUnavailableError, match="synced the hold"):
+        hold(cluster, first)
+    hold(cluster, first, ttl_ms=0)
+    assert leases([first]) == [set()]
+
+
+@with_and_without_etcd
+def test_a_hold_outlasts_a_side_that_loses(etcd, new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2, etcd), 4)
+    part(cluster, first, third)
+    hold(cluster, first)
+    assert cluster.commit(keeper)
+    heal(cluster)
+    assert leases(cluster.machines) == [{""}] * 2
+
+
+def test_a_hold_outlasts_the_takeover_by_an_older_copy(new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first, third)
+    hold(cluster, first)
+    first.agent.kill()
+    third.agent.kill()
+    cluster.site.network.cuts.clear()
+    assert cluster.commit(keeper)
+    cluster.restart(third)
+    cluster.wait(60)
+    assert leases(cluster.machines[1:]) == [{""}] * 2
+
+
+def test_a_hold_before_the_first_commit_reaches_another_member_s_conversation(new_cluster):
+    first, second, _ = (cluster := new_cluster(ADDRESSES, 1, ETCD)).start(3)
+    part(cluster, first)
+    hold(cluster, first)
+    assert cluster.commit(second)
+    heal(cluster)
+    assert leases(cluster.machines) == leases([second]) == [{""}]
+
+
+def test_the_leases_of_two_sides_add_up_and_can_be_released(new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first, third)
+    names = [str(number) for number in range(2 * MAX_LEASES)]
+    for machine, name in zip([first, keeper] * MAX_LEASES, names, strict=True):
+        hold(cluster, machine, name)
+    heal(cluster)
+    hold(cluster, first, names[0], ttl_ms=0)
+    assert leases(cluster.machines) == [set(names[1:])] * 2
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 1000], ids=["released", "shortened"])
+def test_an_old_copy_brings_no_ended_hold_back(ttl_ms, new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    hold(cluster, first)
+    keeper.agent.kill()
+    cluster.wait()
+    hold(cluster, first, ttl_ms=ttl_ms)
+    cluster.restart(keeper)
+    heal(cluster)
+    assert leases(cluster.machines) == [set()] * 2
