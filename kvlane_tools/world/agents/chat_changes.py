@@ -72,7 +72,8 @@ class ChatChanges:
         """Complain of each acknowledged hold or fork that a sound cluster lacks."""
         hosts, chats = self._hosts, self._chats
         for chat, lease, token in self._holds:
-            if chat in chats.void or token not in chats.histories[chat].owed(hosts.now):
+            lacks_keys = chat in chats.void and not chat.idle_s  # a hold does prevent an expiry
+            if lacks_keys or token not in chats.histories[chat].owed(hosts.now):
                 continue
             held = [tokens for facts, tokens in chats.sides_of(chat) if lease in facts.leases]
             if not any(token in tokens for tokens in held):
