@@ -1,4 +1,4 @@
-"""An acknowledged hold outlasts lost members and partitions, and a released one stays released."""
+"""Holds and forks keep their promises over lost members and partitions."""
 
 import pytest
 
@@ -106,3 +106,24 @@ def test_an_old_copy_brings_no_ended_hold_back(ttl_ms, new_cluster):
     cluster.restart(keeper)
     heal(cluster)
     assert leases(cluster.machines) == [set()] * 2
+
+
+def test_with_etcd_a_hold_after_a_missed_drop_holds_the_new_conversation(new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2, ETCD), 4)
+    part(cluster, first, third)
+    cluster.change(keeper, drop=True)
+    hold(cluster, first)
+    heal(cluster)
+    assert cluster.commit(first)
+    assert leases(cluster.machines) == [{""}] * 2
+
+
+@pytest.mark.parametrize("missed", ["commit", "drop"])
+def test_with_etcd_an_outdated_side_is_not_forked(missed, new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2, ETCD), 4)
+    part(cluster, first, third)
+    assert cluster.commit(keeper)
+    if missed == "drop":
+        cluster.change(keeper, drop=True)
+    with pytest.raises(ConversationUnavailableError):
+        cluster.change(first, fork={"name": "fork"})

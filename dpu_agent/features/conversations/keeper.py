@@ -365,6 +365,10 @@ class Keeper:
         async with self.members.turn(conversation):
             if (record := await self.load(conversation)) is None:
                 return None
+            if request.hold.ttl_ms or request.HasField("fork"):  # neither moves its head in etcd
+                is_fresh = await self.members.require_fresh(conversation)
+                if not is_fresh(record):
+                    return None
             match request.WhichOneof("change"):
                 case "hold":
                     await self.hold(record, request.hold)
