@@ -2,7 +2,9 @@
 
 import pytest
 
+from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES
+from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 from kvlane.errors import ConversationUnavailableError
 from kvlane.limits import MAX_LEASES
 from tests.support.operated_cluster import ADDRESSES
@@ -106,6 +108,23 @@ def test_an_old_copy_brings_no_ended_hold_back(ttl_ms, new_cluster):
     cluster.restart(keeper)
     heal(cluster)
     assert leases(cluster.machines) == [set()] * 2
+
+
+def test_sides_that_become_the_same_fork_keep_all_their_holds(new_cluster):
+    first, *_ = committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    keeper, (record,) = first.agent.keeper, records(first)
+    ledger, parcel = keeper.ledger, parcels.pack(keeper.ledger, record)
+    winner = ConversationRecord(facts={"versions": [{"number": 2, "stamp": b"other"}]}, tips=[1])
+    winner.born = record.born
+    ledger.remove([record])
+    for name in "abc":
+        parcels.unpack(ledger, parcel)
+        side = ledger.catalogue.load(record.facts.id)
+        ledger.hold(side, ConversationHold(lease=name, ttl_ms=3_600_000), keeper.now_ms())
+        assert not parcels.settle(ledger, side, winner, [False, False], is_first=True)
+    first.agent.member.node.repairs.ask(first.clock.now_ns())
+    cluster.wait()
+    assert leases(cluster.machines) == [set("abc")]
 
 
 def test_with_etcd_a_hold_after_a_missed_drop_holds_the_new_conversation(new_cluster):

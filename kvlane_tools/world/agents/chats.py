@@ -20,6 +20,8 @@ from kvlane_tools.world.agents.hosts import Hosts
 
 PROMPT = 0
 """The token with which every conversation begins."""
+_PLAIN_LEASE = ""
+"""The only one that hosts never release."""
 _KEPT_VERSIONS = ConversationsConfig().versions
 _ROW_BYTES, _TRIES, _DAY_MS = 32, 3, 86_400_000
 
@@ -126,12 +128,13 @@ class Chats:
             terms=messages.ConversationTerms(idle_s=chat.idle_s),
             commit_id=token,
         )
-        holds = chat.is_held and not answer.conversation.leases
+        holds = chat.is_held and _PLAIN_LEASE not in answer.conversation.leases
         for number in range(_TRIES):
             request.draft = token * _TRIES + number
             try:
                 facts = await hosts.call(agent, _commit(agent, request, holds=holds))
-                turn.is_acknowledged, turn.is_held, outcome = True, bool(facts.leases), "OK"
+                turn.is_acknowledged, outcome = True, "OK"
+                turn.is_held = _PLAIN_LEASE in facts.leases
                 break
             except KvlaneError as error:
                 outcome, request.repeated_tokens = str(error), blocks[-1].end
