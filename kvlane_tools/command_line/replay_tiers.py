@@ -25,7 +25,6 @@ from kvlane_tools.replay.workload import available_memory_bytes
 
 _PAGE_BYTES = 4096
 _SEGMENTS = 8
-_MAX_SEGMENT_BYTES = 256 << 20
 _SEGMENT_HEADROOM_BYTES = 128 << 10
 """Space that a segment needs beside one block, for headers and alignment."""
 
@@ -84,13 +83,11 @@ def _nvme_options(tier: TierSize, policy: str, block_bytes: int, undo: ExitStack
             f"--tier {NVME}: {tier.capacity_bytes} bytes are too few for {_SEGMENTS} files of "
             f"blocks of {block_bytes}; give it {_SEGMENTS * least} or more"
         )
-    share = tier.capacity_bytes // _SEGMENTS // _PAGE_BYTES * _PAGE_BYTES
     kept = {} if tier.place else {"nvme_write_out_ms": "0"}
     place = tier.place or undo.enter_context(tempfile.TemporaryDirectory(prefix="kvlane-replay-"))
     return kept | {
         "nvme": place,
         "nvme_capacity": str(tier.capacity_bytes),
-        "nvme_segment": str(min(_MAX_SEGMENT_BYTES, share)),
         "nvme_policy": policy,
     }
 

@@ -35,7 +35,7 @@ def test_above_files_the_policy_is_theirs(tmp_path: Path) -> None:
         )
     assert (options.policy, options.nvme_policy) == ("sieve", "reuse")
     assert (options.nvme, options.nvme_capacity) == (str(folder), 64 * MIB)
-    assert options.nvme_segment * 8 == 64 * MIB
+    assert not options.nvme_segment  # the agent chooses it, as in production
 
 
 def test_hbm_lies_above_memory() -> None:
