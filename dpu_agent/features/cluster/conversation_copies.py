@@ -429,11 +429,8 @@ class ConversationCopies:
                 await self.promote(conversation, is_restored=False)
                 self.uncompared.update(member.address for member, _ in found[conversation])
             elif not any(parcels.replaces(each, copy) for each in originals):
-                holders, call = (
-                    [each for each, _ in found[conversation]],
-                    ConversationCall(holds=copy),
-                )
-                await ask_each(self._edge, holders, call, LONG_CALL_S)
+                holders = [member for member, _ in found[conversation]]
+                await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
                 lacking += 1  # the next repair sees whether they have the holds
             elif not self.are_wanted:
                 holder, original = found[conversation][0]
