@@ -15,6 +15,7 @@ import numpy as np
 
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
+from dpu_agent.features.cluster.copies import RepairStep
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen
 from dpu_agent.features.cluster.intake import Intake
@@ -40,7 +41,7 @@ from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, Conversat
 from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
-from kvlane.errors import ConversationUnavailableError, KvlaneError
+from kvlane.errors import CapacityError, ConversationUnavailableError, KvlaneError
 
 _COMPARED_AT_ONCE = 1024
 FETCH_PAUSES_S = 0, 0, 0.05, 0.5
@@ -356,17 +357,31 @@ class ConversationCopies:
         )
         self._node.repairs.ask(self._edge.now_ns())
 
-    async def repair(self) -> int:
-        """Let copies take over, and make the missing ones; count the conversations left short."""
+    @property
+    def repair_steps(self) -> Sequence[RepairStep]:
+        """Copies take over, the missing ones are made, and lost held blocks are fetched."""
+        return self._check_all_copies, self._check_all_own, self._rescue_all_held
+
+    async def _check_all_copies(self) -> int:
         lacking = 0
-        async for records in self.records(COPIES):
-            lacking += await self._check_copies(records)
-        if self.are_wanted and not self._node.roster.me.member.draining:
-            async for records in self.records(OWN):
-                lacking += await self._check_own(records)
-        return lacking + (await self._rescue_all_held() if self.are_wanted else 0)
+        async for copies in self.records(COPIES):
+            found = await self._elsewhere([each.copy_of for each in copies])
+            for copy in copies:
+                try:
+                    lacking += not await self._check_copy(copy, found[copy.copy_of])
+                except CapacityError as error:  # one tenant's limit must not stop the others
+                    self._edge.warn("a conversation is not repaired: %s", error)
+                    lacking += 1
+        return lacking
+
+    async def _check_all_own(self) -> int:
+        if not self.are_wanted or self._node.roster.me.member.draining:
+            return 0
+        return sum([await self._check_own(records) async for records in self.records(OWN)])
 
     async def _rescue_all_held(self) -> int:
+        if not self.are_wanted:
+            return 0
         records = await self._keeper.run(self._ledger.catalogue.records, "is_held = 1")
         names = {root_of(each): each.facts.namespace for each in records}
         lacking, pages = 0, self._ledger.tree.held()
@@ -415,30 +430,25 @@ class ConversationCopies:
                 needed += not self._node.may_leave_to(keepers)
         return needed
 
-    async def _check_copies(self, copies: Sequence[ConversationRecord]) -> int:
-        members, lacking = self._keeper.members, 0
-        found = await self._elsewhere([each.copy_of for each in copies])
-        for copy in copies:
-            conversation, originals = copy.copy_of, [each for _, each in found[copy.copy_of]]
-            if not originals:
-                async with members.alone_with(conversation, takes=False) as place:
-                    if not place.is_elsewhere:
-                        lacking += not await self._settle_here(conversation)
-            elif not any(parcels.supersedes(each, copy) for each in originals):
-                # The copy has commits of its own, so the two sides are compared.
-                await self.promote(conversation, is_restored=False)
-                self.uncompared.update(member.address for member, _ in found[conversation])
-            elif not any(parcels.replaces(each, copy) for each in originals):
-                holders = [member for member, _ in found[conversation]]
-                await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
-                lacking += 1  # the next repair sees whether they have the holds
-            elif not self.are_wanted:
-                holder, original = found[conversation][0]
-                if self._agrees_on_copies(holder):
-                    await self.discard_superseded([original])
-                else:
-                    lacking += 1  # the next repair comes soon
-        return lacking
+    async def _check_copy(self, copy: ConversationRecord, found: Found) -> bool:
+        """Compare a copy with its originals; return False if the next repair must look again."""
+        conversation, originals = copy.copy_of, [each for _, each in found]
+        holders = [member for member, _ in found]
+        if not originals:
+            async with self._keeper.members.alone_with(conversation, takes=False) as place:
+                return place.is_elsewhere or await self._settle_here(conversation)
+        if not any(parcels.supersedes(each, copy) for each in originals):
+            # The copy has commits of its own, so the two sides are compared.
+            await self.promote(conversation, is_restored=False)
+            self.uncompared.update(member.address for member in holders)
+        elif not any(parcels.replaces(each, copy) for each in originals):
+            await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
+            return False
+        elif not self.are_wanted:
+            if not self._agrees_on_copies(holders[0]):
+                return False
+            await self.discard_superseded(originals[:1])
+        return True
 
     def _agrees_on_copies(self, holder: Rumor) -> bool:
         """Return whether the number of copies is sure here, and a holder has the same."""
@@ -495,8 +505,8 @@ class ConversationCopies:
             async with self._keeper.members.turn(conversation):
                 if (record := await self._keeper.load(conversation)) is None:
                     continue
-                head = await self._head_of(conversation)
                 rivals = [each for each in copies if not parcels.supersedes(record, each[1])]
+                head = await self._head_of(conversation) if rivals else b""
                 newer = [member for member, copy in rivals if has_seen(copy, head)]
                 if newer and not has_seen(record, head):  # its copies must stay, and one takes over
                     await ask(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import compress
 
 import numpy as np
@@ -40,6 +40,8 @@ _FOR_A_REPAIR = OfferTerms(persistent=True, spares_persistent=True)
 _LOOK_EVERY_S = 0.1
 _QUICK_S, _RETRY_PAUSES_S = 1.0, (0, 0.005, 0.02)
 _SOON_NS = 5 * SECOND
+RepairStep = Callable[[], Awaitable[int]]
+"""Makes missing copies, and counts the blocks or conversations that still lack one."""
 _log = logging.getLogger(__name__)
 
 
@@ -222,7 +224,7 @@ class Copies:
         return {}
 
     async def keep_repairing(
-        self, is_ready: Callable[[], bool], repair_conversations: Callable[[], Awaitable[int]]
+        self, is_ready: Callable[[], bool], conversation_steps: Sequence[RepairStep]
     ) -> None:
         """Repair whenever that is due, and the member has learnt its deletions."""
         schedule = self._node.repairs
@@ -236,9 +238,8 @@ class Copies:
             self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)
             lacking = max(schedule.lacking, 1)  # after any failure
             try:
-                lacking = await repair_conversations() + await self._repair_blocks()
-            except KvlaneError as error:
-                _log.warning("a repair has failed, and is tried again: %s", error)
+                steps = *conversation_steps, self._repair_blocks
+                lacking = sum([await _try_step(step) for step in steps])
             finally:
                 self._is_running = False
                 self.progress.reset(0)
@@ -273,3 +274,12 @@ class Copies:
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         return lacking
+
+
+async def _try_step(step: RepairStep) -> int:
+    """A step that needs etcd or a silent member must not hold up the others."""
+    try:
+        return await step()
+    except KvlaneError as error:
+        _log.warning("a repair has failed, and is tried again: %s", error)
+        return 1
