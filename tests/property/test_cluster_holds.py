@@ -1,5 +1,7 @@
 """Holds and forks keep their promises over lost members and partitions."""
 
+from dataclasses import replace
+
 import pytest
 
 from dpu_agent.features.conversations import parcels
@@ -146,3 +148,58 @@ def test_with_etcd_an_outdated_side_is_not_forked(missed, new_cluster):
         cluster.change(keeper, drop=True)
     with pytest.raises(ConversationUnavailableError):
         cluster.change(first, fork={"name": "fork"})
+
+
+@pytest.mark.parametrize("is_renewed_on_both", [False, True])
+def test_a_renewal_outlasts_an_earlier_release_on_another_side(is_renewed_on_both, new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    hold(cluster, first, "lease", ttl_ms=7_200_000)
+    part(cluster, first, third)
+    if is_renewed_on_both:
+        hold(cluster, keeper, "lease")
+    hold(cluster, keeper, "lease", ttl_ms=0)
+    assert cluster.commit(keeper)
+    hold(cluster, first, "lease")
+    heal(cluster)
+    assert leases(cluster.machines) == [{"lease"}] * 2
+
+
+def limit_holds(cluster, machine, nbytes):
+    keeper, config = machine.agent.keeper, cluster.site.config
+    section = replace(config.conversations, held_share=nbytes / keeper.ledger.tier_bytes)
+    machine.agent.loop.wait_for(keeper.reconfigure(replace(config, conversations=section)))
+
+
+def test_a_hold_that_exceeds_the_winner_s_limit_stays_on_its_copies(new_cluster):
+    first, keeper, third, _ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first, third)
+    hold(cluster, first)
+    for machine in cluster.machines:
+        limit_holds(cluster, machine, first.agent.keeper.ledger.holds.nbytes)
+    assert cluster.commit(keeper)
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    assert leases([first, third]) == [{""}] * 2
+    assert any("copies_missing" in each.agent.causes() for each in cluster.machines)
+    for machine in cluster.machines:
+        limit_holds(cluster, machine, 100_000)
+    cluster.wait(120)
+    heal(cluster)
+    assert leases(cluster.machines) == [{""}] * 2
+
+
+def test_a_newer_backup_is_restored_without_a_hold_that_exceeds_the_limit(new_cluster, tmp_path):
+    first, *_ = committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    agent, wait_for = first.agent, first.agent.loop.wait_for
+    for name in ("older", "newer"):
+        (tmp_path / name).mkdir()
+    wait_for(agent.back_up(tmp_path / "older"))
+    assert cluster.commit(first)
+    wait_for(agent.back_up(tmp_path / "newer"))
+    cluster.change(first, drop=True)
+    wait_for(agent.restore(tmp_path / "older"))
+    hold(cluster, first)
+    limit_holds(cluster, first, agent.keeper.ledger.holds.nbytes)
+    wait_for(agent.restore(tmp_path / "newer"))
+    assert [len(each.facts.versions) for each in records(first)] == [2]
+    assert leases([first]) == [set()]

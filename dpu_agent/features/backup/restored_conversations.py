@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator
+from functools import partial
 from itertools import compress
 
 import numpy as np
@@ -11,6 +12,7 @@ import numpy as np
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.leases import set_leases
 from dpu_agent.features.conversations.ledger import stamp_of
 from dpu_agent.features.conversations.parcels import inherit_holds, supersedes
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
@@ -110,12 +112,11 @@ class RestoredConversations:
             try:
                 await keeper.run(self._add, record)
             except OverQuotaError:
-                record.facts.leases.clear()
-                await keeper.run(self._add, record)
+                await keeper.run(partial(self._add, record, ends_holds=True))
                 self.counts["ended_holds"] += 1
             self.counts["conversations"] += 1
 
-    def _add(self, saved: ConversationRecord) -> None:
+    def _add(self, saved: ConversationRecord, *, ends_holds: bool = False) -> None:
         ledger, record = self._keeper.ledger, ConversationRecord()
         record.CopyFrom(saved)
         record.is_restored, record.facts.used_ms = True, self._keeper.now_ms()
@@ -126,9 +127,12 @@ class RestoredConversations:
         former = ledger.catalogue.load(record.facts.id)
         if former is not None:
             record.born, record.keepers[:] = former.born, former.keepers
+            record.dropped = former.dropped
             inherit_holds(ledger, record, former)
         elif ledger.order is not None:
             ledger.order.note_birth(record)  # an operator's restore undoes the drops
+        if ends_holds:
+            set_leases(record, {})
         # A failed transaction and collection both give the numbers of nodes to others.
         placed = self._placed if self._collected == ledger.tree.collected else {}
         self._placed, root = {}, root_of(record)
@@ -158,7 +162,10 @@ def _is_newer(saved: ConversationRecord, present: ConversationRecord | None) -> 
     """Return whether another backup has brought an earlier version, which has no commit since."""
     if present is None or not present.is_restored or stamp_of(saved) == stamp_of(present):
         return False
-    return saved.facts.created_ms == present.facts.created_ms and supersedes(saved, present)
+    reborn = ConversationRecord()
+    reborn.CopyFrom(saved)
+    reborn.born = present.born  # the earlier restore has undone the drops
+    return saved.facts.created_ms == present.facts.created_ms and supersedes(reborn, present)
 
 
 def _continues(present: ConversationRecord, saved: ConversationRecord) -> bool:

@@ -24,7 +24,7 @@ from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
-from dpu_agent.features.conversations.leases import unseen_leases
+from dpu_agent.features.conversations.leases import leases_of, unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, is_cold, number_of, stamp_of
 from dpu_agent.features.conversations.order import has_ended
 from dpu_agent.features.conversations.tree import root_of
@@ -139,6 +139,7 @@ class ConversationCopies:
             keys = await keeper.run(self._ledger.take_holds, record, copy)
             await keeper.secure(key_rows(keys), record.facts.namespace, is_held=True)
             await keeper.members.copy(record)
+        self._node.repairs.ask(self._edge.now_ns())  # that copy may be surplus now
 
     def _note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
         if (record := self._ledger.catalogue.load(conversation)) is not None:
@@ -527,7 +528,7 @@ class ConversationCopies:
 
 
 def _is_current(copy: ConversationRecord, record: ConversationRecord) -> bool:
-    return stamp_of(copy) == stamp_of(record) and copy.facts.leases == record.facts.leases
+    return stamp_of(copy) == stamp_of(record) and leases_of(copy) == leases_of(record)
 
 
 def _ids_in(joined: bytes) -> list[bytes]:

@@ -16,7 +16,7 @@ from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
-from dpu_agent.features.conversations.leases import set_leases, unseen_leases
+from dpu_agent.features.conversations.leases import Lease, leases_of, set_leases, unseen_leases
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
 from dpu_agent.features.conversations.windows import split_by_window
@@ -282,23 +282,23 @@ class Ledger:
 
     def hold(self, record: ConversationRecord, asked: ConversationHold, now_ms: int) -> list[bytes]:
         """Change a lease, and end those that have run out. Return the keys of a new hold."""
-        facts = record.facts
-        leases = {name: end for name, end in facts.leases.items() if end > now_ms}
-        former_ms = leases.pop(asked.lease, 0)
+        self._note_write(record)
+        leases = {name: each for name, each in leases_of(record).items() if each.end_ms > now_ms}
+        former_ms = leases.pop(asked.lease, Lease()).end_ms
         if asked.ttl_ms:
-            leases[asked.lease] = max(now_ms + asked.ttl_ms, former_ms if asked.lease else 0)
-            facts.used_ms = now_ms
+            end_ms = max(now_ms + asked.ttl_ms, former_ms if asked.lease else 0)
+            leases[asked.lease] = Lease(end_ms, record.written)
+            record.facts.used_ms = now_ms
         if len(leases) > MAX_LEASES and asked.ttl_ms and not former_ms:  # two sides may add up
             raise CapacityError(f"a conversation has {MAX_LEASES} leases at most; release one")
-        self._note_write(record)
         return self._change_leases(record, leases)
 
     def leases_with(
         self, record: ConversationRecord, other: ConversationRecord | None
-    ) -> dict[str, int]:
+    ) -> dict[str, Lease]:
         """Return a record's leases with those of another side or copy; empty if that adds none."""
         unseen = unseen_leases(record, other) if other and self.admits(other) else {}
-        return {**record.facts.leases, **unseen} if unseen else {}
+        return leases_of(record) | unseen if unseen else {}
 
     def take_holds(
         self, record: ConversationRecord, other: ConversationRecord | None
@@ -307,7 +307,7 @@ class Ledger:
         leases = self.leases_with(record, other)
         return self._change_leases(record, leases) if leases else []
 
-    def _change_leases(self, record: ConversationRecord, leases: dict[str, int]) -> list[bytes]:
+    def _change_leases(self, record: ConversationRecord, leases: dict[str, Lease]) -> list[bytes]:
         facts, drafts = record.facts, list[Draft]()
         sign, turned = bool(leases) - bool(facts.leases), list[tuple[bytes, int]]()
         with self.changing(record):

@@ -252,7 +252,7 @@ class ChangeConversationResponse(_message.Message):
     def __init__(self, conversations: _Optional[_Iterable[_Union[Conversation, _Mapping]]] = ...) -> None: ...
 
 class ConversationRecord(_message.Message):
-    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped", "seen_leases")
+    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped", "seen_leases", "lease_stamps")
     class TakeoversEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -260,6 +260,13 @@ class ConversationRecord(_message.Message):
         key: int
         value: int
         def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class LeaseStampsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     FACTS_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     TIPS_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +283,7 @@ class ConversationRecord(_message.Message):
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     DROPPED_FIELD_NUMBER: _ClassVar[int]
     SEEN_LEASES_FIELD_NUMBER: _ClassVar[int]
+    LEASE_STAMPS_FIELD_NUMBER: _ClassVar[int]
     facts: Conversation
     scope: bytes
     tips: _containers.RepeatedScalarFieldContainer[int]
@@ -292,4 +300,5 @@ class ConversationRecord(_message.Message):
     written: int
     dropped: int
     seen_leases: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ..., seen_leases: _Optional[_Iterable[int]] = ...) -> None: ...
+    lease_stamps: _containers.ScalarMap[str, int]
+    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ..., seen_leases: _Optional[_Iterable[int]] = ..., lease_stamps: _Optional[_Mapping[str, int]] = ...) -> None: ...
