@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -10,10 +11,12 @@ from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.history import Call
 from kvlane_tools.world.agents.hosts import Hosts
 
-_HOLD_MS = 20 * 86_400_000
-"""It outlasts the jumps of the clocks."""
+_LEASES = "first", "second"
+_HOLDS_MS = 10 * 86_400_000, 20 * 86_400_000
+"""They outlast the jumps of the clocks."""
 
 
 class _Hold(NamedTuple):
@@ -21,6 +24,7 @@ class _Hold(NamedTuple):
     lease: str
     token: int
     """The newest one at the time."""
+    call: Call
 
 
 class _Fork(NamedTuple):
@@ -30,26 +34,30 @@ class _Fork(NamedTuple):
 
 
 class ChatChanges:
-    """Each lease and each fork has a name of its own."""
+    """Leases use their names again, and each fork has one of its own."""
 
     def __init__(self, hosts: Hosts, chats: Chats) -> None:
         self._hosts, self._chats = hosts, chats
         self._numbers = itertools.count()
         self._holds: list[_Hold] = []
+        self._releases: dict[tuple[Chat, str], list[Call]] = defaultdict(list)
         self._forks: list[_Fork] = []
 
     async def hold(self, agent: SimulatedAgent, chat: Chat) -> None:
-        """Hold a conversation without a commit."""
-        lease = f"lease-{next(self._numbers)}"
-        for facts in await self._change(agent, chat, hold={"lease": lease, "ttl_ms": _HOLD_MS}):
+        """Begin or renew a lease, without a commit."""
+        rng, call = self._hosts.rng, Call(self._hosts.now)
+        lease, ttl_ms = rng.choice(_LEASES), rng.choice(_HOLDS_MS)
+        for facts in await self._change(agent, chat, hold={"lease": lease, "ttl_ms": ttl_ms}):
             if tokens := [each.commit_id for each in facts.versions if each.commit_id]:
-                self._holds.append(_Hold(chat, lease, tokens[-1]))
+                self._holds.append(_Hold(chat, lease, tokens[-1], call))
 
     async def release(self, agent: SimulatedAgent) -> None:
-        """End the oldest hold."""
+        """End a lease. A release that fails may take effect at any later time."""
         if self._holds:
-            chat, lease, _ = self._holds.pop(0)
-            await self._change(agent, chat, hold={"lease": lease})
+            chat, lease, *_ = self._hosts.rng.choice(self._holds)
+            self._releases[chat, lease].append(call := Call(self._hosts.now))
+            if await self._change(agent, chat, hold={"lease": lease}):
+                call.end = self._hosts.now
 
     async def fork(self, agent: SimulatedAgent, source: Chat) -> None:
         """Fork the version that a read gives."""
@@ -71,7 +79,9 @@ class ChatChanges:
     async def check(self, agent: SimulatedAgent) -> None:
         """Complain of each acknowledged hold or fork that a sound cluster lacks."""
         hosts, chats = self._hosts, self._chats
-        for chat, lease, token in self._holds:
+        for chat, lease, token, call in self._holds:
+            if not all(release.precedes(call) for release in self._releases[chat, lease]):
+                continue
             lacks_keys = chat in chats.void and not chat.idle_s  # a hold does prevent an expiry
             if lacks_keys or token not in chats.histories[chat].owed(hosts.now):
                 continue

@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
-from dpu_agent.config import ConversationsConfig
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages
@@ -22,7 +21,8 @@ PROMPT = 0
 """The token with which every conversation begins."""
 _PLAIN_LEASE = ""
 """The only one that hosts never release."""
-_KEPT_VERSIONS = ConversationsConfig().versions
+_GUESS = 1 << 20
+"""The bit of a token that the next append rewinds, as speculative decoding does."""
 _ROW_BYTES, _TRIES, _DAY_MS = 32, 3, 86_400_000
 
 
@@ -33,6 +33,8 @@ class Chat(NamedTuple):
     name: str
     is_held: bool = True
     idle_s: int = 0
+    window_tokens: int = 0
+    rewinds: bool = False
 
     @property
     def named(self) -> messages.ConversationName:
@@ -71,8 +73,9 @@ class Chats:
         """Complain if a removal leaves a commit so few disks that a loss right now could end it."""
         cluster, hosts = self._cluster, self._hosts
         disks = [*(each.disk for each in cluster.machines), *cluster.former_disks]
+        kept_versions = cluster.site.config.conversations.versions
         for chat, history in self.histories.items():
-            if chat in self.void or len(history.turns) + history.reverts > _KEPT_VERSIONS:
+            if chat in self.void or len(history.turns) + history.reverts > kept_versions:
                 continue
             for token in sorted(set(history.owed(hosts.now)).intersection(commits)):
                 if (count := sum(token in disk.commits for disk in disks)) < hosts.copies:
@@ -118,14 +121,16 @@ class Chats:
             return False
         turn = history.turns[token] = Turn(hosts.now)
         turn.first = history.turns.get(tokens[1]) if tokens else None
-        blocks = chat.blocks([*(tokens or [PROMPT]), token])[len(tokens) :]
+        tokens = [each for each in tokens if not each & _GUESS]
+        added = [token, token | _GUESS] if chat.rewinds else [token]
+        blocks = chat.blocks([*(tokens or [PROMPT]), *added])[len(tokens) :]
         request = messages.WriteConversationRequest(
             conversation=chat.named,
             blocks=blocks_message(blocks),
             base=answer.conversation.versions[-1].stamp if tokens else b"",
             kept_tokens=len(tokens),
             row_bytes=_ROW_BYTES,
-            terms=messages.ConversationTerms(idle_s=chat.idle_s),
+            terms=messages.ConversationTerms(idle_s=chat.idle_s, window_tokens=chat.window_tokens),
             commit_id=token,
         )
         holds = chat.is_held and _PLAIN_LEASE not in answer.conversation.leases

@@ -18,6 +18,7 @@ from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster
+from kvlane_tools.world.agents.engines import Engines
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
 from kvlane_tools.world.agents.nvme import NAMESPACE
@@ -40,10 +41,11 @@ class Claims:
         values: Values,
         chats: Chats,
         changes: ChatChanges,
+        engines: Engines,
     ) -> None:
         self._cluster, self._hosts = cluster, hosts
         self._blocks, self._values, self._chats = blocks, values, chats
-        self._changes = changes
+        self._changes, self._engines = changes, engines
 
     async def check_all(self, forget: Forget) -> None:
         """Check everything, once before and once after a member is silent."""
@@ -121,7 +123,7 @@ class Claims:
     def _check_copies(self) -> None:
         """No member has a condition now, so all that must exist has its copies."""
         hosts, places_of = self._hosts, KeyMap(NAMESPACE).places_of
-        owed = [[key] for key in self._blocks.owed()]
+        owed = [[key] for key in (*self._blocks.owed(), *self._engines.held_keys())]
         for key, history in self._values.histories.items():
             owed += [places_of(key)] if None not in history.possible(hosts.now, ()) else []
         for chat, said in self._chats.histories.items():
@@ -171,6 +173,7 @@ class Claims:
             for chat in self._chats.histories:
                 await self._check_chat(chat, agents)
             await self._changes.check(agents[0])
+            self._engines.check()
         except KvlaneError as error:
             hosts.complain("a sound cluster refuses a read", str(error))
         hosts.is_sound = False

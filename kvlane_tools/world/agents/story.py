@@ -10,12 +10,12 @@ import tempfile
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import Any
 
-from dpu_agent.config import AgentConfig
+from dpu_agent.config import AgentConfig, ConversationsConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
@@ -26,6 +26,7 @@ from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.claims import Claims
 from kvlane_tools.world.agents.cluster import Cluster, Machine, host_of
+from kvlane_tools.world.agents.engines import SESSION, Engines
 from kvlane_tools.world.agents.faults import Faults
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
@@ -34,6 +35,7 @@ from kvlane_tools.world.network import Network
 
 _TROUBLE_S, _FAULTS, _CALLS = 25, 6, 120
 _DENSE_FAULTS, _DENSE_KINDS = 12, 5
+_KEPT_VERSIONS = 1, 2, 16
 _BLOCKS, _VALUES, _CONTESTED = 8, 6, 2
 _LOOKS, _LOOK_EVERY_S = 100, 0.01
 _LONGEST_STORY_NS = 3600 * SECOND
@@ -59,8 +61,8 @@ class Verdict:
 def run_seed(seed: int, *, is_dense: bool = False) -> Verdict:
     """Play and judge one story. An exception in an agent is a fault too.
 
-    A dense story has twice the faults, of only a few kinds, and its hosts also hold, fork and
-    revert. In half of the dense stories, the members find each other through a DNS name.
+    A dense story has twice the faults, of only a few kinds, and more kinds of calls on
+    conversations. In half of the dense stories, the members find each other through a DNS name.
     """
     parent = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=parent) as folder, _without_collector():
@@ -135,6 +137,8 @@ class _Story:
         self._network = network = Network(Random(rng.random()))
         has_name = is_dense and seed % 2
         config = config_of(rng, folder, ["members"] if has_name else [host_of(0), host_of(1)])
+        if is_dense:
+            config = replace(config, conversations=ConversationsConfig(rng.choice(_KEPT_VERSIONS)))
         copies, has_etcd = config.cluster.shared.copies, bool(config.cluster.etcd)
         self._size = max(3, copies + rng.randint(1, 2))
         heading = f"{self._size} machines, {copies} copies, {'with' if has_etcd else 'no'} etcd"
@@ -145,6 +149,7 @@ class _Story:
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
         self._chats = Chats(hosts, cluster)
         self._changes = ChatChanges(hosts, self._chats)
+        self._engines = Engines(hosts, self._chats)
         cluster.site.on_removed = self._chats.check_removal
         self._faults = Faults(cluster, hosts, self._note_destroyed_keys)
         self._faults.on_return = self._read_soon
@@ -153,11 +158,13 @@ class _Story:
             self._faults.narrow(_DENSE_KINDS)
         self._readers: list[asyncio.Task[None]] = []
         self._claims = Claims(
-            cluster, hosts, self._blocks, self._values, self._chats, self._changes
+            cluster, hosts, self._blocks, self._values, self._chats, self._changes, self._engines
         )
         self._names = [Chat(PLAIN, "held"), Chat(PLAIN, "other"), Chat(PLAIN, "unheld", False)]
         self._names += Chat(PLAIN, "brief", False, idle_s=4), Chat(SECRET, "secret")
         self._chats.void.add(self._names[-2])
+        if is_dense:
+            self._names[1] = Chat(PLAIN, "other", window_tokens=2, rewinds=True)
         self._loop = VirtualLoop(network, MachineClock(network, rng), rng)
 
     def run(self) -> None:
@@ -233,7 +240,7 @@ class _Story:
         some = rng.choice((PLAIN, PLAIN, SECRET)), sorted(rng.sample(range(_BLOCKS), 2))
         key, chat = b"k%d" % rng.randrange(_VALUES), rng.choice(self._names)
         contested, persistent = rng.randrange(_CONTESTED), rng.random() < 0.8
-        weights: dict[Callable[[SimulatedAgent], Coroutine[Any, Any, object]], int] = {
+        weights: dict[Callable[[SimulatedAgent], Coroutine[Any, Any, object]], float] = {
             (lambda at: blocks.store(at, *some, persistent=persistent)): 5,
             (lambda at: blocks.retrieve(at, *some)): 3,
             (lambda at: blocks.delete(at, *some)): 2,
@@ -249,8 +256,11 @@ class _Story:
         if self.verdict.is_dense:
             weights |= {
                 (lambda at: self._changes.hold(at, chat)): 4,
-                self._changes.release: 1,
+                self._changes.release: 2,
                 (lambda at: self._changes.fork(at, chat)): 2,
                 (lambda at: self._changes.revert(at, chat)): 2,
+                self._engines.overwrite: 5,
+                self._engines.read: 2,
+                (lambda at: chats.drop(at, SESSION)): 0.2,
             }
         return rng.choices(list(weights), list(weights.values()))[0]
