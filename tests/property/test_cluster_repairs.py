@@ -1,34 +1,74 @@
-"""A part of a repair that fails does not keep the others from running."""
+"""A fault that lasts stops neither writers nor the repair of another member's loss."""
 
 import pytest
 
 from kvlane.capsule import KeyStatus
-from tests.support.operated_cluster import ADDRESSES, KEY
+from kvlane.cluster.limits import SECOND
+from kvlane_tools.world.agents.chats import Chat
+from kvlane_tools.world.agents.hosts import PLAIN, key_of
+from tests.support.operated_cluster import ADDRESSES
 
 pytestmark = pytest.mark.slow
 
 
-def lose_without_etcd(cluster, lost):
-    """Return the disks that are left."""
+def etcd_is_away(cluster, _machine):
     cluster.site.etcd.unreachable_from |= {each.host for each in cluster.machines}
+
+
+def a_link_is_broken(cluster, machine):
+    ends = cluster.machines[0], machine
+    cluster.site.network.cuts.append(tuple(frozenset([each.host]) for each in ends))
+
+
+def a_disk_is_full(_cluster, machine):
+    machine.disk.is_full = True
+
+
+def a_clock_is_far_off(_cluster, machine):
+    machine.clock.skew_ms += 3 * 86_400_000
+
+
+def count_records(machines, name):
+    catalogues = [each.agent.keeper.ledger.catalogue for each in machines]
+    return sum(record.facts.name == name for each in catalogues for record in each.records("1"))
+
+
+@pytest.mark.parametrize(
+    "fault", [etcd_is_away, a_link_is_broken, a_disk_is_full, a_clock_is_far_off]
+)
+def test_blocks_and_conversations_get_new_replicas(fault, new_cluster):
+    cluster = new_cluster(ADDRESSES, 2, ("etcd:2379",))
+    first, second, lost, faulty = cluster.start(4)
+    keys, names = [key_of(PLAIN, number) for number in range(1, 13)], "abcdefghijkl"
+    for key, name in zip(keys, names, strict=True):
+        assert cluster.call(first, "store", {key: key}, persistent=True) == KeyStatus.OK
+        assert cluster.commit(first, Chat(PLAIN, name))
+        assert cluster.commit(lost, Chat(PLAIN, name.upper()))  # a replica must take over
+    assert any(key in lost.disk.blocks for key in keys)
+    assert any(count_records([lost], name) for name in names)
+    fault(cluster, faulty)
+    cluster.delete(first)  # a member that misses it is asked again and again
+    cluster.wait()
     lost.agent.kill()
-    cluster.wait(60)
-    return [each.disk for each in cluster.machines if each is not lost]
+    cluster.wait(150)
+    left = first, second, faulty
+    assert all(sum(key in each.disk.blocks for each in left) >= 2 for key in keys)
+    assert all(count_records(left, name) >= 2 for name in names)
+    if any(count_records(left, name) < 2 for name in names.upper()):
+        assert "copies_missing" in first.agent.causes()
 
 
-@pytest.mark.parametrize("lost", range(3))
-def test_blocks_get_new_replicas_while_etcd_is_away(lost, new_cluster):
-    machines = (cluster := new_cluster(ADDRESSES, 2, ("etcd:2379",))).start(3)
-    assert cluster.commit(machines[0])
-    keys = [bytes([number]) + KEY[1:] for number in range(12)]
-    for machine, key in zip(machines * 4, keys, strict=True):
-        assert cluster.call(machine, "store", {key: key}, persistent=True) == KeyStatus.OK
-    disks = lose_without_etcd(cluster, machines[lost])
-    assert all(key in disk.blocks for disk in disks for key in keys)
-
-
-def test_a_conversation_gets_a_new_replica_while_etcd_is_away(new_cluster):
-    first, *others = (cluster := new_cluster(ADDRESSES, 2, ("etcd:2379",))).start(3)
-    assert cluster.commit(first)
-    (keeper,) = [each for each in others if each.disk.commits]
-    assert all(disk.commits for disk in lose_without_etcd(cluster, keeper))
+def test_only_one_commit_waits_long_for_a_replica_behind_a_broken_link(new_cluster):
+    first, *_, faulty = (cluster := new_cluster(ADDRESSES, 2, ("etcd:2379",))).start(3)
+    chats, network = [Chat(PLAIN, name) for name in "abcdefgh"], cluster.site.network
+    assert all(cluster.commit(first, chat) for chat in chats)
+    assert sum(count_records([faulty], chat.name) for chat in chats) > 1
+    a_link_is_broken(cluster, faulty)
+    waits_s = []
+    for chat in chats:
+        began_ns = network.now
+        assert cluster.commit(first, chat)
+        waits_s.append((network.now - began_ns) / SECOND)
+    *others_s, longest_s = sorted(waits_s)
+    assert longest_s < 20
+    assert max(others_s) < 3

@@ -41,10 +41,10 @@ class Operated(Cluster):
     def store(self, machine):
         return self.call(machine, "store", {KEY: KEY}, persistent=True)
 
-    def commit(self, machine):
+    def commit(self, machine, chat=CHAT):
         chats = Chats(self._hosts, self)
         with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
-            return machine.agent.loop.wait_for(chats.append(machine.agent, CHAT))
+            return machine.agent.loop.wait_for(chats.append(machine.agent, chat))
 
     def change(self, machine, **change):
         request = ChangeConversationRequest(conversation=CHAT.named, **change)

@@ -27,7 +27,7 @@ M = TypeVar("M", bound=Message)
 LONG_CALL_S = 600.0
 """The time for a call that moves a conversation's blocks. It ends early if its member dies."""
 _ERRORS = {cls.__name__: cls for cls in GRPC_STATUS if cls is not NamespaceMismatchError}
-_LOOK_EVERY_S = 0.25
+_LOOK_EVERY_S, _PROBE_EVERY_S = 0.25, 5.0
 
 
 def send(channel: Channel, message: Message, receiver: int = 0) -> None:
@@ -56,13 +56,23 @@ def failure_of(error: KvlaneError) -> ConversationAnswer:
 
 
 async def while_alive(edge: Edge, boot: int, work: asyncio.Future[M], limit_s: float) -> M:
-    """Wait for work that needs a member, but not beyond the limit or the member's death."""
-    loop = asyncio.get_running_loop()
-    until_s = loop.time() + limit_s
+    """Wait for work that needs a member, but not beyond the limit or the member's death.
+
+    A member behind a broken link counts as alive, so a long wait also probes the link.
+    """
+    loop, present = asyncio.get_running_loop(), edge.node.roster.by_boot
+    until_s, probe_at_s = loop.time() + limit_s, loop.time() + _PROBE_EVERY_S
+    probe: asyncio.Task[bool] | None = None
     try:
-        while boot in edge.node.roster.by_boot and (left_s := until_s - loop.time()) > 0:
+        while (member := present.get(boot)) and (left_s := until_s - loop.time()) > 0:
+            if probe is None and loop.time() >= probe_at_s and left_s > TCP_TIMEOUT_S:
+                probe = edge.spawn(edge.probe(member.address))
             if (await asyncio.wait([work], timeout=min(left_s, _LOOK_EVERY_S)))[0]:
                 return work.result()
+            if probe is not None and probe.done():
+                if not probe.result():
+                    break
+                probe, probe_at_s = None, loop.time() + _PROBE_EVERY_S
         raise asyncio.TimeoutError
     finally:
         work.cancel()

@@ -107,6 +107,8 @@ class ConversationCopies:
         files = {boot: plan.members[boot].member.files_id for boot in ranked}
         places = {files_id: place for place, files_id in enumerate(former)}
         ranked.sort(key=lambda boot: places.get(files[boot], len(places)))
+        if unreachable := self._edge.unreachable:
+            ranked.sort(key=lambda boot: plan.members[boot].address in unreachable)
         copying, record.sender = Copying(plan, ranked, [{me.boot}]), me.identity
 
         async def offer(boot: int) -> None:
@@ -408,14 +410,19 @@ class ConversationCopies:
 
     async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
         """Return the records with these ids that others have, or raise if a member is silent."""
-        call, found = ConversationCall(compare=b"".join(ids)), defaultdict(list)
-        answers, silent = await ask_each(self._edge, others(self._edge), call, TCP_TIMEOUT_S)
+        found, silent = await self._compare(ids)
         if silent:
             raise ConversationUnavailableError(f"{silent[0]} does not answer")
+        return found
+
+    async def _compare(self, ids: Sequence[bytes]) -> tuple[dict[bytes, Found], list[str]]:
+        """Return the records with these ids that others have, and the silent members."""
+        call, found = ConversationCall(compare=b"".join(ids)), defaultdict(list)
+        answers, silent = await ask_each(self._edge, others(self._edge), call, TCP_TIMEOUT_S)
         for member, answer in answers:
             for record in answer.records:
                 found[record.facts.id].append((member, record))
-        return {each: found[each] for each in ids}
+        return {each: found[each] for each in ids}, silent
 
     async def count_needed(self) -> int:
         """Count the copies here that the other members could not do without."""
@@ -494,9 +501,12 @@ class ConversationCopies:
         return wins
 
     async def _check_own(self, records: Sequence[ConversationRecord]) -> int:
-        found = await self._elsewhere([parcels.copy_id(each.facts.id) for each in records])
-        me, lacking = self._node.roster.me, 0
-        for listed in records:
+        """A conversation stays as it is while one of its keepers is silent, as a block does."""
+        found, silent = await self._compare([parcels.copy_id(each.facts.id) for each in records])
+        members = self._node.roster.members
+        silent_files = {members[each].member.files_id for each in silent if each in members}
+        me, lacking = self._node.roster.me, int(bool(silent))
+        for listed in (each for each in records if silent_files.isdisjoint(each.keepers)):
             conversation, copies = listed.facts.id, found[parcels.copy_id(listed.facts.id)]
             current = {member.boot for member, copy in copies if _is_current(copy, listed)}
             plan = self._node.around().copies

@@ -16,7 +16,8 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data._tier_kernels import UNWRITTEN
 from dpu_agent.data.deferred import DeferredCommand
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
-from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.jobs import Jobs
 from dpu_agent.features.cluster.offer_window import MOST_OFFERS
@@ -224,15 +225,20 @@ class Copies:
         return {}
 
     async def keep_repairing(
-        self, is_ready: Callable[[], bool], conversation_steps: Sequence[RepairStep]
+        self, deletions: Deletions, conversation_steps: Sequence[RepairStep]
     ) -> None:
-        """Repair whenever that is due, and the member has learnt its deletions."""
-        schedule = self._node.repairs
+        """Repair whenever that is due, and the member has had the time to learn its deletions."""
+        schedule, waited_s = self._node.repairs, 0.0
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             self._tell_of_losses(now := self._edge.now_ns())
-            if now < schedule.due_at or not is_ready():
+            if now < schedule.due_at or not deletions.serves.is_set():
                 continue
+            # A member behind a broken link counts as alive, and is asked for ever.
+            if not deletions.is_settled and waited_s < TCP_TIMEOUT_S:
+                waited_s += _LOOK_EVERY_S
+                continue
+            waited_s = 0.0
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1
             self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)

@@ -75,6 +75,8 @@ class Edge:
         self._transfers: dict[int, asyncio.Task[None]] = {}
         self._warn_at_s: dict[str, float] = {}
         self._server: asyncio.Server | None = None
+        self.unreachable: set[str] = set()
+        """The members that have failed a probe, and have taken no connection since."""
         self._pings: dict[int, asyncio.Event] = {}
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
         self.before_flush: list[Callable[[], None]] = []
@@ -171,7 +173,15 @@ class Edge:
 
     async def connect(self, address: str) -> Channel:
         """Connect to a member, with TLS if that is on."""
-        return await Channel.connect(self.node.mail, address, self._secure)
+        channel = await Channel.connect(self.node.mail, address, self._secure)
+        self.unreachable.discard(address)
+        return channel
+
+    async def probe(self, address: str) -> bool:
+        """Return whether a member answers over TCP, and else note it as ``unreachable``."""
+        if not (answers := await self.exchange(address)):
+            self.unreachable = {address, *self.unreachable} & self.node.roster.members.keys()
+        return answers
 
     async def ask(self, address: str, packet: Packet) -> Packet:
         """Send one packet over a new connection, and wait for the answer without a limit."""

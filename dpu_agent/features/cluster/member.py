@@ -219,7 +219,7 @@ class ClusterMember:
 
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
-        repairs = lambda: deletions.is_settled, conversations.copies.repair_steps
+        repairs = deletions, conversations.copies.repair_steps
         return {
             "announcements": self._announcer.keep_announcing,
             "recommended size": self.advisor.keep_advising,

@@ -146,7 +146,8 @@ class Search:
             lacking = {at for at, keepers in found if not plan.is_enough({me, *keepers})}
             groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in able}
             questions = self._requests(groups, asks_kept=True, asks_versions=True)
-            yield from self._ask_who_holds(questions, self.holders, final)
+            # The silence of a member that is no known holder must not stop the repair.
+            yield from self._ask_who_holds(questions, self.holders, final.copy())
         self.statuses[:] = final
 
     def keepers(self) -> list[set[int]]:
