@@ -210,14 +210,17 @@ class _Story:
         return f"{network.loss:.0%} loss, {network.jitter_ns // MS} ms of jitter"
 
     def _make_peace(self) -> None:
-        """End all faults. Files come back, and two seeds run, so that all find each other."""
-        network = self._network
+        """End all faults. Files come back, and two seeds run, so that all find each other.
+
+        If all files were lost, the new cluster also needs as many members as there are copies.
+        """
+        network, needed = self._network, max(2, self._world.settings.copies)
         network.cuts, network.loss, network.jitter_ns = [], 0, MS
         for machine in self._world.up():
             machine.slowness_ns = 0
         for number in range(self._size + 1):
             former = self._world.machines.get(address_of(number))
-            if former is not None and not former.is_up and (former.files or number < 2):
+            if former is not None and not former.is_up and (former.files or number < needed):
                 self._start(number)
         thaw = max(machine.frozen_until for machine in self._world.up())
         network.run(max(thaw - network.now, 0) + _SHUNNING_OVER_NS)

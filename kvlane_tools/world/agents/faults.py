@@ -40,8 +40,8 @@ class Faults:
 
     def narrow(self, count: int) -> None:
         """Keep only so many random kinds, with equal weights, so that rare ones meet each other."""
-        kinds = self._rng.sample(list(self._weights), min(count, len(self._weights)))
-        self._weights = dict.fromkeys(kinds, 1)
+        kinds = [*self._weights, self._break_link]
+        self._weights = dict.fromkeys(self._rng.sample(kinds, min(count, len(kinds))), 1)
 
     def _all_kinds(self) -> dict[Fault, int]:
         weights: dict[Fault, int] = {
@@ -117,6 +117,16 @@ class Faults:
         for cut in cuts:
             network.cuts.remove(cut)
         self._tell(f"{sorted(some)} are connected")
+
+    async def _break_link(self, machine: Machine) -> None:
+        """Both ends count as alive, since the others answer for them."""
+        other = self._rng.choice([each for each in self._cluster.machines if each is not machine])
+        cuts = self._site.network.cuts
+        cuts.append(cut := (frozenset([machine.host]), frozenset([other.host])))
+        self._tell(f"{machine.host} cannot reach {other.host}")
+        await self._wait(45)
+        cuts.remove(cut)
+        self._tell(f"{machine.host} reaches {other.host} again")
 
     async def _spoil_network(self, _machine: Machine) -> None:
         network, jitter_ms = self._site.network, self._rng.choice((1, 30, 200))
