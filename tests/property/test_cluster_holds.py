@@ -5,46 +5,26 @@ from dataclasses import replace
 import pytest
 
 from dpu_agent.features.conversations import parcels
-from dpu_agent.features.conversations.catalogue import COPIES
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 from kvlane.errors import ConversationUnavailableError
 from kvlane.limits import MAX_LEASES
-from tests.support.operated_cluster import ADDRESSES
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    ETCD,
+    committed,
+    heal,
+    hold,
+    part,
+    records,
+    with_and_without_etcd,
+)
 
 pytestmark = pytest.mark.slow
-ETCD = ("etcd:2379",)
-with_and_without_etcd = pytest.mark.parametrize("etcd", [(), ETCD], ids=["alone", "etcd"])
-
-
-def hold(cluster, machine, lease="", ttl_ms=3_600_000):
-    cluster.change(machine, hold={"lease": lease, "ttl_ms": ttl_ms})
-
-
-def records(machine, where="1"):
-    return machine.agent.keeper.ledger.catalogue.records(where)
 
 
 def leases(machines):
     """Return the leases of the conversation and of each copy."""
     return [set(record.facts.leases) for each in machines for record in records(each)]
-
-
-def committed(cluster, count):
-    """Return the member with the conversation, the one with its copy, and then the others."""
-    first, *others = cluster.start(count)
-    assert cluster.commit(first)
-    return first, *sorted(others, key=lambda each: not records(each, COPIES))
-
-
-def part(cluster, *machines):
-    cluster.cut_off(*map(cluster.machines.index, machines))
-    cluster.wait()
-
-
-def heal(cluster):
-    cluster.site.network.cuts.clear()
-    cluster.wait(60)
-    assert not any(each.agent.causes() for each in cluster.machines)
 
 
 @with_and_without_etcd

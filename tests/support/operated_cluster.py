@@ -1,9 +1,13 @@
 """A simulated cluster that a test operates step by step."""
 
+from dataclasses import replace
 from unittest.mock import patch
 
+import pytest
+
+from dpu_agent.features.conversations.catalogue import COPIES
 from kvlane.cluster.limits import SECOND
-from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
+from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest, ReadConversationRequest
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster, host_of
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
@@ -11,6 +15,8 @@ from kvlane_tools.world.agents.hosts import PLAIN, key_of
 KEY = key_of(PLAIN, 0)
 CHAT = Chat(PLAIN, "chat", is_held=False)
 NAME, ADDRESSES = ["members"], [host_of(0), host_of(1)]
+ETCD = ("etcd:2379",)
+with_and_without_etcd = pytest.mark.parametrize("etcd", [(), ETCD], ids=["alone", "etcd"])
 
 
 class Operated(Cluster):
@@ -50,8 +56,47 @@ class Operated(Cluster):
         request = ChangeConversationRequest(conversation=CHAT.named, **change)
         return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
 
+    def count_tokens(self, machine):
+        reading = machine.agent.conversations.read(ReadConversationRequest(conversation=CHAT.named))
+        return len(machine.agent.loop.wait_for(reading).blocks.tokens)
+
+    def share(self, **settings):
+        """Change shared settings in the files of all members."""
+        section = self.site.config.cluster
+        section = replace(section, shared=replace(section.shared, **settings))
+        self.site.config = replace(self.site.config, cluster=section)
+        for agent in self.running():
+            agent.loop.call_soon(agent.member.reconfigure, self.site.config)
+        self.wait(1)
+
     def delete(self, machine):
         return self.call(machine, "delete", [KEY])
 
     def retrieve(self, machine):
         return self.call(machine, "retrieve", [KEY])
+
+
+def hold(cluster, machine, lease="", ttl_ms=3_600_000):
+    cluster.change(machine, hold={"lease": lease, "ttl_ms": ttl_ms})
+
+
+def records(machine, where="1"):
+    return machine.agent.keeper.ledger.catalogue.records(where)
+
+
+def committed(cluster, count, chat=CHAT):
+    """Return the member with the conversation, the one with its copy, and then the others."""
+    first, *others = cluster.start(count)
+    assert cluster.commit(first, chat)
+    return first, *sorted(others, key=lambda each: not records(each, COPIES))
+
+
+def part(cluster, *machines):
+    cluster.cut_off(*map(cluster.machines.index, machines))
+    cluster.wait()
+
+
+def heal(cluster):
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    assert not any(each.agent.causes() for each in cluster.machines)

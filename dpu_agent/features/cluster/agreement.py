@@ -10,7 +10,9 @@ from dpu_agent.features.cluster.conversation_copies import ConversationCopies, F
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
-from dpu_agent.features.conversations import parcels
+from dpu_agent.features.conversations.ancestry import (
+    supersedes,
+)
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor
@@ -135,7 +137,7 @@ class Agreement:
             await self._edge.tell_peers()  # they may know that member
         is_surveyed = head.member in self._roster.members
         found = await self._survey(record.facts.id)
-        is_newest = all(parcels.supersedes(record, copy) for _, copy in found.copies)
+        is_newest = all(supersedes(record, copy) for _, copy in found.copies)
         if found.holder is not None or not (is_newest or found.unheard):
             raise StaleVersionError(
                 "another member has a newer version; read the conversation, and append again"
@@ -180,7 +182,7 @@ class Agreement:
         fresh = await self._fresh_record(self._heads, conversation)
         if fresh is None:
             return lambda _record: False
-        return lambda record: record.tips == fresh.tips or parcels.supersedes(record, fresh)
+        return lambda record: record.tips == fresh.tips or supersedes(record, fresh)
 
     async def _fresh_record(self, heads: Heads, conversation: bytes) -> ConversationRecord | None:
         if await self._keeper.load(conversation) is None:
@@ -211,7 +213,7 @@ class Agreement:
                 f"outdated; check etcd, or start that member"
             )
         record = await self._keeper.load(record.facts.id) or record
-        if found.holder or not all(parcels.supersedes(record, copy) for _, copy in found.copies):
+        if found.holder or not all(supersedes(record, copy) for _, copy in found.copies):
             self._copies.uncompared.update(self._roster.peers)
             raise StaleVersionError("another member has a newer version; call again")
 
@@ -272,8 +274,7 @@ class Agreement:
         ledger, deletion = self._keeper.ledger, self._edge.node.new_deletion()
         for record in removed:
             if record.keepers and ledger.order is not None and ledger.admits(record):
-                born = ledger.order.born(record)
-                deletion.expiries.add(id=record.facts.id, born=born, written=record.written)
+                deletion.expiries.append(ledger.order.expiry_of(record))
         if deletion.expiries:
             await self._deletions.spread(deletion)
         if self._heads is not None:

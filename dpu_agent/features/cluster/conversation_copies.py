@@ -21,12 +21,18 @@ from dpu_agent.features.cluster.heads import Head, Heads, has_seen
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.conversations import parcels
+from dpu_agent.features.conversations.ancestry import (
+    continues,
+    has_ended,
+    number_of,
+    stamp_of,
+    supersedes,
+)
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
 from dpu_agent.features.conversations.leases import leases_of, unseen_leases
-from dpu_agent.features.conversations.ledger import Ledger, is_cold, number_of, stamp_of
-from dpu_agent.features.conversations.order import has_ended
+from dpu_agent.features.conversations.ledger import Ledger, is_cold
 from dpu_agent.features.conversations.tree import root_of
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
@@ -347,11 +353,11 @@ class ConversationCopies:
     async def has_newer_copy(self, record: ConversationRecord) -> bool:
         """Return whether another member's conversation is an old side of the copy here."""
         copy = await self._keeper.load(parcels.copy_id(record.facts.id))
-        if copy is None or not self._ledger.admits(copy) or parcels.supersedes(record, copy):
+        if copy is None or not self._ledger.admits(copy) or supersedes(record, copy):
             return False
         head = await self._head_of(record.facts.id)
         has_head = has_seen(copy, head) and not has_seen(record, head)
-        return has_head or parcels.supersedes(copy, record)
+        return has_head or supersedes(copy, record)
 
     async def promote(self, conversation: bytes, *, is_restored: bool) -> None:
         """Make the copy here the conversation."""
@@ -445,7 +451,7 @@ class ConversationCopies:
         if not originals:
             async with self._keeper.members.alone_with(conversation, takes=False) as place:
                 return place.is_elsewhere or await self._settle_here(conversation)
-        if not any(parcels.supersedes(each, copy) for each in originals):
+        if not any(supersedes(each, copy) for each in originals):
             # The copy has commits of its own, so the two sides are compared.
             await self.promote(conversation, is_restored=False)
             self.uncompared.update(member.address for member in holders)
@@ -482,7 +488,7 @@ class ConversationCopies:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
         head = await self._head_of(ours.facts.id)
         is_head = [has_seen(each, head) for each in (ours, theirs)]
-        has_own_commits = not parcels.continues(theirs, ours)
+        has_own_commits = not continues(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
         # The winner may lack copies or held blocks, and its member removes ours once it has them.
         stays = self.are_wanted and self._keeper.blocks.has_files and not theirs.copy_of
@@ -516,7 +522,7 @@ class ConversationCopies:
             async with self._keeper.members.turn(conversation):
                 if (record := await self._keeper.load(conversation)) is None:
                     continue
-                rivals = [each for each in copies if not parcels.supersedes(record, each[1])]
+                rivals = [each for each in copies if not supersedes(record, each[1])]
                 head = await self._head_of(conversation) if rivals else b""
                 newer = [member for member, copy in rivals if has_seen(copy, head)]
                 if newer and not has_seen(record, head):  # its copies must stay, and one takes over

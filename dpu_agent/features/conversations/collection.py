@@ -91,6 +91,8 @@ class Collection:
         due, counter = [each for each in self._due(now_ms) if each.facts.id not in busy], "expired"
         if held := [each for each in due if each.facts.leases]:
             ledger.hold(held[0], ConversationHold(), now_ms)
+            if not ledger.admits(held[0]):  # only its hold has spared this copy
+                ledger.remove(held[:1])
             return Collected(has_more=True)
         if not due and is_crowded:
             due = [each for each in self._longest_idle(now_ms) if each.facts.id not in busy]

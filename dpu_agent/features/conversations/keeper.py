@@ -17,6 +17,9 @@ from dpu_agent.base.environment import Environment
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.features.conversations.ancestry import (
+    stamp_of,
+)
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
@@ -28,7 +31,6 @@ from dpu_agent.features.conversations.ledger import (
     is_cold,
     new_record,
     require_base,
-    stamp_of,
     tip_of,
 )
 from dpu_agent.features.conversations.members import Members, out_of_reach

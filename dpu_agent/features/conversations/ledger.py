@@ -12,6 +12,10 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 
 from dpu_agent.config import ConversationsConfig
+from dpu_agent.features.conversations.ancestry import (
+    number_of,
+    stamp_of,
+)
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
@@ -46,16 +50,6 @@ def new_record(namespace: str, scope: bytes, name: str, now_ms: int) -> Conversa
     facts = Conversation(namespace=namespace, name=name, created_ms=now_ms, used_ms=now_ms)
     facts.id = conversation_id(namespace, scope, name)
     return ConversationRecord(facts=facts, scope=scope)
-
-
-def stamp_of(record: ConversationRecord | None) -> bytes:
-    """Return the stamp of the newest version; empty without one."""
-    return record.facts.versions[-1].stamp if record and record.tips else b""
-
-
-def number_of(record: ConversationRecord) -> int:
-    """Return the number of the newest version; 0 without one."""
-    return record.facts.versions[-1].number if record.tips else 0
 
 
 def tip_of(record: ConversationRecord, number: int = 0) -> int:
@@ -143,14 +137,16 @@ class Ledger:
         if not self.admits(record):
             raise StaleVersionError(f"{_GONE}; read the conversation, and append again")
 
-    def _note_write(self, record: ConversationRecord) -> None:
-        if self.order is None:
+    def _note_write(self, record: ConversationRecord, *, is_release: bool = False) -> None:
+        """A copy keeps the stamps of its conversation, or it would outlast that one's expiry."""
+        if self.order is None or record.copy_of:
             return
         is_new = not (record.written or record.tips or self.catalogue.load(record.facts.id))
         if not is_new:
             self.require_admitted(record)
         # Without copies, a member that is cut off acknowledges commits. No earlier drop ends them.
-        self.order.note_write(record, is_new=is_new or self.commits_alone())
+        outranks_drops = self.commits_alone() and not is_release
+        self.order.note_write(record, is_new=is_new or outranks_drops)
 
     def save(self, record: ConversationRecord, *, durable: bool = True) -> None:
         """Write a record whose versions and holds have not changed."""
@@ -282,7 +278,7 @@ class Ledger:
 
     def hold(self, record: ConversationRecord, asked: ConversationHold, now_ms: int) -> list[bytes]:
         """Change a lease, and end those that have run out. Return the keys of a new hold."""
-        self._note_write(record)
+        self._note_write(record, is_release=not asked.ttl_ms)
         leases = {name: each for name, each in leases_of(record).items() if each.end_ms > now_ms}
         former_ms = leases.pop(asked.lease, Lease()).end_ms
         if asked.ttl_ms:

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from dpu_agent.features.conversations.ancestry import (
+    outline_of,
+    stamp_of,
+    supersedes,
+)
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.stamps import StampClock
+from kvlane.cluster.v1.gossip_pb2 import Expiry
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 
@@ -20,8 +26,26 @@ class Order:
     def admits(self, record: ConversationRecord) -> bool:
         """Return whether no drop or expiry has ended a conversation or a copy."""
         conversation = record.copy_of or record.facts.id
-        written = None if record.facts.leases else record.written
-        return self._journal.floors.admit_conversation(conversation, self.born(record), written)
+        floors = self._journal.floors
+        if self.born(record) < floors.dropped_at(conversation):
+            return False
+        expiries = () if record.facts.leases else floors.expiries_of(conversation)
+        return not any(self._ends(expiry, record) for expiry in expiries)
+
+    def expiry_of(self, record: ConversationRecord) -> Expiry:
+        """Return the expiry that ends a conversation and its copies."""
+        expiry = Expiry(id=record.facts.id, born=self.born(record), written=record.written)
+        expiry.outline = outline_of(record).SerializeToString()
+        return expiry
+
+    def _ends(self, expiry: Expiry, record: ConversationRecord) -> bool:
+        """A member that is cut off expires its side, while hosts may use another one."""
+        if expiry.born != self.born(record) or expiry.written < record.written:
+            return False
+        expired = ConversationRecord.FromString(expiry.outline)
+        if stamp_of(expired) == stamp_of(record):
+            return expired.moves >= record.moves
+        return supersedes(expired, record)
 
     def note_birth(self, record: ConversationRecord) -> None:
         """Begin a record anew, so that it outranks all earlier drops."""
@@ -34,8 +58,3 @@ class Order:
             self.note_birth(record)
         else:
             record.born, record.written = self.born(record), self._clock.new_stamp()
-
-
-def has_ended(one: ConversationRecord, other: ConversationRecord) -> bool:
-    """Return whether a record began after a drop of the other. A member may lack that drop yet."""
-    return 0 < other.born < one.dropped

@@ -8,9 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import blake2b
 
+from dpu_agent.features.conversations.ancestry import (
+    continues,
+    follows,
+    has_ended,
+    number_of,
+    stamp_of,
+    supersedes,
+)
 from dpu_agent.features.conversations.leases import set_leases, unseen_leases
-from dpu_agent.features.conversations.ledger import Ledger, number_of, stamp_of
-from dpu_agent.features.conversations.order import has_ended
+from dpu_agent.features.conversations.ledger import Ledger
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationParcel
 from kvlane.control.conversations import blocks_message, blocks_of, conversation_id
@@ -250,38 +257,3 @@ def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
 def replaces(record: ConversationRecord, copy: ConversationRecord) -> bool:
     """Return whether a record has all commits and all holds of a copy."""
     return supersedes(record, copy) and not unseen_leases(record, copy)
-
-
-def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
-    """Return whether a record has all commits of a copy, which may be older than its versions."""
-    if follows(record, copy):
-        return True
-    if not record.tips or record.facts.created_ms != copy.facts.created_ms:
-        return False
-    kept = [each.number for each in record.facts.versions]  # a hold may leave gaps
-    if number_of(copy) in kept or number_of(copy) > kept[-1]:
-        return False
-    # Two histories part at a takeover that only one of them has seen.
-    partings = set(record.takeovers.items()) ^ set(copy.takeovers.items())
-    return all(number >= number_of(copy) for _, number in partings)
-
-
-def continues(one: ConversationRecord, other: ConversationRecord) -> bool:
-    """Return whether a side has all commits of another.
-
-    Two sides may also part without a takeover, by a broken move or a restore. So an old side
-    counts as contained only if a copy has taken over at its very version.
-    """
-    is_taken_over = number_of(other) in one.takeovers.values()
-    return follows(one, other) or (is_taken_over and supersedes(one, other))
-
-
-def follows(one: ConversationRecord, other: ConversationRecord) -> bool:
-    """Return whether a side has seen the other's newest version, a later try of it, or its drop."""
-    if has_ended(one, other) or has_ended(other, one):
-        return has_ended(one, other)
-    if stamp_of(other) in {b"", *one.arrivals, *(each.stamp for each in one.facts.versions)}:
-        return True
-    tried = other.facts.versions[-1]
-    tries = [each for each in one.repeats if each.commit_id == tried.commit_id != 0]
-    return any(each.tokens >= tried.tokens for each in tries)

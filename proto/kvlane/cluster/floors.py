@@ -7,18 +7,17 @@ whether it comes by an offer, a fetch or a restore. So deletions may come twice,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import copy
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
-from kvlane.cluster.v1.gossip_pb2 import Deletion
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Expiry
 from kvlane.control.conversations import ID_BYTES
 from kvlane.key_names import key_names
 from kvlane.limits import KEY_BYTES
 
-_Name = bytes | tuple[bytes, int]
-"""A block's key or a conversation's id; for an expiry, that id with the conversation's birth."""
 Watcher = Callable[[bytes, int, int], None]
 """Takes a key with its former and its new floor."""
 
@@ -27,9 +26,10 @@ class Floors:
     """An index of a journal's deletions. One thread changes it, and any may read."""
 
     def __init__(self) -> None:
-        self._stamps: dict[_Name, int] = {}
+        self._stamps: dict[bytes, int] = {}
         self._ended_heads: dict[tuple[bytes, bytes], int] = {}
         """The stamp of the drop that has ended each head of a conversation."""
+        self._expiries: dict[bytes, tuple[Expiry, ...]] = {}
         self._watcher: Watcher | None = None
 
     def watch(self, watcher: Watcher) -> None:
@@ -38,8 +38,8 @@ class Floors:
         for name, stamp in self._stamps.items():
             self._tell(name, 0, stamp)
 
-    def _tell(self, name: _Name, former: int, stamp: int) -> None:
-        if self._watcher is not None and isinstance(name, bytes) and len(name) == KEY_BYTES:
+    def _tell(self, name: bytes, former: int, stamp: int) -> None:
+        if self._watcher is not None and len(name) == KEY_BYTES:
             self._watcher(name, former, stamp)
 
     def add(self, deletion: Deletion) -> None:
@@ -51,6 +51,9 @@ class Floors:
                 self._tell(name, former, stamp)
         for head in deletion.ended_heads:
             self._ended_heads[deletion.conversations, head] = deletion.stamp
+        for expiry in deletion.expiries:
+            if expiry not in (known := self.expiries_of(expiry.id)):
+                self._expiries[expiry.id] = *known, copy(expiry)  # it must not keep its packet
 
     def forget(self, deletion: Deletion) -> None:
         """Remove the floors that a deletion has set, unless later ones have raised them."""
@@ -61,6 +64,11 @@ class Floors:
                 self._tell(name, stamp, 0)
         for head in deletion.ended_heads:
             self._ended_heads.pop((deletion.conversations, head), None)
+        for expiry in deletion.expiries:
+            if left := tuple(each for each in self.expiries_of(expiry.id) if each != expiry):
+                self._expiries[expiry.id] = left
+            else:
+                self._expiries.pop(expiry.id, None)
 
     def of(self, keys: KeyArray) -> NDArray[np.int64]:
         """Return each key's floor; 0 for none."""
@@ -80,16 +88,13 @@ class Floors:
         """Return the stamp of the drop that has ended a head in etcd; 0 for none."""
         return self._ended_heads.get((conversation, head), 0)
 
-    def admit_conversation(self, conversation: bytes, born: int, written: int | None) -> bool:
-        """Return whether no drop or expiry has ended it. ``written`` is None while it is held."""
-        has_expired = written is not None and written < self._stamps.get((conversation, born), 0)
-        return born >= self.dropped_at(conversation) and not has_expired
+    def expiries_of(self, conversation: bytes) -> tuple[Expiry, ...]:
+        """Return the expiries under a conversation's name. Each ends only one side's commits."""
+        return self._expiries.get(conversation, ())
 
 
-def _floors_in(deletion: Deletion) -> Iterator[tuple[_Name, int]]:
+def _floors_in(deletion: Deletion) -> Iterator[tuple[bytes, int]]:
     if stamp := deletion.stamp:
         for joined, size in (deletion.keys, KEY_BYTES), (deletion.conversations, ID_BYTES):
             for at in range(0, len(joined), size):
                 yield joined[at : at + size], stamp
-    for each in deletion.expiries:
-        yield (each.id, each.born), each.written + 1

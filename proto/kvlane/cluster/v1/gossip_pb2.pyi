@@ -120,14 +120,16 @@ class Deletion(_message.Message):
     def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Expiry(_message.Message):
-    __slots__ = ("id", "born", "written")
+    __slots__ = ("id", "born", "written", "outline")
     ID_FIELD_NUMBER: _ClassVar[int]
     BORN_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    OUTLINE_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     born: int
     written: int
-    def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ...) -> None: ...
+    outline: bytes
+    def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., outline: _Optional[bytes] = ...) -> None: ...
 
 class Journal(_message.Message):
     __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding")

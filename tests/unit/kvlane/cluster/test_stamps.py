@@ -73,9 +73,11 @@ def test_a_forgotten_deletion_leaves_a_higher_floor():
     assert floors.of(rows_of(KEY + OTHER_KEY)).tolist() == [5, 0]
 
 
-def test_a_drop_ends_earlier_conversations_and_an_expiry_only_the_version_that_it_names():
-    floors, deletion = Floors(), Deletion(conversations=CHAT, stamp=5)
-    deletion.expiries.add(id=CHAT, born=6, written=8)
-    floors.add(deletion)
-    verdicts = {(4, 9): False, (6, 8): False, (6, 9): True, (6, None): True, (7, 7): True}
-    assert {each: floors.admit_conversation(CHAT, *each) for each in verdicts} == verdicts
+def test_an_expiry_counts_once_and_goes_with_its_deletion():
+    floors = Floors()
+    first, second = (Deletion(expiries=[{"id": CHAT, "written": stamp}]) for stamp in (8, 9))
+    for deletion in first, first, second:
+        floors.add(deletion)
+    assert floors.expiries_of(CHAT) == (*first.expiries, *second.expiries)
+    floors.forget(first)
+    assert floors.expiries_of(CHAT) == (*second.expiries,)
