@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from functools import partial
 
 from dpu_agent.cache._store_kernels import Statuses
@@ -101,7 +102,23 @@ class Deletions:
         return search.statuses
 
     async def spread(self, deletion: Deletion, former_keys: bytes = b"") -> Search:
-        """Do as ``Search.spread``. The members that miss it are told as soon as they answer."""
+        """Do as ``Search.spread``. The members that miss it are told as soon as they answer.
+
+        They may stay silent for longer than the journals reach, so those must name them as away.
+        """
+        search, node = await self._spread_once(deletion, former_keys), self._node
+        members = node.roster.members.values() if search.unheard else ()
+        silent = {
+            e.identity for e in members if e.boot in search.unheard and e.member.orders_writes
+        }
+        if not (deletion.expiries or silent.issubset(deletion.away)):
+            named = copy(deletion)
+            named.id = self._edge.random.getrandbits(64)
+            named.away[:] = sorted(silent.union(deletion.away))
+            await self._spread_once(named, b"")
+        return search
+
+    async def _spread_once(self, deletion: Deletion, former_keys: bytes) -> Search:
         way = partial(Search.spread, deletion=deletion, former_keys=former_keys)
         self._note_behind(search := await self._edge.search(way, rows_of(b"")))
         return search

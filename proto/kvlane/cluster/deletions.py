@@ -9,18 +9,19 @@ these await. Time is the cluster's own clock, which stands still while no member
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from enum import Enum, auto
 
 from kvlane.cluster.floors import Floors
 from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.stamps import StampClock
-from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member
+from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Rng
 
 _GIVEN_UP = -1
-_KEPT_RUNS = 16
+_KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
 _PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
@@ -67,6 +68,8 @@ class DeletionJournal:
         self._is_upgrading = state.is_upgrading or bool(state.serial and not state.stamp)
         self._restored_stamp, self._learnt_stamp = state.restored_stamp, state.learnt_stamp
         self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
+        self.forgotten_runs: dict[int, ForgottenRun] = {}
+        self._note_forgotten_runs(state.forgotten_runs)
         self.floors = Floors()
         self._deletions: dict[int, Deletion] = {}
         self._of_values: dict[bytes, Deletion] = {}
@@ -106,6 +109,7 @@ class DeletionJournal:
             base_stamp=self.base_stamp,
             forgotten_stamp=self.forgotten_stamp,
             forgotten_for=self._forgotten_for,
+            forgotten_runs=self.forgotten_runs.values(),
             learnt_stamp=self._learnt_stamp,
             restored_stamp=self._restored_stamp,
             is_upgrading=self._is_upgrading,
@@ -162,6 +166,18 @@ class DeletionJournal:
         """Record that no more deletions are noted for a member's files, if its rumor says so."""
         if files_id := member.member.forgotten_files:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
+        if member.may_run_forgotten:
+            run = ForgottenRun(boot=member.boot, clock_ms=self.clock_ms)
+            run.incarnation = member.member.incarnation
+            self._note_forgotten_runs([run])
+
+    def _note_forgotten_runs(self, runs: Iterable[ForgottenRun]) -> None:
+        kept = self.forgotten_runs
+        for run in runs:
+            if run.boot not in kept or kept[run.boot].incarnation < run.incarnation:
+                kept[run.boot] = copy(run)  # it must not keep its packet
+        while len(kept) > _KEPT_FORGOTTEN_RUNS:
+            del kept[min(kept, key=lambda boot: kept[boot].clock_ms)]
 
     def hear_farewell(self, rumor: Rumor) -> None:
         """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
@@ -180,7 +196,7 @@ class DeletionJournal:
                 return
             if _replaces(deletion, former):
                 self._remove(former)
-            self._of_values[places] = max(former, deletion, key=_stamp_of)
+            self._of_values[places] = max(former, deletion, key=_rank_of)
         self._deletions[deletion.id] = deletion
         self._unsaved.append(deletion)
         self.nbytes += deletion.ByteSize()
@@ -194,7 +210,9 @@ class DeletionJournal:
         self.floors.forget(deletion)
         if self._of_values.get(deletion.keys) is deletion:
             del self._of_values[deletion.keys]
-        self._note_forgotten(deletion.stamp, dict.fromkeys(deletion.away, deletion.stamp))
+        # No other kind is confirmed while a member that is away may run.
+        missed_by = deletion.away if deletion.has_successor or deletion.conversations else ()
+        self._note_forgotten(deletion.stamp, dict.fromkeys(missed_by, deletion.stamp))
 
     def _note_forgotten(self, stamp: int, by_member: Mapping[int, int]) -> None:
         self.forgotten_stamp = max(self.forgotten_stamp, stamp)
@@ -258,18 +276,23 @@ class DeletionJournal:
         Where a deletion or the blocks have no stamps, only those for which it was away count.
         """
         new = (each for each in answer.deletions if each.id not in self._deletions)
-        fresh = (each for each in new if each.clock_ms >= self._horizon_ms)
-        return [
-            each
-            for each in fresh
-            if (each.stamp and not self._is_upgrading) or self._names.intersection(each.away)
-        ]
+        return list(filter(self._concerns_member, new))
+
+    def _concerns_member(self, deletion: Deletion) -> bool:
+        was_away = not self._names.isdisjoint(deletion.away)
+        is_ordered = bool(deletion.stamp) and not self._is_upgrading
+        if deletion.clock_ms < self._horizon_ms:  # this journal may have overflowed on its own
+            return was_away and is_ordered
+        return was_away or is_ordered
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
         if any(answer.forgotten_for.get(name, 0) > self._learnt_stamp for name in self._names):
             self._outdate()  # it has run, but was cut off for longer than the journals reach
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
+        self._note_forgotten_runs(answer.forgotten_runs)
+        for boot in self.forgotten_runs.keys() & self._runs:
+            self._give_up(boot)
         if self._files_id and not self.custody:  # a newcomer has noted them by a clock that lags
             for each in self._deletions.values():
                 self.nbytes -= each.ByteSize()
@@ -427,11 +450,11 @@ def _run_of(member: Rumor) -> tuple[int, bool, bool]:
 
 def _replaces(one: Deletion, other: Deletion) -> bool:
     """A member of an earlier release applies only the deletions that name it as away."""
-    return one.stamp > other.stamp and set(one.away) >= set(other.away)
+    return _rank_of(one) > _rank_of(other) and set(one.away) >= set(other.away)
 
 
-def _stamp_of(deletion: Deletion) -> int:
-    return deletion.stamp
+def _rank_of(deletion: Deletion) -> tuple[int, int]:
+    return deletion.stamp, len(deletion.away)
 
 
 def _time_of(deletion: Deletion) -> int:
@@ -440,7 +463,7 @@ def _time_of(deletion: Deletion) -> int:
 
 def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
-    lists = list(state.custody), list(state.awaited), list(state.runs)
+    lists = list(state.custody), list(state.awaited), list(state.runs), list(state.forgotten_runs)
     flags = state.has_left, state.is_founding, is_given_up
     return *lists, *flags, state.base_stamp, state.restored_stamp
 

@@ -85,6 +85,7 @@ class Node:
         self.repairs = RepairSchedule(now)
         me.withholds = not self.journal.is_current
         self.roster = Roster(me, timing)
+        self.roster.forgotten_runs = self.journal.forgotten_runs
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -60,6 +60,12 @@ class Rumor:
         return self.state == LEFT and not self.is_away
 
     @property
+    def may_run_forgotten(self) -> bool:
+        """True for a member that an operator has given up, and whose machine was silent."""
+        is_given_up = self.member.leaves and self.member.incarnation >= _FAREWELL_INCARNATIONS
+        return is_given_up and self.has_left_empty and not self.member.has_stopped
+
+    @property
     def identity(self) -> int:
         """The number that stands for the member's blocks."""
         return self.member.files_id or self.boot
@@ -80,6 +86,11 @@ def rumor_of(member: Member) -> Rumor:
     rank = (member.incarnation, member.boot, member.state)
     raw = member.SerializeToString()
     return Rumor(member, raw, member.address, member.boot, member.state, rank)
+
+
+def _farewell_to(rumor: Rumor, incarnation: int) -> Rumor:
+    files = {"files_id": 0, "forgotten_files": rumor.member.files_id}
+    return rumor.but(incarnation=incarnation, state=LEFT, leaves=True, **files)
 
 
 @functools.lru_cache(maxsize=8192)
@@ -118,6 +129,8 @@ class Roster:
         """Each change as (old, new), until the node takes the list."""
         self.farewells: list[Rumor] = []
         """The rumors that may give this member up, until the node takes the list."""
+        self.forgotten_runs: Mapping[int, gossip_pb2.ForgottenRun] = {}
+        """The journal's, by boot number."""
         self.unsent: dict[str, list[Any]] = {}
         """[transmissions so far, rumor's bytes] by the member's address."""
         self.overruled: Counter[int] = Counter()
@@ -148,7 +161,10 @@ class Roster:
         """Believe a rumor if it outranks the known one."""
         known = self.members.get(rumor.address)
         if known is None:
-            if rumor.state < DEAD or rumor.is_away:
+            run = self.forgotten_runs.get(rumor.boot)
+            if run is not None and rumor.member.incarnation < run.incarnation:
+                self._replace(None, _farewell_to(rumor, run.incarnation), now)
+            elif rumor.state < DEAD or rumor.is_away:
                 self._replace(None, rumor, now)
             elif rumor.member.forgotten_files:
                 self.farewells.append(rumor)
@@ -240,10 +256,9 @@ class Roster:
 
         Unless it is ``for_good``, its files are back at another address.
         """
-        files_id = self.members[address].member.files_id
         if for_good:
-            farewell = {"files_id": 0, "forgotten_files": files_id, "leaves": True}
-            self._amend(address, now, _FAREWELL_INCARNATIONS, state=LEFT, **farewell)
+            known = self.members[address]
+            self.apply(_farewell_to(known, known.member.incarnation + _FAREWELL_INCARNATIONS), now)
         else:
             self._amend(address, now, state=LEFT, files_id=0, forgotten_files=0)
 
@@ -253,9 +268,9 @@ class Roster:
         if known is not None and known.state == DEAD and not known.has_stopped:
             self._amend(address, now, has_stopped=True)
 
-    def _amend(self, address: str, now: int, step: int = 1, **fields: Any) -> None:
+    def _amend(self, address: str, now: int, **fields: Any) -> None:
         known = self.members[address]
-        self.apply(known.but(incarnation=known.member.incarnation + step, **fields), now)
+        self.apply(known.but(incarnation=known.member.incarnation + 1, **fields), now)
 
     def forget(self, now: int) -> None:
         """Remove the members that have had no blocks for a day."""

@@ -175,10 +175,12 @@ class Search:
     def spread(self, deletion: Deletion, former_keys: bytes) -> Rounds:
         """Have all present members apply and note a deletion. ``unheard`` has those that have not.
 
-        A member of an earlier release deletes ``former_keys``, whatever their age.
+        A member of an earlier release deletes ``former_keys``, whatever their age. One that the
+        deletion names as away learns it from a journal, together with all earlier ones.
         """
-        present = list(self._around.roster.by_boot.values())
-        self.unheard, self.custodians = {each.boot for each in present} | self._away(), 0
+        by_boot, named = self._around.roster.by_boot, set(deletion.away)
+        present = [each for each in by_boot.values() if each.identity not in named]
+        self.unheard, self.custodians = {*by_boot} | self._away(), 0
         for first in range(0, len(present), QUESTIONS_AT_ONCE):
             peers = present[first : first + QUESTIONS_AT_ONCE]
             positions = list(range(len(self._keys)))

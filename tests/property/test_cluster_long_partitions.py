@@ -1,0 +1,82 @@
+"""A partition outlasts the journal of deletions, and fences the right members."""
+
+import pytest
+
+from kvlane.capsule import KeyStatus
+from kvlane.cluster import deletions, roster
+from kvlane.cluster.limits import SECOND
+from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster(new_cluster, monkeypatch):
+    monkeypatch.setattr(roster, "FORGET_NS", 20 * SECOND)
+    monkeypatch.setattr(deletions, "MAX_DELETIONS", 8)
+    cluster = new_cluster(ADDRESSES, 2)
+    cluster.share(deletions_kept_s=100)
+    return cluster
+
+
+def fenced_after_healing(cluster):
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    return [each for each in cluster.machines if not each.agent.serves]
+
+
+def store_value(machine):
+    machine.agent.loop.wait_for(machine.agent.nvme.store(b"key", b"value", 0))
+
+
+def test_refused_deletes_and_expiries_fence_no_member(cluster):
+    first, *_ = committed(cluster, 3, CHAT._replace(idle_s=25))
+    part(cluster, first)
+    assert cluster.delete(first) == KeyStatus.ABORTED
+    cluster.wait(120)
+    assert fenced_after_healing(cluster) == []
+
+
+def test_a_member_whose_own_journal_has_overflowed_applies_a_missed_drop(cluster):
+    first, keeper, _ = committed(cluster, 3)
+    part(cluster, first)
+    cluster.change(keeper, drop=True)
+    cluster.wait(2)
+    assert {cluster.delete(first) for _ in range(10)} == {KeyStatus.ABORTED}
+    assert fenced_after_healing(cluster) in ([], [first])
+    assert cluster.count_tokens(keeper) == 0
+
+
+@pytest.mark.parametrize("call", ["drop", "Store"])
+@pytest.mark.parametrize("away_s", [1, 120])
+def test_a_call_before_a_death_is_noticed_fences_only_a_late_member(call, away_s, cluster):
+    first, keeper, _ = committed(cluster, 3)
+    cluster.cut_off(cluster.machines.index(keeper))
+    if call == "drop":
+        cluster.change(first, drop=True)
+    else:
+        store_value(first)
+    cluster.wait(away_s)
+    if away_s == 1:
+        heal(cluster)
+    assert fenced_after_healing(cluster) == [keeper] * (away_s > 1)
+    assert cluster.count_tokens(first) == 2 * (call != "drop")
+
+
+@pytest.mark.parametrize("restarts", [(), (0, 1), (2,)], ids=["none", "others", "itself"])
+def test_a_forgotten_member_is_fenced_however_late_it_returns(restarts, cluster):
+    first, _, forgotten = machines = cluster.start(3)
+    assert cluster.store(forgotten) == KeyStatus.OK
+    part(cluster, forgotten)
+    first.agent.loop.wait_for(first.agent.forget(forgotten.agent.member.node.mail.address))
+    cluster.wait(5)
+    assert cluster.delete(first) == KeyStatus.OK
+    cluster.wait(150)
+    for number in restarts:
+        machines[number].agent.kill()
+        cluster.restart(machines[number])
+    cluster.wait(5)
+    assert fenced_after_healing(cluster) == [forgotten]
+    assert cluster.retrieve(first) is None
+    forgotten.agent.loop.wait_for(forgotten.agent.member.deletions.admit(drops=True))
+    heal(cluster)
