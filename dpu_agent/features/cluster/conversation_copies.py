@@ -69,6 +69,8 @@ class ConversationCopies:
         self.replicas = Replicas()
         self.on_ended: Callable[[Sequence[ConversationRecord]], None] = lambda _records: None
         """Is told of the records that deletions have removed."""
+        self.on_displaced: Callable[[], None] = lambda: None
+        """Is called when a crowded catalogue has removed a copy."""
         self.are_settings_current: Callable[[], bool] = lambda: True
 
     @property
@@ -102,7 +104,9 @@ class ConversationCopies:
                 "too few members have synced the version; see `kvlane cluster status`"
             )
 
-    async def spread(self, conversation: bytes, *, is_commit: bool = False) -> bool:
+    async def spread(
+        self, conversation: bytes, *, is_commit: bool = False, needs_zones: bool = False
+    ) -> bool:
         """Copy a locked conversation, and remove surplus copies; return whether it has enough."""
         keeper, node, me = self._keeper, self._node, self._node.roster.me
         if (record := await keeper.load(conversation)) is None:
@@ -113,20 +117,27 @@ class ConversationCopies:
         files = {boot: plan.members[boot].member.files_id for boot in ranked}
         places = {files_id: place for place, files_id in enumerate(former)}
         ranked.sort(key=lambda boot: places.get(files[boot], len(places)))
-        if unreachable := self._edge.unreachable:
-            ranked.sort(key=lambda boot: plan.members[boot].address in unreachable)
-        copying, record.sender = Copying(plan, ranked, [{me.boot}]), me.identity
+        record.sender = me.identity
+
+        def is_unreachable(boot: int) -> bool:
+            return plan.members[boot].address in self._edge.unreachable
+
+        copying = Copying(plan, ranked, [{me.boot}], is_unreachable)
 
         async def offer(boot: int) -> None:
             has_former = is_commit and len(record.tips) > 1 and files[boot] in former
-            copying.note(boot, [0], [await self._offer(plan.members[boot], record, has_former)])
+            is_kept = await self._offer(plan.members[boot], record, has_former)
+            copying.note(boot, [0], [is_kept])
+            if not (is_kept or is_unreachable(boot)):
+                copying.allow_another()
 
         while offers := copying.offers():
             await asyncio.gather(*map(offer, offers))
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
         if not copying.are_enough()[0]:
             node.repairs.ask(self._edge.now_ns())
-            return False
+            if needs_zones or not copying.have_count()[0]:
+                return False
         if keepers != former:
             await keeper.run(self._note_keepers, conversation, keepers)
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
@@ -186,7 +197,7 @@ class ConversationCopies:
     async def keep(self, parcel: ConversationParcel, sender: Rumor) -> bool:
         """Sync a copy with its blocks; return False if that is refused."""
         keeper, me = self._keeper, self._node.roster.me.member
-        if me.draining:
+        if me.draining or await keeper.run(keeper.collection.would_displace, parcel.record):
             return False
         self.note_arrival(parcel.record)
         if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
@@ -534,7 +545,7 @@ class ConversationCopies:
                     continue
                 keepers = [*record.keepers, *(member.member.files_id for member, _ in copies)]
                 await self._keeper.run(self._note_keepers, conversation, [*dict.fromkeys(keepers)])
-                lacking += not await self.spread(conversation)
+                lacking += not await self.spread(conversation, needs_zones=True)
             nbytes = record.facts.row_bytes * (
                 record.facts.versions[-1].tokens if record.tips else 0
             )

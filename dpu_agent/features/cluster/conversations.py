@@ -423,6 +423,8 @@ class ConversationMembers(Members):
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
+        if any(record.copy_of for record in removed):
+            self.copies.on_displaced()
         removed = [record for record in removed if not record.copy_of]
         if copied := [record for record in removed if record.keepers]:
             ids = b"".join(record.facts.id for record in copied)

@@ -115,13 +115,18 @@ class Copies:
         for start in range(0, len(keys), size):
             batch = keys[start : start + size]
             takers.plan = self._node.around().copies
-            copying = Copying(takers.plan, takers, [[self._me]] * len(batch))
+            copying = Copying(takers.plan, takers, [[self._me]] * len(batch), self._is_last_resort)
             await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
             if len(unsynced := np.flatnonzero((await here)[start : start + size] != OK)):
                 copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))
                 await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
-            done.append(copying.are_enough())
+            done.append(copying.have_count())
+            if (done[-1] & ~copying.are_enough()).any():
+                self._node.repairs.ask(self._edge.now_ns())
         return np.concatenate(done)
+
+    def _is_last_resort(self, boot: int) -> bool:
+        return self._offers.has_failed(boot) or self._offers.is_full(boot)
 
     async def _spread(
         self, copying: Copying, source: int, keys: KeyArray, terms: OfferTerms, counter: str
@@ -129,11 +134,13 @@ class Copies:
         async def offer(boot: int, positions: list[int]) -> None:
             if terms.is_paced and not await self._offers.await_turn(boot):
                 return  # the next round chooses again
-            taker = self._node.roster.by_boot.get(boot)
+            taker, was_full = self._node.roster.by_boot.get(boot), self._offers.is_full(boot)
             taken = (
                 await self._offers.make(taker, source, keys[positions], terms) if taker else None
             )
             copying.note(boot, positions, taken)
+            if self._offers.is_full(boot) and not was_full:
+                copying.allow_another()
             self._node.mail.counts[counter] += 0 if taken is None else int(taken.sum())
 
         while offers := copying.offers():

@@ -33,6 +33,7 @@ _BATCH_BLOCKS, _BATCHES_IN_MEMORY = 256, 4
 _SYNC_S = 10.0
 """The time that a taker's files get for a batch; full ones give up after half of it."""
 _DOUBT_S = 30.0
+_WITHOUT_ROOM = frozenset([KeyStatus.NO_SPACE, KeyStatus.NOT_PERSISTENT])
 
 
 class OfferTerms(NamedTuple):
@@ -59,6 +60,7 @@ class Offers:
     def __init__(self, edge: Edge, own: LocalBlocks, intake: Intake, sources: Sources) -> None:
         self._edge, self._own, self._intake, self._sources = edge, own, intake, sources
         self._failed_at_s: dict[int, float] = {}
+        self._refused_at_s: dict[int, float] = {}
         self.window = OfferWindow(edge, own.store.shape.capacity_bytes)
         edge.handlers["offer"] = self._on_offer
 
@@ -70,6 +72,10 @@ class Offers:
     def has_failed(self, boot: int) -> bool:
         """Return whether a member has lately left an offer unanswered."""
         return self._edge.now_s() - self._failed_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
+
+    def is_full(self, boot: int) -> bool:
+        """Return whether a member has lately had no room for any block of an offer."""
+        return self._edge.now_s() - self._refused_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
 
     async def await_turn(self, boot: int) -> bool:
         """Return True if a paced offer to a member can be made at once.
@@ -127,6 +133,10 @@ class Offers:
             self._failed_at_s[taker.boot] = self._edge.now_s()
             return None
         self._failed_at_s.pop(taker.boot, None)
+        self._refused_at_s.pop(taker.boot, None)
+        if terms.persistent and _WITHOUT_ROOM.issuperset(answer.found):
+            self._refused_at_s = {b: at for b, at in self._refused_at_s.items() if self.is_full(b)}
+            self._refused_at_s[taker.boot] = edge.now_s()
         taken: Mask = np.isin(np.frombuffer(answer.found, np.uint8), (OK, SUPERSEDED))
         return taken if len(taken) == len(keys) else None
 

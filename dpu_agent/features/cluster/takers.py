@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from dpu_agent.features.cluster.offers import Offers
 from kvlane.capsule import KeyArray
-from kvlane.cluster.node import FAILED, LAGGING, Node
+from kvlane.cluster.node import DOUBTFUL, FAILED, LAGGING, Node
 from kvlane.cluster.placement import fingerprints_of
 
 
@@ -27,4 +27,6 @@ class Takers:
     def _flaw_of(self, boot: int) -> int:
         if self._offers.has_failed(boot):
             return FAILED
+        if self._offers.is_full(boot):
+            return DOUBTFUL
         return LAGGING * (not self._is_store and self._offers.window.lags(boot))

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dpu_agent.base.key_set import KeySet
+from dpu_agent.features.conversations.catalogue import COPIES
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.ledger import Ledger
 from dpu_agent.tiers.lower_tier import key_rows
@@ -17,6 +18,9 @@ from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRe
 _NODES_AT_ONCE, _CONVERSATIONS_AT_ONCE = 256, 32
 _CROWDED = 0.8
 """Above this part of the catalogue's limit, the longest idle conversations expire early."""
+_ROOMY = 0.7
+"""Below this part, the displaced copies may come back."""
+_SAMPLED_COPIES = 15
 _CHOICE_LASTS_MS = 5_000
 
 
@@ -53,6 +57,15 @@ class Collection:
         self._heaviest = "", 0
         """The namespace that a crowded catalogue takes from, and the end of that choice."""
         self._reprieves: list[Reprieve] = []
+        self._sampled_until = b""
+        self._displaced_until_ms = 0
+        """The latest use among the copies that were displaced."""
+
+    def would_displace(self, record: ConversationRecord) -> bool:
+        """Return whether a copy of this record would soon be displaced, so it belongs elsewhere."""
+        if record.facts.leases or record.facts.used_ms > self._displaced_until_ms:
+            return False
+        return self._ledger.catalogue.nbytes > _ROOMY * self._ledger.most_bytes
 
     def spare(self, reprieve: Reprieve) -> None:
         """Delete none of some blocks until ``free_spared``."""
@@ -129,4 +142,24 @@ class Collection:
         where = "is_held = 0 AND namespace = ? ORDER BY used_ms LIMIT 1"
         if not (found := catalogue.records(where, self._heaviest[0])):
             self._heaviest = "", 0
-        return found
+        if not (found and (copies := self._sample_copies())):
+            return found
+        # A copy misses its conversation's reads, and its loss costs a repair. So one goes only if
+        # most are idle for longer than all conversations here.
+        median = copies[len(copies) // 2]
+        if not found[0].copy_of and found[0].facts.used_ms <= median.facts.used_ms:
+            return found
+        self._displaced_until_ms = max(self._displaced_until_ms, copies[0].facts.used_ms)
+        return copies[:1]
+
+    def _sample_copies(self) -> list[ConversationRecord]:
+        """Return the next few copies, the longest idle first. No index has their last use."""
+        where = f"is_held = 0 AND {COPIES} AND namespace = ? AND id > ? ORDER BY id LIMIT ?"
+        for after in self._sampled_until, b"":
+            copies = self._ledger.catalogue.records(
+                where, self._heaviest[0], after, _SAMPLED_COPIES
+            )
+            if len(copies) == _SAMPLED_COPIES:
+                self._sampled_until = copies[-1].facts.id
+                break
+        return sorted(copies, key=lambda each: each.facts.used_ms)

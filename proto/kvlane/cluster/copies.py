@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import filterfalse
 
 import numpy as np
@@ -15,6 +15,7 @@ from kvlane.cluster.roster import DEAD, LEFT, Rumor
 
 _SPARE_OFFERS = 3
 """A block is offered to so many more members than it needs, if some refuse."""
+_MOST_OFFERS = 64
 _FIRST_RANKED = 16
 _SOON_NS, _FIRST_RETRY_NS, _LAST_RETRY_NS = 2 * SECOND, 4 * SECOND, 600 * SECOND
 _ROUTINE_NS = 3600 * SECOND
@@ -44,6 +45,10 @@ class CopyPlan:
         """Return whether the copies of these members fulfil the plan."""
         counted = self.members.keys() & keepers
         return len(counted) >= self.copies and len(self._zones_of(counted)) >= self._zones
+
+    def has_count(self, keepers: Iterable[int]) -> bool:
+        """Return whether they are enough to acknowledge a write, in whatever zones."""
+        return len(self.members.keys() & keepers) >= self.copies
 
     def ranked(self, fingerprint: int) -> list[int]:
         """All members in the order in which they get a batch, by weighted rendezvous."""
@@ -82,15 +87,25 @@ class Copying:
     """One batch on its way to enough members. The edge makes ``offers`` until there are none."""
 
     def __init__(
-        self, plan: CopyPlan, candidates: Iterable[int], keepers: Sequence[Collection[int]]
+        self,
+        plan: CopyPlan,
+        candidates: Iterable[int],
+        keepers: Sequence[Collection[int]],
+        is_last_resort: Callable[[int], bool] = lambda _boot: False,
     ) -> None:
         """``keepers`` has the members that have synced each block.
 
         ``candidates`` are in order. They are iterated anew for all ``offers``, as far as needed.
+        One that ``is_last_resort`` is tried only for the count, and not for its zone.
         """
         self._plan, self._candidates, self._silent = plan, candidates, set[int]()
         self.keepers = list(map(frozenset, keepers))
         self._tried = [frozenset[int]()] * len(keepers)
+        self._is_last_resort, self._most_offers = is_last_resort, plan.copies + _SPARE_OFFERS
+
+    def allow_another(self) -> None:
+        """Make up for an offer to a member that has turned out to be full."""
+        self._most_offers = min(self._most_offers + 1, _MOST_OFFERS)
 
     def offers(self) -> dict[int, list[int]]:
         """The positions to offer next, by the taker's boot number; ``note`` ends each offer."""
@@ -98,11 +113,19 @@ class Copying:
         for position, state in enumerate(zip(self.keepers, self._tried, strict=True)):
             groups[state].append(position)
         for (keepers, tried), positions in groups.items():
-            if len(tried) < self._plan.copies + _SPARE_OFFERS:
-                untried = filterfalse((tried | self._silent).__contains__, self._candidates)
-                for boot in self._plan.takers(keepers, untried):
+            if len(tried) < self._most_offers:
+                for boot in self._takers(keepers, tried):
                     offers[boot] += positions
         return offers
+
+    def _takers(self, keepers: frozenset[int], tried: frozenset[int]) -> list[int]:
+        def untried() -> Iterator[int]:
+            return filterfalse((tried | self._silent).__contains__, self._candidates)
+
+        takers = self._plan.takers(keepers, filterfalse(self._is_last_resort, untried()))
+        if takers or self._plan.has_count(keepers):
+            return takers
+        return self._plan.takers(keepers, untried())
 
     def note(self, boot: int, positions: Sequence[int], synced: Iterable[object] | None) -> None:
         """Count a member's answer for each position; None stands for no answer."""
@@ -119,7 +142,14 @@ class Copying:
 
     def are_enough(self) -> NDArray[np.bool_]:
         """True for each block that has its copies."""
-        judged = {each: self._plan.is_enough(each) for each in set(self.keepers)}
+        return self._judge(self._plan.is_enough)
+
+    def have_count(self) -> NDArray[np.bool_]:
+        """True for each block that may be acknowledged. A repair adds a missing zone."""
+        return self._judge(self._plan.has_count)
+
+    def _judge(self, holds: Callable[[frozenset[int]], bool]) -> NDArray[np.bool_]:
+        judged = {each: holds(each) for each in set(self.keepers)}
         return np.array([judged[each] for each in self.keepers], np.bool_)
 
 

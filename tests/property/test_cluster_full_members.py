@@ -1,0 +1,57 @@
+"""Members without room stop no writer, and lose no replica in silence."""
+
+from dataclasses import replace
+
+import pytest
+
+from dpu_agent.features.conversations.catalogue import OWN
+from kvlane.capsule import KeyStatus
+from kvlane_tools.world.agents.hosts import PLAIN, key_of
+from tests.support.operated_cluster import ADDRESSES, CHAT, KEY, heal, records
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_crowded_catalogue_passes_idle_replicas_on_and_keeps_a_new_conversation(new_cluster):
+    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    assert all(cluster.commit(first, CHAT._replace(name=str(number))) for number in range(60))
+    (third,) = cluster.start(1)
+    assert cluster.commit(second)
+    keeper, config = second.agent.keeper, cluster.site.config
+    most_bytes = int(keeper.ledger.catalogue.nbytes / 0.82)
+    section = replace(config.conversations, catalogue_bytes=most_bytes)
+    second.agent.loop.wait_for(keeper.reconfigure(replace(config, conversations=section)))
+    heal(cluster)
+    assert [len(records(each, OWN)) for each in cluster.machines] == [60, 1, 0]
+    assert len(records(third)) > 1
+    assert sum(len(records(each)) for each in cluster.machines) == 2 * 61
+
+
+@pytest.mark.parametrize("fault", ["link", "disk"])
+def test_the_only_member_of_a_zone_stops_no_writer_and_gets_its_replicas_later(fault, new_cluster):
+    site = (cluster := new_cluster(ADDRESSES, 2)).site
+    for zone in "aab":
+        site.config = replace(site.config, cluster=replace(site.config.cluster, zone=zone))
+        cluster.start(1)
+    first, _, only = cluster.machines
+    only.disk.is_full = fault == "disk"
+    if fault == "link":
+        site.network.cuts.append((frozenset([first.host]), frozenset([only.host])))
+    assert cluster.store(first) == KeyStatus.OK
+    assert cluster.commit(first)
+    cluster.wait(60)
+    assert any("copies_missing" in each.causes() for each in cluster.running())
+    only.disk.is_full = False
+    heal(cluster)
+    assert KEY in only.disk.blocks
+    assert records(only)
+
+
+def test_a_write_finds_the_only_other_member_with_room(new_cluster):
+    first, _, *full = (cluster := new_cluster(ADDRESSES, 2)).start(9)
+    for machine in full:
+        machine.disk.is_full = True
+    for number in range(8):
+        key = key_of(PLAIN, number)
+        assert cluster.call(first, "store", {key: key}, persistent=True) == KeyStatus.OK
+        assert cluster.commit(first, CHAT._replace(name=str(number)))
