@@ -64,6 +64,9 @@ class Copies:
         self._other_losses = 0
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
+        self._repaired_copies = 0
+        """The lowest number of copies in force since the last repair began."""
+        edge.before_flush.append(self._tell_least_copies)
 
     async def keep(self, store: DeferredCommand) -> Statuses:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
@@ -213,6 +216,14 @@ class Copies:
             self._node.announce(now, losses=losses)
             self._edge.flush()
 
+    def _tell_least_copies(self) -> None:
+        """A raised number of copies holds for this member's values only after a repair."""
+        node, copies = self._node, self._node.settings.copies
+        self._repaired_copies = min(self._repaired_copies, copies)
+        least = node.journal.least_copies = min(node.journal.least_copies or copies, copies)
+        if least != node.roster.me.member.least_copies and self._own.has_files:
+            node.announce(self._edge.now_ns(), least_copies=least)
+
     @property
     def is_repairing(self) -> bool:
         """True while a repair runs, or is about to."""
@@ -250,9 +261,13 @@ class Copies:
             self._is_running = self._node.settings.copies > 1
             self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)
             lacking = max(schedule.lacking, 1)  # after any failure
+            self._repaired_copies = self._node.settings.copies
             try:
                 steps = *conversation_steps, self._repair_blocks
                 lacking = sum([await _try_step(step) for step in steps])
+                if not lacking and keeps_copies(self._node.roster.me):
+                    self._node.journal.least_copies = self._repaired_copies
+                    self._edge.flush()
             finally:
                 self._is_running = False
                 self.progress.reset(0)

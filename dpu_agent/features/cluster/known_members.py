@@ -96,7 +96,9 @@ def _parse(saved: dict[str, Any]) -> _Saved:
         raise ValueError("the number of copies is out of range")
     # Without a files_id, a member that has left counts as away.
     rumors = [
-        rumor_of(Member(address=at, boot=boot, state=LEFT, files_id=files or None)).raw
+        rumor_of(
+            Member(address=at, boot=boot, state=LEFT, files_id=files or None, least_copies=1)
+        ).raw
         for at, boot, files in saved["members"]
     ]
     etcd = EtcdSettings(int(revision), str(document), int(copies))

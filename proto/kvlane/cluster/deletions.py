@@ -54,7 +54,7 @@ class DeletionJournal:
         self.clock_ms, self._horizon_ms = state.clock_ms, state.horizon_ms
         self._current_until_ms = state.current_until_ms
         self.custody, self.awaited = set(state.custody), set(state.awaited)
-        self.has_left = state.has_left
+        self.has_left, self.least_copies = state.has_left, state.least_copies
         self.is_founding = state.is_founding or not state.serial
         """True for new files, until their member has found its cluster or founded one."""
         self._boot = me.boot
@@ -103,6 +103,7 @@ class DeletionJournal:
             awaited=sorted(self.awaited),
             is_current=self.is_current,
             has_left=self.has_left,
+            least_copies=self.least_copies,
             is_founding=self.is_founding,
             runs=self._runs,
             stamp=self._clock.read(),
@@ -465,7 +466,7 @@ def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
     lists = list(state.custody), list(state.awaited), list(state.runs), list(state.forgotten_runs)
     flags = state.has_left, state.is_founding, is_given_up
-    return *lists, *flags, state.base_stamp, state.restored_stamp
+    return *lists, *flags, state.base_stamp, state.restored_stamp, state.least_copies
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

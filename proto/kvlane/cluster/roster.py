@@ -220,6 +220,7 @@ class Roster:
             name = f"{old.address}/{old.boot:016x}"
             files = Member(address=name, boot=files_id, state=LEFT, files_id=files_id)
             files.learns_deletions = old.member.learns_deletions
+            files.least_copies = old.member.least_copies
             self.apply(rumor_of(files), now)
 
     def _confirm(self, rumor: Rumor) -> None:

@@ -22,7 +22,7 @@ MEMBER_STATE_DEAD: MemberState
 MEMBER_STATE_LEFT: MemberState
 
 class Member(_message.Message):
-    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups")
+    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups", "least_copies")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -50,6 +50,7 @@ class Member(_message.Message):
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_LOOKUPS_FIELD_NUMBER: _ClassVar[int]
+    LEAST_COPIES_FIELD_NUMBER: _ClassVar[int]
     address: str
     boot: int
     incarnation: int
@@ -77,7 +78,8 @@ class Member(_message.Message):
     losses: int
     knows_partitions: bool
     answers_lookups: bool
-    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ...) -> None: ...
+    least_copies: int
+    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ..., least_copies: _Optional[int] = ...) -> None: ...
 
 class Load(_message.Message):
     __slots__ = ("sessions", "lanes", "busy", "evicted_age_s", "turnover_s", "kept")
@@ -132,7 +134,7 @@ class Expiry(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., outline: _Optional[bytes] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "least_copies")
     class ForgottenForEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +165,7 @@ class Journal(_message.Message):
     DECLINES_CUSTODY_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDING_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_RUNS_FIELD_NUMBER: _ClassVar[int]
+    LEAST_COPIES_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -186,7 +189,8 @@ class Journal(_message.Message):
     declines_custody: bool
     is_founding: bool
     forgotten_runs: _containers.RepeatedCompositeFieldContainer[ForgottenRun]
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ...) -> None: ...
+    least_copies: int
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., least_copies: _Optional[int] = ...) -> None: ...
 
 class ForgottenRun(_message.Message):
     __slots__ = ("boot", "incarnation", "clock_ms")
