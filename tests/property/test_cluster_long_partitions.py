@@ -5,6 +5,7 @@ import pytest
 from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletions, roster
 from kvlane.cluster.limits import SECOND
+from kvlane.errors import KvlaneError
 from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part
 
 pytestmark = pytest.mark.slow
@@ -29,12 +30,12 @@ def store_value(machine):
     machine.agent.loop.wait_for(machine.agent.nvme.store(b"key", b"value", 0))
 
 
-def test_refused_deletes_and_expiries_fence_no_member(cluster):
+def test_refused_deletes_and_expiries_do_not_fence_the_larger_side(cluster):
     first, *_ = committed(cluster, 3, CHAT._replace(idle_s=25))
     part(cluster, first)
     assert cluster.delete(first) == KeyStatus.ABORTED
     cluster.wait(120)
-    assert fenced_after_healing(cluster) == []
+    assert fenced_after_healing(cluster) == [first]  # it has missed the other side's expiry
 
 
 def test_a_member_whose_own_journal_has_overflowed_applies_a_missed_drop(cluster):
@@ -80,3 +81,48 @@ def test_a_forgotten_member_is_fenced_however_late_it_returns(restarts, cluster)
     assert cluster.retrieve(first) is None
     forgotten.agent.loop.wait_for(forgotten.agent.member.deletions.admit(drops=True))
     heal(cluster)
+
+
+def test_a_refused_drop_fences_no_member(cluster):
+    first, *_ = committed(cluster, 3)
+    cluster.cut_off(0)
+    with pytest.raises(KvlaneError, match="may or may not last"):
+        cluster.change(first, drop=True)
+    cluster.wait(120)
+    assert fenced_after_healing(cluster) == []
+
+
+def test_a_refused_delete_does_not_hide_a_missed_store(cluster):
+    first, _, last = cluster.start(3)
+    part(cluster, last)
+    store_value(first)
+    with pytest.raises(KvlaneError):
+        first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))
+    cluster.wait(120)
+    assert fenced_after_healing(cluster) == [last]
+
+
+def test_a_key_that_is_overwritten_beside_a_broken_link_counts_once(cluster):
+    first, _, last = cluster.start(3)
+    cluster.site.network.cuts.append((frozenset([first.host]), frozenset([last.host])))
+    for _ in range(5):
+        store_value(first)
+    assert len(first.agent.member.node.journal) == 1
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_newcomer_is_fenced_only_if_it_is_cut_off_with_its_seed(forgets, is_cut_off, cluster):
+    first, keeper, _ = committed(cluster, 3)
+    cluster.cut_off(0, 3)
+    cluster.wait()
+    (newcomer,) = cluster.start(1)
+    if not is_cut_off:
+        heal(cluster)
+        part(cluster, first)
+    if forgets:
+        keeper.agent.loop.wait_for(keeper.agent.forget(first.agent.member.node.mail.address))
+    cluster.change(keeper, drop=True)
+    cluster.wait(130)
+    assert fenced_after_healing(cluster) == [first, newcomer][: 1 + is_cut_off]
+    assert cluster.count_tokens(keeper) == 0

@@ -238,6 +238,7 @@ class Agreement:
         if self._heads is not None and not all(each.has_stopped for each in unheard):
             await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
         self._require_final(record, unheard, spread.custodians, "may or may not last")
+        await self._deletions.bind(deletion, spread)
 
     def _unheard(self, silent_boots: Container[int]) -> list[Rumor]:
         away = self._roster.away()
@@ -276,6 +277,8 @@ class Agreement:
             if record.keepers and ledger.order is not None and ledger.admits(record):
                 deletion.expiries.append(ledger.order.expiry_of(record))
         if deletion.expiries:
+            # Both sides of a partition have expiries, and only the smaller one shall be fenced.
+            deletion.is_binding = len(self._roster.by_boot) > len(deletion.away)
             await self._deletions.spread(deletion)
         if self._heads is not None:
             is_behind = bool(self._dead_heads)

@@ -102,26 +102,24 @@ class Deletions:
         return search.statuses
 
     async def spread(self, deletion: Deletion, former_keys: bytes = b"") -> Search:
-        """Do as ``Search.spread``. The members that miss it are told as soon as they answer.
-
-        They may stay silent for longer than the journals reach, so those must name them as away.
-        """
-        search, node = await self._spread_once(deletion, former_keys), self._node
-        members = node.roster.members.values() if search.unheard else ()
-        silent = {
-            e.identity for e in members if e.boot in search.unheard and e.member.orders_writes
-        }
-        if not (deletion.expiries or silent.issubset(deletion.away)):
-            named = copy(deletion)
-            named.id = self._edge.random.getrandbits(64)
-            named.away[:] = sorted(silent.union(deletion.away))
-            await self._spread_once(named, b"")
-        return search
-
-    async def _spread_once(self, deletion: Deletion, former_keys: bytes) -> Search:
+        """Do as ``Search.spread``. The members that miss it are told as soon as they answer."""
         way = partial(Search.spread, deletion=deletion, former_keys=former_keys)
         self._note_behind(search := await self._edge.search(way, rows_of(b"")))
         return search
+
+    async def bind(self, deletion: Deletion, spread: Search) -> None:
+        """Note a deletion again before it is confirmed, for the members that have missed it.
+
+        They may stay silent for longer than the journals reach, and must then withhold.
+        """
+        members = self._node.roster.members.values() if spread.unheard else ()
+        silent = [each for each in members if each.boot in spread.unheard]
+        missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
+        if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
+            binding = copy(deletion)
+            binding.id, binding.is_binding = self._edge.random.getrandbits(64), True
+            binding.away[:] = sorted(missed_by.union(deletion.away))
+            await self.spread(binding)
 
     def _note_behind(self, search: Search) -> None:
         self._behind |= dict.fromkeys(sorted(search.unheard), False)

@@ -231,7 +231,9 @@ class ClusterValues:
             return bool(self._journal.floors.of(block)[0] > stamp)  # a newer change has ended it
         deletion = self._node.new_deletion()
         deletion.keys, deletion.stamp, deletion.has_successor = key.places.tobytes(), stamp, True
-        await self._deletions.spread(deletion, np.delete(key.places, place, axis=0).tobytes())
+        deletion.is_binding = True
+        former_keys = np.delete(key.places, place, axis=0).tobytes()
+        await self._deletions.bind(deletion, await self._deletions.spread(deletion, former_keys))
         return True
 
     def _owner_of(self, key: ValueKey) -> int:

@@ -22,6 +22,7 @@ from kvlane.seams import Rng
 
 _GIVEN_UP = -1
 _KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
+_INHERITED_SPONSORS = 15
 _PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
@@ -68,12 +69,14 @@ class DeletionJournal:
         self._is_upgrading = state.is_upgrading or bool(state.serial and not state.stamp)
         self._restored_stamp, self._learnt_stamp = state.restored_stamp, state.learnt_stamp
         self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
+        self._sponsors = dict(state.sponsors)
+        """A newcomer may join a side that is cut off. The other side names only its sponsors."""
         self.forgotten_runs: dict[int, ForgottenRun] = {}
         self._note_forgotten_runs(state.forgotten_runs)
         self.floors = Floors()
         self._deletions: dict[int, Deletion] = {}
-        self._of_values: dict[bytes, Deletion] = {}
-        """The newest deletion of each NVMe key's places."""
+        self._of_values: dict[bytes, tuple[Deletion, ...]] = {}
+        """The deletions of each NVMe key's places that no later one replaces."""
         self.nbytes = 0
         self._unsaved: list[Deletion] = []
         for each in sorted((d for part in saved for d in part.deletions), key=_time_of):
@@ -111,6 +114,7 @@ class DeletionJournal:
             forgotten_stamp=self.forgotten_stamp,
             forgotten_for=self._forgotten_for,
             forgotten_runs=self.forgotten_runs.values(),
+            sponsors=self._sponsors,
             learnt_stamp=self._learnt_stamp,
             restored_stamp=self._restored_stamp,
             is_upgrading=self._is_upgrading,
@@ -142,6 +146,8 @@ class DeletionJournal:
         self._add(own)
         if self._names.intersection(own.away):
             self._learnt_stamp = max(self._learnt_stamp, own.stamp)
+        for name in self._sponsors.keys() & own.away:
+            self._sponsors[name] = max(self._sponsors[name], own.stamp)
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
@@ -169,16 +175,21 @@ class DeletionJournal:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
         if member.may_run_forgotten:
             run = ForgottenRun(boot=member.boot, clock_ms=self.clock_ms)
+            run.identity = files_id or member.boot
             run.incarnation = member.member.incarnation
             self._note_forgotten_runs([run])
 
     def _note_forgotten_runs(self, runs: Iterable[ForgottenRun]) -> None:
         kept = self.forgotten_runs
         for run in runs:
-            if run.boot not in kept or kept[run.boot].incarnation < run.incarnation:
+            own = kept.get(run.boot)
+            if own is None or own.incarnation < run.incarnation:
                 kept[run.boot] = copy(run)  # it must not keep its packet
+            elif own.incarnation == run.incarnation:
+                own.clock_ms = min(own.clock_ms, run.clock_ms)
         while len(kept) > _KEPT_FORGOTTEN_RUNS:
-            del kept[min(kept, key=lambda boot: kept[boot].clock_ms)]
+            oldest = kept.pop(min(kept, key=lambda boot: kept[boot].clock_ms))
+            self._sponsors.pop(oldest.identity, None)
 
     def hear_farewell(self, rumor: Rumor) -> None:
         """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
@@ -192,12 +203,13 @@ class DeletionJournal:
         self._clock.hear(deletion.stamp)
         if deletion.stamp and len(places := deletion.keys) == _PLACES_BYTES:
             # An NVMe key that is overwritten again and again takes the room of one deletion.
-            former = self._of_values.setdefault(places, deletion)
-            if _replaces(former, deletion):
+            former = self._of_values.get(places, ())
+            if any(_replaces(each, deletion) for each in former):
                 return
-            if _replaces(deletion, former):
-                self._remove(former)
-            self._of_values[places] = max(former, deletion, key=_rank_of)
+            self._of_values[places] = *former, deletion
+            for each in former:
+                if _replaces(deletion, each):
+                    self._remove(each)
         self._deletions[deletion.id] = deletion
         self._unsaved.append(deletion)
         self.nbytes += deletion.ByteSize()
@@ -205,14 +217,16 @@ class DeletionJournal:
 
     def _remove(self, deletion: Deletion) -> None:
         self.nbytes -= self._deletions.pop(deletion.id).ByteSize()
+        places = deletion.keys
+        if left := tuple(each for each in self._of_values.get(places, ()) if each is not deletion):
+            self._of_values[places] = left
+        else:
+            self._of_values.pop(places, None)
 
     def _forget(self, deletion: Deletion) -> None:
         self._remove(deletion)
         self.floors.forget(deletion)
-        if self._of_values.get(deletion.keys) is deletion:
-            del self._of_values[deletion.keys]
-        # No other kind is confirmed while a member that is away may run.
-        missed_by = deletion.away if deletion.has_successor or deletion.conversations else ()
+        missed_by = deletion.away if deletion.is_binding else ()
         self._note_forgotten(deletion.stamp, dict.fromkeys(missed_by, deletion.stamp))
 
     def _note_forgotten(self, stamp: int, by_member: Mapping[int, int]) -> None:
@@ -227,7 +241,7 @@ class DeletionJournal:
 
     def has_successor(self, places: bytes) -> bool:
         """Return whether the last change of an NVMe key was a Store. Any thread may call."""
-        newest = self._of_values.get(places)
+        newest = max(self._of_values.get(places, ()), key=_rank_of, default=None)
         return newest is not None and newest.has_successor
 
     def advance(self, now: int, kept_ms: int) -> None:
@@ -288,8 +302,11 @@ class DeletionJournal:
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
-        if any(answer.forgotten_for.get(name, 0) > self._learnt_stamp for name in self._names):
-            self._outdate()  # it has run, but was cut off for longer than the journals reach
+        if self._has_missed_forgotten(answer):
+            self._outdate()
+        elif answer.is_current and not self._sponsors:
+            inherited = sorted(answer.sponsors.items())[:_INHERITED_SPONSORS]
+            self._sponsors = dict(inherited) | {peer.identity: answer.learnt_stamp}
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         self._note_forgotten_runs(answer.forgotten_runs)
         for boot in self.forgotten_runs.keys() & self._runs:
@@ -316,6 +333,18 @@ class DeletionJournal:
         if answer.is_current:
             self._is_vouched_for |= self._files_id in answer.custody
             self.custody |= set() if self._is_draining else set(answer.custody) - self._names
+
+    def _has_missed_forgotten(self, answer: Journal) -> bool:
+        """Return whether this member has run, but cut off for longer than a journal reaches."""
+        learnt = self._sponsors | dict.fromkeys(self._names, self._learnt_stamp)
+        if any(answer.forgotten_for.get(name, 0) > stamp for name, stamp in learnt.items()):
+            return True
+        for run in answer.forgotten_runs:
+            if run.identity in self._sponsors and run.clock_ms < answer.horizon_ms:
+                own = self.forgotten_runs.get(run.boot)
+                if own is None or own.clock_ms >= answer.horizon_ms:  # it has heard that too late
+                    return True
+        return False
 
     # The member's own standing
 
@@ -386,7 +415,7 @@ class DeletionJournal:
         """Serve with whatever blocks there are. The journal may have gaps, so it has no custody."""
         self._become_current()
         self.has_left, self._learnt_stamp = False, self._clock.read()
-        self.custody, self.awaited = set(), set()
+        self.custody, self.awaited, self._sponsors = set(), set(), {}
         self._runs = [each for each in self._runs if each == self._boot]
 
 
@@ -451,6 +480,8 @@ def _run_of(member: Rumor) -> tuple[int, bool, bool]:
 
 def _replaces(one: Deletion, other: Deletion) -> bool:
     """A member of an earlier release applies only the deletions that name it as away."""
+    if other.is_binding and other.away and not one.is_binding:
+        return False
     return _rank_of(one) > _rank_of(other) and set(one.away) >= set(other.away)
 
 
@@ -466,7 +497,8 @@ def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
     lists = list(state.custody), list(state.awaited), list(state.runs), list(state.forgotten_runs)
     flags = state.has_left, state.is_founding, is_given_up
-    return *lists, *flags, state.base_stamp, state.restored_stamp, state.least_copies
+    numbers = state.base_stamp, state.restored_stamp, state.least_copies
+    return *lists, set(state.sponsors), *flags, *numbers
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

@@ -98,7 +98,7 @@ class Load(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., lanes: _Optional[int] = ..., busy: _Optional[float] = ..., evicted_age_s: _Optional[float] = ..., turnover_s: _Optional[float] = ..., kept: _Optional[float] = ...) -> None: ...
 
 class Deletion(_message.Message):
-    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor", "ended_heads")
+    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor", "ended_heads", "is_binding")
     ID_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     AWAY_FIELD_NUMBER: _ClassVar[int]
@@ -109,6 +109,7 @@ class Deletion(_message.Message):
     EXPIRIES_FIELD_NUMBER: _ClassVar[int]
     HAS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     ENDED_HEADS_FIELD_NUMBER: _ClassVar[int]
+    IS_BINDING_FIELD_NUMBER: _ClassVar[int]
     id: int
     clock_ms: int
     away: _containers.RepeatedScalarFieldContainer[int]
@@ -119,7 +120,8 @@ class Deletion(_message.Message):
     expiries: _containers.RepeatedCompositeFieldContainer[Expiry]
     has_successor: bool
     ended_heads: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    is_binding: bool
+    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ..., is_binding: bool = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("id", "born", "written", "outline")
@@ -134,8 +136,15 @@ class Expiry(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., outline: _Optional[bytes] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "least_copies")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "least_copies", "sponsors")
     class ForgottenForEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class SponsorsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -166,6 +175,7 @@ class Journal(_message.Message):
     IS_FOUNDING_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_RUNS_FIELD_NUMBER: _ClassVar[int]
     LEAST_COPIES_FIELD_NUMBER: _ClassVar[int]
+    SPONSORS_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -190,17 +200,20 @@ class Journal(_message.Message):
     is_founding: bool
     forgotten_runs: _containers.RepeatedCompositeFieldContainer[ForgottenRun]
     least_copies: int
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., least_copies: _Optional[int] = ...) -> None: ...
+    sponsors: _containers.ScalarMap[int, int]
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., least_copies: _Optional[int] = ..., sponsors: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ForgottenRun(_message.Message):
-    __slots__ = ("boot", "incarnation", "clock_ms")
+    __slots__ = ("boot", "incarnation", "clock_ms", "identity")
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
     boot: int
     incarnation: int
     clock_ms: int
-    def __init__(self, boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
+    identity: int
+    def __init__(self, boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ms: _Optional[int] = ..., identity: _Optional[int] = ...) -> None: ...
 
 class Packet(_message.Message):
     __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists")
