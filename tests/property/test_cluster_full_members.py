@@ -12,15 +12,35 @@ from tests.support.operated_cluster import ADDRESSES, CHAT, KEY, heal, records
 pytestmark = pytest.mark.slow
 
 
-def test_a_crowded_catalogue_passes_idle_replicas_on_and_keeps_a_new_conversation(new_cluster):
-    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+def fill(cluster):
+    """Return a member with many conversations, one with their replicas, and an empty one."""
+    first, second = cluster.start(2)
     assert all(cluster.commit(first, CHAT._replace(name=str(number))) for number in range(60))
-    (third,) = cluster.start(1)
+    cluster.start(1)
     assert cluster.commit(second)
-    keeper, config = second.agent.keeper, cluster.site.config
+    return cluster.machines
+
+
+def crowd(cluster, machine):
+    keeper, config = machine.agent.keeper, cluster.site.config
     most_bytes = int(keeper.ledger.catalogue.nbytes / 0.82)
     section = replace(config.conversations, catalogue_bytes=most_bytes)
-    second.agent.loop.wait_for(keeper.reconfigure(replace(config, conversations=section)))
+    machine.agent.loop.wait_for(keeper.reconfigure(replace(config, conversations=section)))
+
+
+def test_a_crowded_catalogue_keeps_the_replicas_of_a_stopped_member(new_cluster):
+    first, second, _ = fill(cluster := new_cluster(ADDRESSES, 2))
+    first.agent.loop.wait_for(first.agent.stop())
+    first.agent.kill()
+    cluster.wait(5)
+    crowd(cluster, second)
+    cluster.wait()
+    assert len(records(second)) == 61
+
+
+def test_a_crowded_catalogue_passes_idle_replicas_on_and_keeps_a_new_conversation(new_cluster):
+    _, second, third = fill(cluster := new_cluster(ADDRESSES, 2))
+    crowd(cluster, second)
     heal(cluster)
     assert [len(records(each, OWN)) for each in cluster.machines] == [60, 1, 0]
     assert len(records(third)) > 1

@@ -52,8 +52,8 @@ class Operated(Cluster):
         with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
             return machine.agent.loop.wait_for(chats.append(machine.agent, chat))
 
-    def change(self, machine, **change):
-        request = ChangeConversationRequest(conversation=CHAT.named, **change)
+    def change(self, machine, chat=CHAT, **change):
+        request = ChangeConversationRequest(conversation=chat.named, **change)
         return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
 
     def count_tokens(self, machine):

@@ -11,10 +11,7 @@ import numpy as np
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.features.conversations.ancestry import (
-    stamp_of,
-    supersedes,
-)
+from dpu_agent.features.conversations.ancestry import stamp_of, supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.leases import set_leases
 from dpu_agent.features.conversations.parcels import inherit_holds

@@ -10,9 +10,7 @@ from dpu_agent.features.cluster.conversation_copies import ConversationCopies, F
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
-from dpu_agent.features.conversations.ancestry import (
-    supersedes,
-)
+from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor

@@ -50,6 +50,7 @@ from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import CapacityError, ConversationUnavailableError, KvlaneError
 
 _COMPARED_AT_ONCE = 1024
+_USES_EVERY_S = 1.0
 FETCH_PAUSES_S = 0, 0, 0.05, 0.5
 """A block may be on its way for another command, or wait for room."""
 _NOT_COME = KeyStatus.NO_SPACE, KeyStatus.ABORTED
@@ -67,6 +68,8 @@ class ConversationCopies:
         self.uncompared: set[str] = set()
         """The members that may have a second side of a conversation that is here."""
         self.replicas = Replicas()
+        self._used: dict[bytes, None] = {}
+        keeper.collection.has_original = self._has_original
         self.on_ended: Callable[[Sequence[ConversationRecord]], None] = lambda _records: None
         """Is told of the records that deletions have removed."""
         self.on_displaced: Callable[[], None] = lambda: None
@@ -160,6 +163,28 @@ class ConversationCopies:
             await keeper.members.copy(record)
         self._node.repairs.ask(self._edge.now_ns())  # that copy may be surplus now
 
+    def note_use(self, conversation: bytes) -> None:
+        """Queue a conversation for ``keep_copying_uses``. Any thread may call."""
+        if len(self._used) < _COMPARED_AT_ONCE:  # or else its next read does
+            self._used[conversation] = None
+
+    async def keep_copying_uses(self) -> None:
+        """Send the conversations that are only read to their copies."""
+        while True:
+            await asyncio.sleep(_USES_EVERY_S)
+            for conversation in list(self._used):
+                del self._used[conversation]
+                with contextlib.suppress(KvlaneError):  # the conditions tell of the disk
+                    await self._copy_use(conversation)
+
+    async def _copy_use(self, conversation: bytes) -> None:
+        keeper = self._keeper
+        async with keeper.members.turn(conversation):
+            record = await keeper.load(conversation)
+            if record is not None and self._ledger.has_uncopied_use(record):
+                await keeper.run(self._ledger.stamp_use, record)
+                await keeper.members.copy(record)
+
     def _note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
         if (record := self._ledger.catalogue.load(conversation)) is not None:
             record.keepers[:] = keepers
@@ -210,6 +235,11 @@ class ConversationCopies:
         if copy is not None and unseen_leases(parcel.record, copy):
             self._node.repairs.ask(self._edge.now_ns())
         return copy is not None
+
+    def _has_original(self, copy: ConversationRecord) -> bool:
+        """Return whether the member that has sent a copy serves. Any thread may call."""
+        present = list(self._node.roster.by_boot.values())
+        return copy.sender in {0, *(each.identity for each in present if not each.member.withholds)}
 
     def note_arrival(self, record: ConversationRecord) -> None:
         """Stamp a record that comes from an earlier release."""

@@ -416,6 +416,10 @@ class ConversationMembers(Members):
         """Bring the copies of a locked conversation up to date; return whether it has enough."""
         return not self.copies.are_wanted or await self.copies.spread(record.facts.id)
 
+    def note_use(self, conversation: bytes) -> None:
+        """Have the copies learn soon that a conversation is in use. Any thread may call."""
+        self.copies.note_use(conversation)
+
     async def drop_everywhere(self, record: ConversationRecord) -> None:
         """End a locked conversation on all members for good, or raise."""
         await self.agreement.drop(record)

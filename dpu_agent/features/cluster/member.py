@@ -227,6 +227,7 @@ class ClusterMember:
             "cluster keys": self._settings.follow_key_file,
             "etcd": partial(self._settings.follow_etcd, self._etcd),
             "forked conversations": conversations.keep_comparing,
+            "uses of conversations": conversations.copies.keep_copying_uses,
             "list of members": partial(self._known.follow, self.node.roster),
             "deletions": partial(deletions.keep_learning, self._prepare_serving),
             "repairs": partial(self._copies.keep_repairing, *repairs),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
-_OUTLINED_VERSIONS = 16
+_OUTLINED_VERSIONS, _KEPT_PARTINGS = 16, 64
 
 
 def stamp_of(record: ConversationRecord | None) -> bytes:
@@ -22,6 +22,13 @@ def has_ended(one: ConversationRecord, other: ConversationRecord) -> bool:
     return 0 < other.born < one.dropped
 
 
+def note_parting(record: ConversationRecord, now_ms: int) -> None:
+    """Note that another side may go on from the newest version too."""
+    record.takeovers[now_ms] = number_of(record)
+    if len(record.takeovers) > _KEPT_PARTINGS:
+        del record.takeovers[min(record.takeovers)]
+
+
 def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
     """Return whether a record has all commits of a copy, which may be older than its versions."""
     if follows(record, copy):
@@ -31,9 +38,10 @@ def supersedes(record: ConversationRecord, copy: ConversationRecord) -> bool:
     kept = [each.number for each in record.facts.versions]  # a hold may leave gaps
     if number_of(copy) in kept or number_of(copy) > kept[-1]:
         return False
-    # Two histories part at a takeover that only one of them has seen.
-    partings = set(record.takeovers.items()) ^ set(copy.takeovers.items())
-    return all(number >= number_of(copy) for _, number in partings)
+    # Two histories part at a takeover or restart that only one has seen, after all common ones.
+    ours, theirs = set(record.takeovers.items()), set(copy.takeovers.items())
+    common = max((number for _, number in ours & theirs), default=0)
+    return not any(common <= number < number_of(copy) for _, number in ours ^ theirs)
 
 
 def continues(one: ConversationRecord, other: ConversationRecord) -> bool:

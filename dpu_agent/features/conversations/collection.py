@@ -12,6 +12,7 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.features.conversations.catalogue import COPIES
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.ledger import Ledger
+from dpu_agent.features.conversations.parcels import copy_id
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 
@@ -57,6 +58,8 @@ class Collection:
         self._heaviest = "", 0
         """The namespace that a crowded catalogue takes from, and the end of that choice."""
         self._reprieves: list[Reprieve] = []
+        self.has_original: Callable[[ConversationRecord], bool] = lambda _copy: True
+        """Says whether a copy's conversation is on a running member, which can copy it again."""
         self._sampled_until = b""
         self._displaced_until_ms = 0
         """The latest use among the copies that were displaced."""
@@ -65,7 +68,8 @@ class Collection:
         """Return whether a copy of this record would soon be displaced, so it belongs elsewhere."""
         if record.facts.leases or record.facts.used_ms > self._displaced_until_ms:
             return False
-        return self._ledger.catalogue.nbytes > _ROOMY * self._ledger.most_bytes
+        is_new = self._ledger.catalogue.load(copy_id(record.facts.id)) is None
+        return is_new and self._ledger.catalogue.nbytes > _ROOMY * self._ledger.most_bytes
 
     def spare(self, reprieve: Reprieve) -> None:
         """Delete none of some blocks until ``free_spared``."""
@@ -149,8 +153,10 @@ class Collection:
         median = copies[len(copies) // 2]
         if not found[0].copy_of and found[0].facts.used_ms <= median.facts.used_ms:
             return found
-        self._displaced_until_ms = max(self._displaced_until_ms, copies[0].facts.used_ms)
-        return copies[:1]
+        if (copy := next(filter(self.has_original, copies), None)) is None:
+            return []
+        self._displaced_until_ms = max(self._displaced_until_ms, copy.facts.used_ms)
+        return [copy]
 
     def _sample_copies(self) -> list[ConversationRecord]:
         """Return the next few copies, the longest idle first. No index has their last use."""

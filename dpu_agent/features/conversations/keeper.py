@@ -17,9 +17,7 @@ from dpu_agent.base.environment import Environment
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.features.conversations.ancestry import (
-    stamp_of,
-)
+from dpu_agent.features.conversations.ancestry import stamp_of
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
@@ -150,6 +148,8 @@ class Keeper:
     def _use(self, record: ConversationRecord) -> None:
         if abs(self.now_ms() - record.facts.used_ms) >= _USE_GRAIN_MS:
             self.ledger.use(record, self.now_ms())
+            if self.ledger.has_uncopied_use(record):
+                self.members.note_use(record.facts.id)
 
     async def find(self, request: messages.FindConversationsRequest) -> list[Conversation]:
         """Return one page of the conversations here. With a name, it counts their blocks."""

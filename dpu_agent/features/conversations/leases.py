@@ -10,9 +10,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dpu_agent.features.conversations.ancestry import (
-    has_ended,
-)
+from dpu_agent.features.conversations.ancestry import has_ended
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 _KEPT_ENDED = 32

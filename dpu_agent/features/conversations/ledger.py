@@ -12,10 +12,7 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 
 from dpu_agent.config import ConversationsConfig
-from dpu_agent.features.conversations.ancestry import (
-    number_of,
-    stamp_of,
-)
+from dpu_agent.features.conversations.ancestry import number_of, stamp_of
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
@@ -41,6 +38,7 @@ from kvlane.limits import (
 )
 
 _KEPT_REPEATS = 8
+_USES_PER_IDLE_TIME = 4
 LISTED_RIVALS = 3
 _GONE = "the conversation was dropped or has expired"
 
@@ -137,7 +135,7 @@ class Ledger:
         if not self.admits(record):
             raise StaleVersionError(f"{_GONE}; read the conversation, and append again")
 
-    def _note_write(self, record: ConversationRecord, *, is_release: bool = False) -> None:
+    def _note_write(self, record: ConversationRecord, *, is_promised: bool = True) -> None:
         """A copy keeps the stamps of its conversation, or it would outlast that one's expiry."""
         if self.order is None or record.copy_of:
             return
@@ -145,7 +143,7 @@ class Ledger:
         if not is_new:
             self.require_admitted(record)
         # Without copies, a member that is cut off acknowledges commits. No earlier drop ends them.
-        outranks_drops = self.commits_alone() and not is_release
+        outranks_drops = self.commits_alone() and is_promised
         self.order.note_write(record, is_new=is_new or outranks_drops)
 
     def save(self, record: ConversationRecord, *, durable: bool = True) -> None:
@@ -184,6 +182,18 @@ class Ledger:
         record.facts.used_ms = now_ms
         with suppress(StorageError), self.catalogue.explained():
             self.save(record, durable=False)
+
+    def has_uncopied_use(self, record: ConversationRecord) -> bool:
+        """Return whether the copies should learn that a conversation is still being read."""
+        spans_s = [each for each in (record.facts.terms.idle_s, self.config.idle_s) if each]
+        if self.order is None or not (spans_s and record.keepers):
+            return False
+        return self.order.unwritten_ms(record) > 1000 * min(spans_s) // _USES_PER_IDLE_TIME
+
+    def stamp_use(self, record: ConversationRecord) -> None:
+        """Have a record outlast the expiry of its own earlier state, which a snapshot may bring."""
+        self._note_write(record, is_promised=False)
+        self.save(record)
 
     def placeable(self, blocks: Sequence[StoredBlock]) -> Sequence[StoredBlock]:
         """Prepare blocks that come from another place or member, and not from a host."""
@@ -278,7 +288,7 @@ class Ledger:
 
     def hold(self, record: ConversationRecord, asked: ConversationHold, now_ms: int) -> list[bytes]:
         """Change a lease, and end those that have run out. Return the keys of a new hold."""
-        self._note_write(record, is_release=not asked.ttl_ms)
+        self._note_write(record, is_promised=bool(asked.ttl_ms))
         leases = {name: each for name, each in leases_of(record).items() if each.end_ms > now_ms}
         former_ms = leases.pop(asked.lease, Lease()).end_ms
         if asked.ttl_ms:

@@ -102,6 +102,9 @@ class Members:
         """Bring the copies of a locked conversation up to date; return whether it has enough."""
         return True
 
+    def note_use(self, conversation: bytes) -> None:
+        """Have the copies learn soon that a conversation is in use. Any thread may call."""
+
     async def drop_everywhere(self, record: ConversationRecord) -> None:
         """End a locked conversation on all members for good, or raise."""
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from dpu_agent.features.conversations.ancestry import (
-    outline_of,
-    stamp_of,
-    supersedes,
-)
+from dpu_agent.features.conversations.ancestry import note_parting, outline_of, stamp_of, supersedes
 from kvlane.cluster.deletions import DeletionJournal
+from kvlane.cluster.limits import MS
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Expiry
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
@@ -18,6 +15,7 @@ class Order:
 
     def __init__(self, clock: StampClock, journal: DeletionJournal) -> None:
         self._clock, self._journal = clock, journal
+        self._began = clock.read()
 
     def born(self, record: ConversationRecord) -> int:
         """Return the stamp of a record's beginning, also for one that is older than stamps."""
@@ -47,6 +45,10 @@ class Order:
             return expired.moves >= record.moves
         return supersedes(expired, record)
 
+    def unwritten_ms(self, record: ConversationRecord) -> int:
+        """Return the time since a record's last stamp."""
+        return (self._clock.read() - record.written) // MS
+
     def note_birth(self, record: ConversationRecord) -> None:
         """Begin a record anew, so that it outranks all earlier drops."""
         record.dropped = self._journal.floors.dropped_at(record.copy_of or record.facts.id)
@@ -57,4 +59,6 @@ class Order:
         if is_new:
             self.note_birth(record)
         else:
+            if record.tips and record.written < self._began:  # the disk may be a snapshot
+                note_parting(record, self._clock.read() // MS)
             record.born, record.written = self.born(record), self._clock.new_stamp()

@@ -12,6 +12,7 @@ from dpu_agent.features.conversations.ancestry import (
     continues,
     follows,
     has_ended,
+    note_parting,
     number_of,
     stamp_of,
     supersedes,
@@ -25,7 +26,6 @@ from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS
 
 _KEPT_ARRIVALS = 8
-_KEPT_TAKEOVERS = 64
 
 
 def pack(ledger: Ledger, record: ConversationRecord) -> ConversationParcel:
@@ -167,9 +167,7 @@ def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int)
     record.copy_of, record.facts.id, record.facts.used_ms = b"", conversation, now_ms
     record.is_restored |= is_restored
     record.written += 1  # it is in use here, so the expiry of the side that it replaces spares it
-    record.takeovers[now_ms] = number_of(record)
-    if len(record.takeovers) > _KEPT_TAKEOVERS:
-        del record.takeovers[min(record.takeovers)]
+    note_parting(record, now_ms)
     with ledger.changing(record):
         ledger.catalogue.delete(kept.facts.id)
     ledger.counts["taken_total"] += 1
@@ -247,6 +245,10 @@ def _rename_as_fork(ledger: Ledger, record: ConversationRecord) -> None:
     facts.name = name
     facts.is_rival = True
     record.copy_of = b""
+    if not ledger.admits(record):  # this fork was dropped, or has expired
+        facts.id = former
+        ledger.remove([record])
+        return
     if twin is not None:  # a repair takes the holds from this copy, with the twin's lock
         record.copy_of, facts.id = fork, copy_id(fork)
     with ledger.changing(record):

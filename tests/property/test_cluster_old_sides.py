@@ -1,0 +1,58 @@
+"""A side that returns from a snapshot or a long stop neither ends nor hides newer commits."""
+
+import pytest
+
+from dpu_agent.features.conversations.catalogue import OWN
+from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part, records
+
+pytestmark = pytest.mark.slow
+
+
+def forks(cluster):
+    running = [each for each in cluster.machines if each.agent.serves]
+    return [e.facts.name for each in running for e in records(each, OWN) if e.facts.is_rival]
+
+
+def test_a_dropped_fork_does_not_return_with_its_old_replica(new_cluster):
+    first, keeper, winner, _ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first, keeper)
+    assert all(cluster.commit(winner) for _ in range(3))
+    keeper.agent.kill()
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    (name,) = forks(cluster)
+    cluster.change(first, CHAT._replace(name=name), drop=True)
+    cluster.restart(keeper)
+    heal(cluster)
+    assert set(map(cluster.count_tokens, cluster.machines)) == {4}
+
+
+def test_a_snapshot_does_not_expire_a_conversation_that_is_being_read(new_cluster):
+    cluster = new_cluster(ADDRESSES, 2)
+    first, _, third = committed(cluster, 3, CHAT._replace(idle_s=60))
+    assert cluster.commit(first, CHAT._replace(idle_s=60))
+    snapshot = first.disk.copied_to(cluster.new_folder())
+    for _ in range(4):
+        cluster.wait()
+        assert cluster.count_tokens(first) == 3
+    cluster.replace_disk(first, snapshot)
+    cluster.restart(first)
+    cluster.wait(15)
+    assert cluster.count_tokens(third) == 3
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_replica_with_a_commit_that_a_snapshot_lacks_becomes_a_fork(is_rolled_back, new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    cluster.wait()
+    snapshot = first.disk.copied_to(cluster.new_folder())
+    assert cluster.commit(first)
+    keeper.agent.kill()
+    if is_rolled_back:
+        cluster.replace_disk(first, snapshot)
+    cluster.restart(first)
+    cluster.wait()
+    assert all(cluster.commit(first) for _ in range(20))
+    cluster.restart(keeper)
+    cluster.wait(40)
+    assert len(forks(cluster)) == is_rolled_back
