@@ -6,7 +6,9 @@ import pytest
 
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
+from kvlane_tools.world.agents import disk
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
+from kvlane_tools.world.agents.lanes import BLOCK_BYTES
 from tests.support.operated_cluster import ADDRESSES, CHAT, KEY, heal, records
 
 pytestmark = pytest.mark.slow
@@ -75,3 +77,15 @@ def test_a_write_finds_the_only_other_member_with_room(new_cluster):
         key = key_of(PLAIN, number)
         assert cluster.call(first, "store", {key: key}, persistent=True) == KeyStatus.OK
         assert cluster.commit(first, CHAT._replace(name=str(number)))
+
+
+@pytest.mark.parametrize("terms", [{}, {"may_evict": False}, {"leaves": True}], ids=str)
+def test_a_drain_displaces_no_persistent_block(terms, new_cluster, monkeypatch):
+    monkeypatch.setattr(disk, "CAPACITY_BYTES", 128 * BLOCK_BYTES)
+    first, _, last = machines = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    keys = [key_of(PLAIN, number) for number in range(159)]
+    for machine, key in zip(machines * 53, keys, strict=True):
+        block = {key: key.ljust(BLOCK_BYTES)}
+        assert cluster.call(machine, "store", block, persistent=True) == KeyStatus.OK
+    last.agent.loop.wait_for(last.agent.member.hand_over(**terms))
+    assert all(cluster.call(first, "retrieve", [key]) for key in keys)

@@ -255,7 +255,7 @@ class ClusterMember:
         if leaves:
             await self._agent.end_sessions("the agent leaves its cluster")
         handed = await self._conversations.hand_over_all()
-        terms = OfferTerms(may_evict, spares_persistent=leaves)
+        terms = OfferTerms(may_evict, spares_persistent=leaves or self.node.settings.copies > 1)
         counts = await self._handover.hand_over_all(terms)
         counts.conversations = handed
         counts.left_conversations = (await self._keeper.figures())["kept"]
