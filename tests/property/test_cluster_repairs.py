@@ -4,7 +4,6 @@ import pytest
 
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
-from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from tests.support.operated_cluster import ADDRESSES
@@ -73,21 +72,3 @@ def test_only_one_commit_waits_long_for_a_replica_behind_a_broken_link(new_clust
     *others_s, longest_s = sorted(waits_s)
     assert longest_s < 20
     assert max(others_s) < 3
-
-
-def test_a_raised_number_of_copies_rules_no_value_out_before_its_repair(new_cluster):
-    (cluster := new_cluster(ADDRESSES, 1)).share(deletions_kept_s=60)
-    first, _, holder = cluster.start(3)
-    nvme, wait_for = first.agent.nvme, first.agent.loop.wait_for
-    holder.agent.loop.wait_for(holder.agent.nvme.store(b"key", b"value", 0))
-    cluster.wait(70)
-    holder.agent.kill()
-    cluster.share(copies=2)
-    cluster.wait()
-    with pytest.raises(KvlaneError):
-        wait_for(nvme.retrieve(b"key"))
-    cluster.restart(holder)
-    cluster.wait()
-    holder.agent.kill()
-    cluster.wait()
-    assert [wait_for(nvme.retrieve(key)) for key in (b"key", b"other")] == [b"value", None]

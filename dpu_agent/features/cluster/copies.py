@@ -29,6 +29,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
+from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import are_equal
 from kvlane.errors import KvlaneError
@@ -216,6 +217,14 @@ class Copies:
             self._node.announce(now, losses=losses)
             self._edge.flush()
 
+    def note_member(self, old: Rumor | None, new: Rumor) -> None:
+        """Count one copy less until the next repair, if a member is forgotten or loses blocks."""
+        if old is None or old.boot != new.boot or not self._intake.value_keys:
+            return
+        if (old.is_away and new.member.forgotten_files) or old.member.losses != new.member.losses:
+            journal = self._node.journal
+            self._repaired_copies = journal.least_copies = max(1, journal.least_copies - 1)
+
     def _tell_least_copies(self) -> None:
         """A raised number of copies holds for this member's values only after a repair."""
         node, copies = self._node, self._node.settings.copies
@@ -242,9 +251,7 @@ class Copies:
             return {"copies_missing": f"{lacking:,} blocks or conversations {cause}"}
         return {}
 
-    async def keep_repairing(
-        self, deletions: Deletions, conversation_steps: Sequence[RepairStep]
-    ) -> None:
+    async def keep_repairing(self, deletions: Deletions, steps: Sequence[RepairStep]) -> None:
         """Repair whenever that is due, and the member has had the time to learn its deletions."""
         schedule, waited_s = self._node.repairs, 0.0
         while True:
@@ -263,7 +270,6 @@ class Copies:
             lacking = max(schedule.lacking, 1)  # after any failure
             self._repaired_copies = self._node.settings.copies
             try:
-                steps = *conversation_steps, self._repair_blocks
                 lacking = sum([await _try_step(step) for step in steps])
                 if not lacking and keeps_copies(self._node.roster.me):
                     self._node.journal.least_copies = self._repaired_copies
@@ -277,7 +283,8 @@ class Copies:
     def _repairs_blocks(self) -> bool:
         return self._node.settings.copies > 1 and keeps_copies(self._node.roster.me)
 
-    async def _repair_blocks(self) -> int:
+    async def repair_blocks(self) -> int:
+        """Make the missing copies of all persistent blocks, and count those left short."""
         if not self._repairs_blocks:
             return 0
         await self._announcer.announce()

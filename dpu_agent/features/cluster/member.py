@@ -220,7 +220,11 @@ class ClusterMember:
 
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
-        repairs = deletions, conversations.copies.repair_steps
+        repairs = (
+            *conversations.copies.repair_steps,
+            self._copies.repair_blocks,
+            self._values.end_older,
+        )
         return {
             "announcements": self._announcer.keep_announcing,
             "recommended size": self.advisor.keep_advising,
@@ -230,7 +234,7 @@ class ClusterMember:
             "uses of conversations": conversations.copies.keep_copying_uses,
             "list of members": partial(self._known.follow, self.node.roster),
             "deletions": partial(deletions.keep_learning, self._prepare_serving),
-            "repairs": partial(self._copies.keep_repairing, *repairs),
+            "repairs": partial(self._copies.keep_repairing, deletions, repairs),
             **self._path.loops(),
         }
 
@@ -395,6 +399,7 @@ class ClusterMember:
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
+        self._copies.note_member(old, new)
         self._known.changed.set()
         self.deletions.changed.set()
         self._settings.note_member(new)

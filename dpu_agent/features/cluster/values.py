@@ -13,7 +13,9 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.replicas import ValueKey
 from dpu_agent.features.cluster.claims import Claims
@@ -23,15 +25,18 @@ from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.value_order import ValueOrder
+from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import AgentUnreachableError
+from kvlane.limits import KEY_BYTES
 
 _FETCH_PAUSES_S = 0, 0.005, 0.05
 _MOST_SURVEYS = 8
+_COMPARED_AT_ONCE = 256
 
 
 class _Newest(NamedTuple):
@@ -141,14 +146,18 @@ class ClusterValues:
         node, places = self._node, key.places
         await self.edge.learn_members()
         survey = await self.edge.search(Search.survey, places)
-        floors = self._journal.floors.of(places)
-        ours = np.where(self.own.is_readable(places), self.own.versions(places)["stamp"], ABSENT)
-        stamps = np.array([ours, *(surveyed_stamps(survey, b, floors) for b in survey.holders)])
+        floors, stamps = self._journal.floors.of(places), self._stamps_in(survey, places)
         admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
         stamp, place = int(admitted.max()), int(admitted.argmax())
         unheard = len(survey.unheard) + NEVER * node.awaits_seed
         has_older = bool(((stamps > 0) & (stamps < stamp)).any())
         return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
+
+    def _stamps_in(self, survey: Search, keys: KeyArray) -> NDArray[np.int64]:
+        """Return one row of stamps for this member, and one for each holder."""
+        floors = self._journal.floors.of(keys)
+        ours = np.where(self.own.is_readable(keys), self.own.versions(keys)["stamp"], ABSENT)
+        return np.array([ours, *(surveyed_stamps(survey, boot, floors) for boot in survey.holders)])
 
     async def _bring(self, key: ValueKey, newest: _Newest) -> bool:
         """Return whether the newest value is here now."""
@@ -186,6 +195,40 @@ class ClusterValues:
                 "members that do not answer may have its value; start them, or see `kvlane cluster "
                 "forget`"
             )
+
+    # Repairs
+
+    async def end_older(self) -> int:
+        """End the older values of the persistent keys here, and count the keys that fail.
+
+        A failed Store or a restore may leave some. Reads tell only while the journal reaches back.
+        """
+        own, failed, present = self.own, 0, self._node.roster.by_boot.values()
+        if not (self.intake.value_keys and all(each.member.orders_writes for each in present)):
+            return 0
+        for piece in pieces(own.stores[-1:]):
+            keys = piece.keys[self.intake.are_values(piece.keys)]
+            # Equal values of an earlier release have another stamp on each member.
+            keys = keys[own.keeps(keys) & (own.versions(keys)["stamp"] != self._journal.base_stamp)]
+            for key_map in self.intake.value_keys if len(keys) else ():
+                _, rows = key_map.places_among(keys)
+                for first in range(0, len(rows), _COMPARED_AT_ONCE):
+                    for places in await self._with_older(rows[first:][:_COMPARED_AT_ONCE]):
+                        key = ValueKey(key_map.namespace, True, places)
+                        newest = await self._find_newest(key)
+                        if newest.has_older:
+                            failed += not await self._bring(key, newest)
+            await asyncio.sleep(0)
+        return failed
+
+    async def _with_older(self, rows: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Return the rows of places in which the known holders have different stamps."""
+        keys = rows.reshape(-1, KEY_BYTES)
+        stamps = self._stamps_in(await self.edge.search(Search.survey_holders, keys), keys)
+        by_key = stamps.reshape(len(stamps), len(rows), -1)
+        is_older = (by_key > 0) & (by_key < by_key.max(axis=(0, 2), keepdims=True))
+        found: NDArray[np.uint8] = rows[is_older.any(axis=(0, 2))]
+        return found
 
     # Writing
 

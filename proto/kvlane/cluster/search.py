@@ -150,6 +150,14 @@ class Search:
             yield from self._ask_who_holds(questions, self.holders, final.copy())
         self.statuses[:] = final
 
+    def survey_holders(self) -> Rounds:
+        """Ask the other holders that the directory names for their versions, also of cache."""
+        yield from self.lookup.at_all_homes(list(range(len(self._keys))))
+        hinted = self._hinted()
+        hinted.pop(self._around.roster.me.boot, None)
+        questions = self._requests(hinted, asks_versions=True)
+        yield from self._ask_who_holds(questions, self.holders, self.statuses)
+
     def keepers(self) -> list[set[int]]:
         """The members in ``holders``, for each key."""
         found: list[set[int]] = [set() for _ in self._keys]

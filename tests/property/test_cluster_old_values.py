@@ -1,0 +1,100 @@
+"""NVMe values stay right after the journal has forgotten their Stores."""
+
+import pytest
+
+from kvlane.errors import KvlaneError
+from tests.support.operated_cluster import ADDRESSES, heal, part
+
+pytestmark = pytest.mark.slow
+KEPT_S = 60
+
+
+@pytest.fixture
+def cluster(new_cluster):
+    cluster = new_cluster(ADDRESSES, 2)
+    cluster.share(deletions_kept_s=KEPT_S)
+    return cluster
+
+
+def store(machine, value, key=b"key"):
+    machine.agent.loop.wait_for(machine.agent.nvme.store(key, value, 0))
+
+
+def retrieve(machine, key=b"key"):
+    return machine.agent.loop.wait_for(machine.agent.nvme.retrieve(key))
+
+
+def holders_first(cluster, value):
+    def lacks(machine):
+        return all(each.content != value for each in machine.disk.blocks.values())
+
+    return sorted(cluster.machines, key=lacks)
+
+
+def test_a_raised_number_of_copies_rules_no_value_out_before_its_repair(cluster):
+    cluster.share(copies=1)
+    first, _, holder = cluster.start(3)
+    store(holder, b"value")
+    cluster.wait(KEPT_S + 10)
+    holder.agent.kill()
+    cluster.share(copies=2)
+    cluster.wait()
+    with pytest.raises(KvlaneError):
+        retrieve(first)
+    cluster.restart(holder)
+    cluster.wait()
+    holder.agent.kill()
+    cluster.wait()
+    assert (retrieve(first), retrieve(first, b"other")) == (b"value", None)
+
+
+def test_a_forgotten_member_rules_no_value_out_before_its_repair(cluster):
+    store(cluster.start(4)[0], b"value")
+    cluster.wait(KEPT_S + 10)
+    holder, lost, *others = holders_first(cluster, b"value")
+    for machine in others:
+        machine.disk.is_full = True
+    lost.agent.kill()
+    cluster.wait()
+    holder.agent.loop.wait_for(holder.agent.forget(lost.agent.member.node.mail.address))
+    cluster.wait()
+    holder.agent.kill()
+    for machine in others:  # their memory has had the value
+        cluster.restart(machine)
+        cluster.wait(10)
+    with pytest.raises(KvlaneError):
+        retrieve(others[0])
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_restored_value_gives_way_when_the_newer_one_returns(copies, cluster):
+    cluster.share(copies=copies)
+    first, second, *_ = cluster.start(2 * copies + 1)
+    store(first, b"old")
+    first.agent.loop.wait_for(first.agent.back_up(first.backups))
+    store(second, b"newer")
+    store(second, b"newest")
+    cluster.wait(KEPT_S + 10)
+    *others, last = holders_first(cluster, b"newest")
+    for holder in others[:copies]:
+        holder.agent.kill()
+    cluster.wait(10)
+    last.agent.loop.wait_for(last.agent.restore(first.backups))
+    cluster.wait(10)
+    for holder in others[:copies]:
+        cluster.restart(holder)
+    heal(cluster)
+    assert set(map(retrieve, cluster.machines)) == {b"newest"}
+
+
+def test_a_failed_store_that_lasts_ends_the_cached_values(cluster):
+    store(cluster.start(4)[0], b"old")
+    *_, writer, reader = holders_first(cluster, b"old")
+    assert retrieve(reader) == b"old"
+    part(cluster, writer)
+    with pytest.raises(KvlaneError):
+        store(writer, b"new")
+    heal(cluster)
+    store(reader, b"later", b"other")
+    cluster.wait(KEPT_S + 10)
+    assert set(map(retrieve, cluster.machines)) == {b"new"}
