@@ -2,8 +2,11 @@
 
 import pytest
 
+from dpu_agent.features.cluster.checkup import Checkup
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
+from kvlane.cluster.timing import TIMINGS
+from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from tests.support.operated_cluster import ADDRESSES
@@ -72,3 +75,22 @@ def test_only_one_commit_waits_long_for_a_replica_behind_a_broken_link(new_clust
     *others_s, longest_s = sorted(waits_s)
     assert longest_s < 20
     assert max(others_s) < 3
+
+
+def test_a_broken_link_is_named_and_then_delays_no_store(new_cluster):
+    first, _, faulty = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    assert cluster.commit(faulty)
+    address, network = faulty.agent.member.node.mail.address, cluster.site.network
+    checkup = Checkup(first.agent.member.edge, None, (), TIMINGS["local"])
+    a_link_is_broken(cluster, faulty)
+    first.agent.loop.create_task(checkup.keep_checking())
+    cluster.wait(40)
+    assert f"{address} answers other members" in checkup.causes()["cluster_port_blocked"]
+    began_ns = network.now
+    for key in (key_of(PLAIN, number) for number in range(8)):
+        assert cluster.call(first, "store", {key: key}, persistent=True) == KeyStatus.OK
+    with pytest.raises(ConversationUnavailableError, match=f"cannot reach {address}"):
+        cluster.count_tokens(first)
+    assert network.now - began_ns < 3 * SECOND
+    network.cuts.clear()
+    assert cluster.count_tokens(first) == 2

@@ -1,7 +1,7 @@
 """Find out why a member cannot work with others: try each of their ports, and compare settings.
 
-A member that answers on no port has failed, which is the failure detector's business. The checkup
-names those that answer on some ports only, and the seeds of a member that is alone.
+A member that answers nobody has failed, which is the failure detector's business. The checkup names
+those that answer only others or only on some ports, and the seeds of a member that is alone.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dpu_agent.features.cluster.troubles import (
     UNREACHABLE,
 )
 from kvlane.cluster.limits import SECOND
-from kvlane.cluster.roster import LEFT, Rumor
+from kvlane.cluster.roster import ALIVE, LEFT, Rumor
 from kvlane.cluster.settings import differing_names
 from kvlane.cluster.timing import Timing
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
@@ -132,6 +132,8 @@ class Checkup:
             return None
         if not answers:
             assert failure is not None
+            if self._troubles.lasts(PORT_BLOCKED, address):
+                edge.note_unreachable(address)
             return self._without_stream(address, failure, has_gossip)
         if not has_gossip:
             ends = f"{me.address} and {address}"
@@ -159,6 +161,8 @@ class Checkup:
             return REFUSED, f"the member at {address} takes no connection, so {hint} ({reason})"
         if has_gossip:
             return PORT_BLOCKED, f"TCP to {address} fails ({reason}), though gossip (UDP) passes"
+        if (member := self._roster.members.get(address)) is not None and member.state == ALIVE:
+            return PORT_BLOCKED, f"{address} answers other members, but not this one ({reason})"
         # A seed may be the first to start, and any member may be the last one that runs.
         may_be_alone = self._is_seed or bool(self._roster.gone)
         if self._roster.peers or (may_be_alone and isinstance(error, ConnectionRefusedError)):

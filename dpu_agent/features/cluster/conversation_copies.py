@@ -123,7 +123,7 @@ class ConversationCopies:
         record.sender = me.identity
 
         def is_unreachable(boot: int) -> bool:
-            return plan.members[boot].address in self._edge.unreachable
+            return self._edge.is_unreachable(plan.members[boot].address)
 
         copying = Copying(plan, ranked, [{me.boot}], is_unreachable)
 

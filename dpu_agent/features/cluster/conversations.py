@@ -120,6 +120,11 @@ class ConversationMembers(Members):
         if found.holder is not None or found.is_busy or not found.copies:
             return found
         if not found.have_all_answered:
+            if address := next(filter(self._edge.is_unreachable, found.unheard), None):
+                raise ConversationUnavailableError(
+                    f"{self.address} cannot reach {address}, which may have the conversation; "
+                    f"check the network between them, or call at another member"
+                )
             return found._replace(is_busy=True)
         is_final = not found.unheard
         is_taken = await self.copies.take_over(conversation, found.copies, is_final=is_final)

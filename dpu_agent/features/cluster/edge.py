@@ -25,7 +25,7 @@ from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.node import Node, Way
 from kvlane.cluster.requests import MemberRequest
-from kvlane.cluster.roster import Rumor
+from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ClockSkewError
 from kvlane.cluster.v1.gossip_pb2 import Packet
@@ -37,6 +37,7 @@ _BURST_DATAGRAMS = 64
 _LARGEST_DATAGRAM_BYTES = 65536
 _WARN_EVERY_S = 30.0
 _PINGS = 10
+_UNREACHABLE_S = 30.0
 _TOLD_AT_ONCE, _TELLING_S = 16, 2.0
 _IDLE_S, _MOST_IDLE = TCP_TIMEOUT_S / 2, 8
 """A connection is used again within this time; each member gets so many idle ones at most."""
@@ -75,8 +76,7 @@ class Edge:
         self._transfers: dict[int, asyncio.Task[None]] = {}
         self._warn_at_s: dict[str, float] = {}
         self._server: asyncio.Server | None = None
-        self.unreachable: set[str] = set()
-        """The members that have failed a probe, and have taken no connection since."""
+        self._unreachable_until_s: dict[str, float] = {}
         self._pings: dict[int, asyncio.Event] = {}
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
         self.before_flush: list[Callable[[], None]] = []
@@ -174,14 +174,27 @@ class Edge:
     async def connect(self, address: str) -> Channel:
         """Connect to a member, with TLS if that is on."""
         channel = await Channel.connect(self.node.mail, address, self._secure)
-        self.unreachable.discard(address)
+        self._unreachable_until_s.pop(address, None)
         return channel
 
     async def probe(self, address: str) -> bool:
-        """Return whether a member answers over TCP, and else note it as ``unreachable``."""
+        """Return whether a member answers over TCP, and else note it as unreachable."""
         if not (answers := await self.exchange(address)):
-            self.unreachable = {address, *self.unreachable} & self.node.roster.members.keys()
+            self.note_unreachable(address)
         return answers
+
+    def note_unreachable(self, address: str) -> None:
+        """Have calls pass a member over for a while, or until it takes a connection."""
+        now_s, noted = self.now_s(), self._unreachable_until_s.items()
+        self._unreachable_until_s = {each: until_s for each, until_s in noted if until_s > now_s}
+        self._unreachable_until_s[address] = now_s + _UNREACHABLE_S
+
+    def is_unreachable(self, address: str) -> bool:
+        """Return whether a member is alive for the others, but lately not reached from here."""
+        if (until_s := self._unreachable_until_s.get(address)) is None or until_s < self.now_s():
+            return False
+        member = self.node.roster.members.get(address)
+        return member is not None and member.state == ALIVE
 
     async def ask(self, address: str, packet: Packet) -> Packet:
         """Send one packet over a new connection, and wait for the answer without a limit."""

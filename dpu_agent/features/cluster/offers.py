@@ -70,7 +70,10 @@ class Offers:
         return max(1, min(_BATCH_BLOCKS, nbytes // (block_bytes or self._own.usual_bytes)))
 
     def has_failed(self, boot: int) -> bool:
-        """Return whether a member has lately left an offer unanswered."""
+        """Return whether a member has lately left an offer unanswered, or is unreachable."""
+        member = self._edge.node.roster.by_boot.get(boot)
+        if member is not None and self._edge.is_unreachable(member.address):
+            return True
         return self._edge.now_s() - self._failed_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
 
     def is_full(self, boot: int) -> bool:

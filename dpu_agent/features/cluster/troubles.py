@@ -51,6 +51,11 @@ class Troubles:
             if now_s - failure.since_s >= GRACE_S[name]:
                 failure.cause = cause[:_CAUSE_CHARACTERS]
 
+    def lasts(self, name: str, subject: str) -> bool:
+        """Return whether a failure has outlasted its grace."""
+        failure = self._present(name).get(subject)
+        return failure is not None and bool(failure.cause)
+
     def end(self, name: str, subject: str) -> None:
         """Forget a failure, if there is one."""
         self._failures[name].pop(subject, None)
