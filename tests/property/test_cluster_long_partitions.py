@@ -112,11 +112,13 @@ def test_a_key_that_is_overwritten_beside_a_broken_link_counts_once(cluster):
 
 @pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize("is_cut_off", [False, True])
-def test_a_newcomer_is_fenced_only_if_it_is_cut_off_with_its_seed(forgets, is_cut_off, cluster):
+def test_newcomers_are_fenced_only_if_they_are_cut_off_with_their_seed(
+    forgets, is_cut_off, cluster
+):
     first, keeper, _ = committed(cluster, 3)
-    cluster.cut_off(0, 3)
+    cluster.cut_off(0, 3, 4, 5)
     cluster.wait()
-    (newcomer,) = cluster.start(1)
+    newcomers = cluster.start(3)
     if not is_cut_off:
         heal(cluster)
         part(cluster, first)
@@ -124,5 +126,18 @@ def test_a_newcomer_is_fenced_only_if_it_is_cut_off_with_its_seed(forgets, is_cu
         keeper.agent.loop.wait_for(keeper.agent.forget(first.agent.member.node.mail.address))
     cluster.change(keeper, drop=True)
     cluster.wait(130)
-    assert fenced_after_healing(cluster) == [first, newcomer][: 1 + is_cut_off]
+    assert fenced_after_healing(cluster) == [first, *newcomers * is_cut_off]
     assert cluster.count_tokens(keeper) == 0
+
+
+def test_a_forgotten_machine_that_boots_again_fences_no_other(cluster):
+    forgotten, second, _, restarted = cluster.start(2) + cluster.start(2)
+    forgotten.agent.kill(loses_power=True)
+    cluster.wait(110)
+    second.agent.loop.wait_for(second.agent.forget(forgotten.agent.member.node.mail.address))
+    cluster.wait(3)
+    restarted.agent.kill()
+    cluster.restart(forgotten)
+    cluster.wait(5)
+    cluster.restart(restarted)
+    assert fenced_after_healing(cluster) == [forgotten]

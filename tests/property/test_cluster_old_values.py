@@ -98,3 +98,16 @@ def test_a_failed_store_that_lasts_ends_the_cached_values(cluster):
     store(reader, b"later", b"other")
     cluster.wait(KEPT_S + 10)
     assert set(map(retrieve, cluster.machines)) == {b"new"}
+
+
+def test_a_value_whose_last_holder_is_down_at_a_forget_is_not_ruled_out(cluster):
+    store(cluster.start(4)[0], b"value")
+    cluster.wait(KEPT_S + 10)
+    holder, lost, third, fourth = holders_first(cluster, b"value")
+    holder.agent.kill()
+    lost.agent.kill()
+    cluster.wait()
+    third.agent.loop.wait_for(third.agent.forget(lost.agent.member.node.mail.address))
+    cluster.wait(5)
+    with pytest.raises(KvlaneError):
+        retrieve(fourth)

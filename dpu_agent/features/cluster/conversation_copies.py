@@ -72,8 +72,8 @@ class ConversationCopies:
         keeper.collection.has_original = self._has_original
         self.on_ended: Callable[[Sequence[ConversationRecord]], None] = lambda _records: None
         """Is told of the records that deletions have removed."""
-        self.on_displaced: Callable[[], None] = lambda: None
-        """Is called when a crowded catalogue has removed a copy."""
+        self.on_untold_loss: Callable[[], None] = lambda: None
+        """Is called when a copy is displaced, and its conversation's member does not answer."""
         self.are_settings_current: Callable[[], bool] = lambda: True
 
     @property

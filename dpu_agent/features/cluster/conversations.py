@@ -365,12 +365,13 @@ class ConversationMembers(Members):
                     await jobs.start(hand_over, record.facts.id)
         return handed
 
-    async def _have_copy_replaced(self, conversation: bytes) -> None:
-        """Have a conversation's member give another one a copy."""
+    async def _have_copy_replaced(self, conversation: bytes) -> bool:
+        """Have a conversation's member give another one a copy; return whether it is told."""
         with contextlib.suppress(KvlaneError):  # a leave counts the copies that are still needed
             if (holder := (await self._seek(conversation)).holder) is not None:
                 call = ConversationCall(id=conversation, adopt=True)
-                await ask(self._edge, holder, call, LONG_CALL_S)
+                return (await ask(self._edge, holder, call, LONG_CALL_S)).has
+        return False
 
     async def _hand_over(self, conversation: bytes) -> bool:
         """Ask the heirs in a random order. A durable conversation needs one with files."""
@@ -432,8 +433,9 @@ class ConversationMembers(Members):
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
-        if any(record.copy_of for record in removed):
-            self.copies.on_displaced()
+        for displaced in (record.copy_of for record in removed if record.copy_of):
+            if not await self._have_copy_replaced(displaced):
+                self.copies.on_untold_loss()
         removed = [record for record in removed if not record.copy_of]
         if copied := [record for record in removed if record.keepers]:
             ids = b"".join(record.facts.id for record in copied)

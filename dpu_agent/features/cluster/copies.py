@@ -268,12 +268,8 @@ class Copies:
             self._is_running = self._node.settings.copies > 1
             self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)
             lacking = max(schedule.lacking, 1)  # after any failure
-            self._repaired_copies = self._node.settings.copies
             try:
                 lacking = sum([await _try_step(step) for step in steps])
-                if not lacking and keeps_copies(self._node.roster.me):
-                    self._node.journal.least_copies = self._repaired_copies
-                    self._edge.flush()
             finally:
                 self._is_running = False
                 self.progress.reset(0)
@@ -287,6 +283,7 @@ class Copies:
         """Make the missing copies of all persistent blocks, and count those left short."""
         if not self._repairs_blocks:
             return 0
+        self._repaired_copies = self._node.settings.copies
         await self._announcer.announce()
         own, lacking = self._own, 0
 
@@ -308,6 +305,9 @@ class Copies:
                 for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
+        if not lacking:
+            self._node.journal.least_copies = self._repaired_copies
+            self._edge.flush()
         return lacking
 
 

@@ -14,7 +14,7 @@ class Jobs:
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._running: dict[asyncio.Task[None], None] = {}
+        self._running: dict[asyncio.Task[object], None] = {}
         """A set would cancel them in an order that no simulation can repeat."""
         self._one_ended = asyncio.Event()
         self._error: BaseException | None = None
@@ -31,7 +31,7 @@ class Jobs:
                 await asyncio.wait(tasks)
 
     async def start(
-        self, job: Callable[P, Coroutine[Any, Any, None]], *arguments: P.args, **named: P.kwargs
+        self, job: Callable[P, Coroutine[Any, Any, object]], *arguments: P.args, **named: P.kwargs
     ) -> None:
         """Start a job as soon as fewer than ``most`` run, or raise the error of an earlier one."""
         await self._await_fewer(self._most)
@@ -45,7 +45,7 @@ class Jobs:
         if self._error is not None:
             raise self._error
 
-    def _note_end(self, task: asyncio.Task[None]) -> None:
+    def _note_end(self, task: asyncio.Task[object]) -> None:
         del self._running[task]
         # A job that was cancelled from elsewhere has not done its work, so the block must fail.
         error = asyncio.CancelledError() if task.cancelled() else task.exception()

@@ -143,7 +143,7 @@ class ClusterMember:
         heads = Heads(cluster, self._etcd, node.roster) if cluster.etcd else None
         copies = ConversationCopies(self.edge, keeper, self._intake, sources, heads)
         copies.are_settings_current = lambda: self._settings.are_current
-        copies.on_displaced = self._copies.note_loss
+        copies.on_untold_loss = self._copies.note_loss
         copies.replicas = self._agent.replicas
         members = ConversationMembers(self.edge, keeper, copies, self.deletions, sources)
         members.agreement.is_etcd_up = lambda: self._settings.has_etcd

@@ -13,7 +13,14 @@ from copy import copy
 from enum import Enum, auto
 
 from kvlane.cluster.floors import Floors
-from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
+from kvlane.cluster.limits import (
+    JOURNAL_PAGE_BYTES,
+    MAX_DELETED_KEYS,
+    MAX_DELETIONS,
+    MS,
+    NEVER,
+    SECOND,
+)
 from kvlane.cluster.roster import DEAD, Roster, Rumor
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
@@ -22,7 +29,7 @@ from kvlane.seams import Rng
 
 _GIVEN_UP = -1
 _KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
-_INHERITED_SPONSORS = 15
+_MOST_SPONSORS = 32
 _PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
@@ -71,6 +78,8 @@ class DeletionJournal:
         self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
         self._sponsors = dict(state.sponsors)
         """A newcomer may join a side that is cut off. The other side names only its sponsors."""
+        self._oldest_sponsor_stamp = NEVER
+        self._knows_clock = bool(saved)
         self.forgotten_runs: dict[int, ForgottenRun] = {}
         self._note_forgotten_runs(state.forgotten_runs)
         self.floors = Floors()
@@ -146,8 +155,7 @@ class DeletionJournal:
         self._add(own)
         if self._names.intersection(own.away):
             self._learnt_stamp = max(self._learnt_stamp, own.stamp)
-        for name in self._sponsors.keys() & own.away:
-            self._sponsors[name] = max(self._sponsors[name], own.stamp)
+        self._note_for_sponsors(own)
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
@@ -173,7 +181,7 @@ class DeletionJournal:
         """Record that no more deletions are noted for a member's files, if its rumor says so."""
         if files_id := member.member.forgotten_files:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
-        if member.may_run_forgotten:
+        if member.may_run_forgotten and self.is_current and self._knows_clock:
             run = ForgottenRun(boot=member.boot, clock_ms=self.clock_ms)
             run.identity = files_id or member.boot
             run.incarnation = member.member.incarnation
@@ -304,9 +312,8 @@ class DeletionJournal:
         """Take in an answer whose ``missed`` deletions are applied."""
         if self._has_missed_forgotten(answer):
             self._outdate()
-        elif answer.is_current and not self._sponsors:
-            inherited = sorted(answer.sponsors.items())[:_INHERITED_SPONSORS]
-            self._sponsors = dict(inherited) | {peer.identity: answer.learnt_stamp}
+        elif answer.is_current and 0 < answer.base_stamp < self._oldest_sponsor_stamp:
+            self._add_sponsors(peer, answer)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         self._note_forgotten_runs(answer.forgotten_runs)
         for boot in self.forgotten_runs.keys() & self._runs:
@@ -318,7 +325,7 @@ class DeletionJournal:
                 self.nbytes += each.ByteSize()
         for deletion in answer.deletions:
             self.record(deletion)
-        self.clock_ms = max(self.clock_ms, answer.clock_ms)
+        self.clock_ms, self._knows_clock = max(self.clock_ms, answer.clock_ms), True
         self._horizon_ms = max(self._horizon_ms, answer.horizon_ms)
         if self.is_current:
             self._current_until_ms = self.clock_ms
@@ -333,6 +340,24 @@ class DeletionJournal:
         if answer.is_current:
             self._is_vouched_for |= self._files_id in answer.custody
             self.custody |= set() if self._is_draining else set(answer.custody) - self._names
+
+    def _add_sponsors(self, peer: Rumor, answer: Journal) -> None:
+        """Add a member that is older than the sponsors so far, since those may be newcomers too."""
+        self._oldest_sponsor_stamp = answer.base_stamp
+        offered = [(peer.identity, answer.learnt_stamp), *sorted(answer.sponsors.items())]
+        unknown = [each for each in offered if each[0] not in self._sponsors]
+        new = {
+            name: max(stamp, self._forgotten_for.get(name, 0), answer.forgotten_for.get(name, 0))
+            for name, stamp in unknown[: _MOST_SPONSORS - len(self._sponsors)]
+        }
+        self._sponsors |= new
+        for deletion in self._deletions.values() if new else ():  # that member may lack some
+            self._note_for_sponsors(deletion)
+
+    def _note_for_sponsors(self, deletion: Deletion) -> None:
+        for name in deletion.away:
+            if name in self._sponsors:
+                self._sponsors[name] = max(self._sponsors[name], deletion.stamp)
 
     def _has_missed_forgotten(self, answer: Journal) -> bool:
         """Return whether this member has run, but cut off for longer than a journal reaches."""
@@ -415,7 +440,8 @@ class DeletionJournal:
         """Serve with whatever blocks there are. The journal may have gaps, so it has no custody."""
         self._become_current()
         self.has_left, self._learnt_stamp = False, self._clock.read()
-        self.custody, self.awaited, self._sponsors = set(), set(), {}
+        self.custody, self.awaited = set(), set()
+        self._sponsors, self._oldest_sponsor_stamp = {}, NEVER
         self._runs = [each for each in self._runs if each == self._boot]
 
 

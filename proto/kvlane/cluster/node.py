@@ -204,6 +204,8 @@ class Node:
         for each in list(roster.gone):  # its files may still be listed at an earlier address
             if each == address or (files_id and roster.members[each].member.files_id == files_id):
                 roster.write_off(each, now, for_good=files_id not in present)
+        if files_id and files_id not in present:
+            roster.lower_copies_of_away(now)
         self._take_changes(now)
 
     def note_refusal(self, address: str, now: int) -> None:

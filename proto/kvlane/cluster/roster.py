@@ -263,6 +263,12 @@ class Roster:
         else:
             self._amend(address, now, state=LEFT, files_id=0, forgotten_files=0)
 
+    def lower_copies_of_away(self, now: int) -> None:
+        """Tell the cluster that the members which are away cannot repair the loss of another."""
+        for address in self.away():
+            if (copies := self.members[address].member.least_copies) > 1:
+                self._amend(address, now, least_copies=copies - 1)
+
     def note_refusal(self, address: str, now: int) -> None:
         """Tell the cluster that a dead member does not run, since its machine says so."""
         known = self.members.get(address)
