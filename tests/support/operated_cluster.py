@@ -56,8 +56,8 @@ class Operated(Cluster):
         request = ChangeConversationRequest(conversation=chat.named, **change)
         return machine.agent.loop.wait_for(machine.agent.conversations.change(request))
 
-    def count_tokens(self, machine):
-        reading = machine.agent.conversations.read(ReadConversationRequest(conversation=CHAT.named))
+    def count_tokens(self, machine, chat=CHAT):
+        reading = machine.agent.conversations.read(ReadConversationRequest(conversation=chat.named))
         return len(machine.agent.loop.wait_for(reading).blocks.tokens)
 
     def share(self, **settings):

@@ -68,6 +68,7 @@ class DeletionJournal:
         self._boot = me.boot
         self._runs = list(state.runs)
         """The boot numbers that others have met, since an operator has admitted these files."""
+        self._given_up_runs = list(state.given_up_runs)
         self._has_met_others = False
         self.standing = Standing.WAITING if saved else Standing.CURRENT
         self._clock.hear(state.stamp)
@@ -118,6 +119,7 @@ class DeletionJournal:
             least_copies=self.least_copies,
             is_founding=self.is_founding,
             runs=self._runs,
+            given_up_runs=self._given_up_runs,
             stamp=self._clock.read(),
             base_stamp=self.base_stamp,
             forgotten_stamp=self.forgotten_stamp,
@@ -159,11 +161,13 @@ class DeletionJournal:
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
-            if self._names.intersection(own.away) and (own.id in self._runs or not self.is_current):
+            is_news = own.id in self._runs or not (self.is_current or own.id in self._given_up_runs)
+            if is_news and self._names.intersection(own.away):
                 self._give_up(own.id)
 
     def _give_up(self, boot: int) -> None:
         self._runs = [each for each in self._runs if each != boot]
+        self._given_up_runs = [*dict.fromkeys([*self._given_up_runs, boot])][-_KEPT_RUNS:]
         self._outdate()
 
     def _outdate(self) -> None:
