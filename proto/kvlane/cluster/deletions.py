@@ -13,15 +13,9 @@ from copy import copy
 from enum import Enum, auto
 
 from kvlane.cluster.floors import Floors
-from kvlane.cluster.limits import (
-    JOURNAL_PAGE_BYTES,
-    MAX_DELETED_KEYS,
-    MAX_DELETIONS,
-    MS,
-    NEVER,
-    SECOND,
-)
+from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
 from kvlane.cluster.roster import DEAD, Roster, Rumor
+from kvlane.cluster.sponsors import Sponsors
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
 from kvlane.limits import KEY_BYTES
@@ -29,7 +23,6 @@ from kvlane.seams import Rng
 
 _GIVEN_UP = -1
 _KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
-_MOST_SPONSORS = 32
 _PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
@@ -77,9 +70,7 @@ class DeletionJournal:
         self._is_upgrading = state.is_upgrading or bool(state.serial and not state.stamp)
         self._restored_stamp, self._learnt_stamp = state.restored_stamp, state.learnt_stamp
         self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
-        self._sponsors = dict(state.sponsors)
-        """A newcomer may join a side that is cut off. The other side names only its sponsors."""
-        self._oldest_sponsor_stamp = NEVER
+        self._sponsors = Sponsors(state)
         self._knows_clock = bool(saved)
         self.forgotten_runs: dict[int, ForgottenRun] = {}
         self._note_forgotten_runs(state.forgotten_runs)
@@ -125,7 +116,7 @@ class DeletionJournal:
             forgotten_stamp=self.forgotten_stamp,
             forgotten_for=self._forgotten_for,
             forgotten_runs=self.forgotten_runs.values(),
-            sponsors=self._sponsors,
+            sponsors=self._sponsors.learnt,
             learnt_stamp=self._learnt_stamp,
             restored_stamp=self._restored_stamp,
             is_upgrading=self._is_upgrading,
@@ -157,7 +148,7 @@ class DeletionJournal:
         self._add(own)
         if self._names.intersection(own.away):
             self._learnt_stamp = max(self._learnt_stamp, own.stamp)
-        self._note_for_sponsors(own)
+        self._sponsors.note(own)
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
@@ -201,7 +192,7 @@ class DeletionJournal:
                 own.clock_ms = min(own.clock_ms, run.clock_ms)
         while len(kept) > _KEPT_FORGOTTEN_RUNS:
             oldest = kept.pop(min(kept, key=lambda boot: kept[boot].clock_ms))
-            self._sponsors.pop(oldest.identity, None)
+            self._sponsors.learnt.pop(oldest.identity, None)
 
     def hear_farewell(self, rumor: Rumor) -> None:
         """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
@@ -261,6 +252,7 @@ class DeletionJournal:
         passed_ms = (now - self._advanced_at) // MS
         self._advanced_at += passed_ms * MS
         if self.is_current:
+            self._sponsors.advance(passed_ms)
             self.clock_ms += passed_ms
             self._horizon_ms = max(self._horizon_ms, self.clock_ms - kept_ms)
         while oldest := next(iter(self._deletions.values()), None):
@@ -314,10 +306,11 @@ class DeletionJournal:
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
-        if self._has_missed_forgotten(answer):
-            self._outdate()
-        elif answer.is_current and 0 < answer.base_stamp < self._oldest_sponsor_stamp:
-            self._add_sponsors(peer, answer)
+        forgotten_stamp = max(answer.forgotten_for.get(name, 0) for name in self._names)
+        has_missed = forgotten_stamp > self._learnt_stamp
+        if has_missed or self._sponsors.are_outdated(answer, self.forgotten_runs):
+            self._outdate()  # it has run, but was cut off for longer than the journals reach
+        self._sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         self._note_forgotten_runs(answer.forgotten_runs)
         for boot in self.forgotten_runs.keys() & self._runs:
@@ -345,36 +338,6 @@ class DeletionJournal:
             self._is_vouched_for |= self._files_id in answer.custody
             self.custody |= set() if self._is_draining else set(answer.custody) - self._names
 
-    def _add_sponsors(self, peer: Rumor, answer: Journal) -> None:
-        """Add a member that is older than the sponsors so far, since those may be newcomers too."""
-        self._oldest_sponsor_stamp = answer.base_stamp
-        offered = [(peer.identity, answer.learnt_stamp), *sorted(answer.sponsors.items())]
-        unknown = [each for each in offered if each[0] not in self._sponsors]
-        new = {
-            name: max(stamp, self._forgotten_for.get(name, 0), answer.forgotten_for.get(name, 0))
-            for name, stamp in unknown[: _MOST_SPONSORS - len(self._sponsors)]
-        }
-        self._sponsors |= new
-        for deletion in self._deletions.values() if new else ():  # that member may lack some
-            self._note_for_sponsors(deletion)
-
-    def _note_for_sponsors(self, deletion: Deletion) -> None:
-        for name in deletion.away:
-            if name in self._sponsors:
-                self._sponsors[name] = max(self._sponsors[name], deletion.stamp)
-
-    def _has_missed_forgotten(self, answer: Journal) -> bool:
-        """Return whether this member has run, but cut off for longer than a journal reaches."""
-        learnt = self._sponsors | dict.fromkeys(self._names, self._learnt_stamp)
-        if any(answer.forgotten_for.get(name, 0) > stamp for name, stamp in learnt.items()):
-            return True
-        for run in answer.forgotten_runs:
-            if run.identity in self._sponsors and run.clock_ms < answer.horizon_ms:
-                own = self.forgotten_runs.get(run.boot)
-                if own is None or own.clock_ms >= answer.horizon_ms:  # it has heard that too late
-                    return True
-        return False
-
     # The member's own standing
 
     def unheard(self, roster: Roster) -> set[int]:
@@ -395,6 +358,7 @@ class DeletionJournal:
         if roster.peers and not self._has_met_others:
             self._has_met_others = True
             self._runs = [*self._runs, self._boot][-_KEPT_RUNS:]
+        self._sponsors.follow(roster)
         self._is_draining = roster.me.member.draining
         if self._is_draining:
             self.custody = set()
@@ -445,7 +409,7 @@ class DeletionJournal:
         self._become_current()
         self.has_left, self._learnt_stamp = False, self._clock.read()
         self.custody, self.awaited = set(), set()
-        self._sponsors, self._oldest_sponsor_stamp = {}, NEVER
+        self._sponsors.end()
         self._runs = [each for each in self._runs if each == self._boot]
 
 
