@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 
 import numpy as np
 
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
-from dpu_agent.features.cluster.copies import RepairStep
-from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
@@ -25,15 +23,12 @@ from dpu_agent.features.conversations.ancestry import (
     continues,
     has_ended,
     number_of,
-    stamp_of,
     supersedes,
 )
-from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
-from dpu_agent.features.conversations.leases import leases_of, unseen_leases
+from dpu_agent.features.conversations.leases import unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, is_cold
-from dpu_agent.features.conversations.tree import root_of
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus
@@ -41,13 +36,12 @@ from kvlane.cluster.copies import Copying
 from kvlane.cluster.limits import FINGERPRINT_BITS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
-from kvlane.cluster.settings import differing_names
 from kvlane.cluster.stamps import Versions, versions_in
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
 from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
-from kvlane.errors import CapacityError, ConversationUnavailableError, KvlaneError
+from kvlane.errors import ConversationUnavailableError, KvlaneError
 
 _COMPARED_AT_ONCE = 1024
 _USES_EVERY_S = 1.0
@@ -74,7 +68,6 @@ class ConversationCopies:
         """Is told of the records that deletions have removed."""
         self.on_untold_loss: Callable[[], None] = lambda: None
         """Is called when a copy is displaced, and its conversation's member does not answer."""
-        self.are_settings_current: Callable[[], bool] = lambda: True
 
     @property
     def are_wanted(self) -> bool:
@@ -142,10 +135,10 @@ class ConversationCopies:
             if needs_zones or not copying.have_count()[0]:
                 return False
         if keepers != former:
-            await keeper.run(self._note_keepers, conversation, keepers)
+            await keeper.run(self.note_keepers, conversation, keepers)
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
-            if surplus and record.facts.leases and await self._rescue(await self._held_by(record)):
+            if surplus and record.facts.leases and await self.rescue(await self._held_by(record)):
                 node.repairs.ask(self._edge.now_ns())
                 return True
             call = ConversationCall(discard=conversation, originals=[record])
@@ -185,7 +178,8 @@ class ConversationCopies:
                 await keeper.run(self._ledger.stamp_use, record)
                 await keeper.members.copy(record)
 
-    def _note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
+    def note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
+        """Save which files have a conversation's copies. It runs in the ledger's thread."""
         if (record := self._ledger.catalogue.load(conversation)) is not None:
             record.keepers[:] = keepers
             self._ledger.save(record, durable=False)
@@ -369,7 +363,7 @@ class ConversationCopies:
         With etcd it must have the head, unless the loss ``is_final`` because no member is away.
         """
         me = self._node.roster.me
-        head = await self._head_of(conversation)
+        head = await self.head_of(conversation)
 
         def rank(copy: tuple[Rumor, ConversationRecord]) -> tuple[bool, int, int, bool]:
             member, record = copy
@@ -386,7 +380,7 @@ class ConversationCopies:
             await ask(self._edge, member, ConversationCall(id=conversation, promote=not has_head))
         return True
 
-    async def _head_of(self, conversation: bytes) -> bytes:
+    async def head_of(self, conversation: bytes) -> bytes:
         """Return the version that etcd names; empty for none."""
         head = await self.heads.get(conversation) if self.heads else Head()
         return b"" if head.dropped_at else head.stamp
@@ -396,7 +390,7 @@ class ConversationCopies:
         copy = await self._keeper.load(parcels.copy_id(record.facts.id))
         if copy is None or not self._ledger.admits(copy) or supersedes(record, copy):
             return False
-        head = await self._head_of(record.facts.id)
+        head = await self.head_of(record.facts.id)
         has_head = has_seen(copy, head) and not has_seen(record, head)
         return has_head or supersedes(copy, record)
 
@@ -407,44 +401,11 @@ class ConversationCopies:
         )
         self._node.repairs.ask(self._edge.now_ns())
 
-    @property
-    def repair_steps(self) -> Sequence[RepairStep]:
-        """Copies take over, the missing ones are made, and lost held blocks are fetched."""
-        return self._check_all_copies, self._check_all_own, self._rescue_all_held
-
-    async def _check_all_copies(self) -> int:
-        lacking = 0
-        async for copies in self.records(COPIES):
-            found = await self._elsewhere([each.copy_of for each in copies])
-            for copy in copies:
-                try:
-                    lacking += not await self._check_copy(copy, found[copy.copy_of])
-                except CapacityError as error:  # one tenant's limit must not stop the others
-                    self._edge.warn("a conversation is not repaired: %s", error)
-                    lacking += 1
-        return lacking
-
-    async def _check_all_own(self) -> int:
-        if not self.are_wanted or self._node.roster.me.member.draining:
-            return 0
-        return sum([await self._check_own(records) async for records in self.records(OWN)])
-
-    async def _rescue_all_held(self) -> int:
-        if not self.are_wanted:
-            return 0
-        records = await self._keeper.run(self._ledger.catalogue.records, "is_held = 1")
-        names = {root_of(each): each.facts.namespace for each in records}
-        lacking, pages = 0, self._ledger.tree.held()
-        while names and (page := await self._keeper.run(lambda: next(pages, None))):
-            held = [(key, names[root]) for root, key, length in page if length and root in names]
-            lacking += await self._rescue(held)
-        return lacking
-
     async def _held_by(self, record: ConversationRecord) -> list[tuple[bytes, str]]:
         blocks = parcels.blocks_in(await self.pack(parcels.pack, record))
         return [(each.stored_key, record.facts.namespace) for each in blocks if each.length]
 
-    async def _rescue(self, held: Sequence[tuple[bytes, str]]) -> int:
+    async def rescue(self, held: Sequence[tuple[bytes, str]]) -> int:
         """Fetch the blocks, each with its namespace, that the files lack; count those that fail."""
         blocks = self._keeper.blocks
         if not (held and blocks.has_files):
@@ -455,79 +416,11 @@ class ConversationCopies:
         owners = np.array([*map(self._sources.owner_of_name, names)], np.int64)
         return await self.replicas.rescue(keys[lost], owners, np.zeros(len(lost), np.bool_))
 
-    async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
-        """Return the records with these ids that others have, or raise if a member is silent."""
-        found, silent = await self._compare(ids)
-        if silent:
-            raise ConversationUnavailableError(f"{silent[0]} does not answer")
-        return found
-
-    async def _compare(self, ids: Sequence[bytes]) -> tuple[dict[bytes, Found], list[str]]:
-        """Return the records with these ids that others have, and the silent members."""
-        call, found = ConversationCall(compare=b"".join(ids)), defaultdict(list)
-        answers, silent = await ask_each(self._edge, others(self._edge), call, TCP_TIMEOUT_S)
-        for member, answer in answers:
-            for record in answer.records:
-                found[record.facts.id].append((member, record))
-        return {each: found[each] for each in ids}, silent
-
-    async def count_needed(self) -> int:
-        """Count the copies here that the other members could not do without."""
-        needed = 0
-        async for copies in self.records(COPIES):
-            ids = [each for copy in copies for each in (copy.copy_of, copy.facts.id)]
-            found: dict[bytes, Found] = defaultdict(list)
-            with contextlib.suppress(KvlaneError):
-                found |= await self._elsewhere(ids)
-            for copy in copies:
-                others_have = *found[copy.copy_of], *found[copy.facts.id]
-                keepers = [m.boot for m, record in others_have if parcels.replaces(record, copy)]
-                needed += not self._node.may_leave_to(keepers)
-        return needed
-
-    async def _check_copy(self, copy: ConversationRecord, found: Found) -> bool:
-        """Compare a copy with its originals; return False if the next repair must look again."""
-        conversation, originals = copy.copy_of, [each for _, each in found]
-        holders = [member for member, _ in found]
-        if not originals:
-            async with self._keeper.members.alone_with(conversation, takes=False) as place:
-                return place.is_elsewhere or await self._settle_here(conversation)
-        if not any(supersedes(each, copy) for each in originals):
-            # The copy has commits of its own, so the two sides are compared.
-            await self.promote(conversation, is_restored=False)
-            self.uncompared.update(member.address for member in holders)
-        elif not any(parcels.replaces(each, copy) for each in originals):
-            await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
-            return False
-        elif not self.are_wanted:
-            if not self._agrees_on_copies(holders[0]):
-                return False
-            await self.discard_superseded(originals[:1])
-        return True
-
-    def _agrees_on_copies(self, holder: Rumor) -> bool:
-        """Return whether the number of copies is sure here, and a holder has the same."""
-        differing = differing_names(self._node.settings.sums(), holder.member.shared_sums)
-        return self.are_settings_current() and "copies" not in differing
-
-    async def _settle_here(self, conversation: bytes) -> bool:
-        """Decide between a locked conversation and the copy beside it; False if it is not here."""
-        keeper = self._keeper
-        if (record := await keeper.load(conversation)) is None:
-            return False
-        if (copy := await keeper.load(parcels.copy_id(conversation))) is None:
-            return True
-        if await self.settle(record, copy, is_first=True):
-            await keeper.run(parcels.retire_copy, self._ledger, record)
-        else:
-            await self.promote(conversation, is_restored=False)
-        return True
-
     async def settle(
         self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool
     ) -> bool:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
-        head = await self._head_of(ours.facts.id)
+        head = await self.head_of(ours.facts.id)
         is_head = [has_seen(each, head) for each in (ours, theirs)]
         has_own_commits = not continues(theirs, ours)
         discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
@@ -546,46 +439,6 @@ class ConversationCopies:
             self.uncompared.update(member.address for member in members)
         self._node.repairs.ask(self._edge.now_ns())
         return wins
-
-    async def _check_own(self, records: Sequence[ConversationRecord]) -> int:
-        """A conversation stays as it is while one of its keepers is silent, as a block does."""
-        found, silent = await self._compare([parcels.copy_id(each.facts.id) for each in records])
-        members = self._node.roster.members
-        silent_files = {members[each].member.files_id for each in silent if each in members}
-        me, lacking = self._node.roster.me, int(bool(silent))
-        for listed in (each for each in records if silent_files.isdisjoint(each.keepers)):
-            conversation, copies = listed.facts.id, found[parcels.copy_id(listed.facts.id)]
-            current = {member.boot for member, copy in copies if _is_current(copy, listed)}
-            plan = self._node.around().copies
-            has_surplus = len(copies) + (me.boot in plan.members) > plan.copies
-            if plan.is_enough({me.boot, *current}) and not has_surplus:
-                continue
-            async with self._keeper.members.turn(conversation):
-                if (record := await self._keeper.load(conversation)) is None:
-                    continue
-                rivals = [each for each in copies if not supersedes(record, each[1])]
-                head = await self._head_of(conversation) if rivals else b""
-                newer = [member for member, copy in rivals if has_seen(copy, head)]
-                if newer and not has_seen(record, head):  # its copies must stay, and one takes over
-                    await ask(
-                        self._edge, newer[0], ConversationCall(id=conversation, promote=False)
-                    )
-                    self.uncompared.add(newer[0].address)
-                    lacking += 1
-                    continue
-                keepers = [*record.keepers, *(member.member.files_id for member, _ in copies)]
-                await self._keeper.run(self._note_keepers, conversation, [*dict.fromkeys(keepers)])
-                lacking += not await self.spread(conversation, needs_zones=True)
-            nbytes = record.facts.row_bytes * (
-                record.facts.versions[-1].tokens if record.tips else 0
-            )
-            async with self._edge.paced(0 if current else nbytes):
-                pass  # the rest comes after the conversation's turn, so that no host waits for it
-        return lacking
-
-
-def _is_current(copy: ConversationRecord, record: ConversationRecord) -> bool:
-    return stamp_of(copy) == stamp_of(record) and leases_of(copy) == leases_of(record)
 
 
 def _ids_in(joined: bytes) -> list[bytes]:

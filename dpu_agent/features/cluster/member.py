@@ -23,6 +23,7 @@ from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.commands import Commands
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies
+from dpu_agent.features.cluster.conversation_repairs import ConversationRepairs
 from dpu_agent.features.cluster.conversations import ConversationMembers
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.counters import COUNTERS
@@ -121,6 +122,9 @@ class ClusterMember:
             self._values.claims = Claims(prefix_of(cluster), outside.etcd, edge)
         agent.replicas = MemberReplicas(edge, own, intake, self._values)
         self._conversations = self._open_conversations(sources)
+        self._repairs = ConversationRepairs(
+            edge, keeper, self._conversations.copies, lambda: self._settings.are_current
+        )
         self._purges = Purges(edge, agent.purge)
         self._commands = Commands(edge, own, deletions, copies, intake)
         self.advisor = Advisor(edge, agent.load, self._kept_bytes, self._known)
@@ -142,7 +146,6 @@ class ClusterMember:
         cluster, keeper, node = self._config.cluster, self._keeper, self.node
         heads = Heads(cluster, self._etcd, node.roster) if cluster.etcd else None
         copies = ConversationCopies(self.edge, keeper, self._intake, sources, heads)
-        copies.are_settings_current = lambda: self._settings.are_current
         copies.on_untold_loss = self._copies.note_loss
         copies.replicas = self._agent.replicas
         members = ConversationMembers(self.edge, keeper, copies, self.deletions, sources)
@@ -221,7 +224,7 @@ class ClusterMember:
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
         repairs = (
-            *conversations.copies.repair_steps,
+            *self._repairs.steps,
             self._copies.repair_blocks,
             self._values.end_older,
         )
@@ -264,7 +267,7 @@ class ClusterMember:
         counts.conversations = handed
         counts.left_conversations = (await self._keeper.figures())["kept"]
         if leaves:
-            counts.left_conversations += await self._conversations.copies.count_needed()
+            counts.left_conversations += await self._repairs.count_needed()
         if leaves and not (counts.left_persistent or counts.left_conversations):
             self.node.journal.has_left = True
             await self.deletions.save()
