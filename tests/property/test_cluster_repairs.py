@@ -94,3 +94,18 @@ def test_a_broken_link_is_named_and_then_delays_no_store(new_cluster):
     assert network.now - began_ns < 3 * SECOND
     network.cuts.clear()
     assert cluster.count_tokens(first) == 2
+
+
+def test_a_store_does_not_count_a_replica_that_is_lost_while_it_waits(new_cluster):
+    first, lost, slow = (cluster := new_cluster(ADDRESSES, 3)).start(3)
+    a_link_is_broken(cluster, slow)
+    agent, key = first.agent, key_of(PLAIN, 0)
+    storing = agent.lane.store(agent.session(PLAIN), {key: key}, persistent=True)
+    task = agent.loop.create_task(storing)
+    cluster.wait(1)
+    assert key in lost.disk.blocks
+    cluster.renew_disk(lost)
+    cluster.wait(3)
+    cluster.site.network.cuts.clear()
+    cluster.wait(5)
+    assert task.result() == [KeyStatus.NOT_PERSISTENT]

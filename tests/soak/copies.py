@@ -110,8 +110,11 @@ class Promises:
     def losses(self) -> dict[str, int]:
         dpu, lost = next(iter(self.hosts.values())), 0
         for some in np.array_split(keys_named(sorted(self.kept)), len(self.kept) // 512 + 1):
-            dpu.retrieve(some, blocks := np.zeros((len(some), BLOCK_BYTES), np.uint8))
-            lost += verify(blocks, some)
+            result = dpu.retrieve(some, blocks := np.zeros((len(some), BLOCK_BYTES), np.uint8))
+            lost += (wrong := verify(blocks, some))
+            if wrong:  # a read that runs out of time misses too
+                time.sleep(10)
+                print(f"{result}; 10 s later: {dpu.retrieve(some, blocks)}", file=sys.stderr)
         gone = keys_named(sorted(self.deleted))
         back = sum(int(each.exist(gone).sum()) for each in self.hosts.values())
         short = [

@@ -149,6 +149,7 @@ class Copies:
 
         while offers := copying.offers():
             await asyncio.gather(*map(offer, offers, offers.values()))
+            copying.retain(self._node.roster.by_boot)
 
     async def restore(
         self,

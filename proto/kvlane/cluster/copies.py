@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from itertools import filterfalse
 
 import numpy as np
@@ -139,6 +139,12 @@ class Copying:
                 self.keepers[position] |= only
             else:
                 self.keepers[position] -= only
+
+    def retain(self, present: Container[int]) -> None:
+        """Stop counting the keepers that have gone. Their repair may have run before this write."""
+        keepers = frozenset[int]().union(*set(self.keepers))
+        if gone := {boot for boot in keepers if boot not in present}:
+            self.keepers = [each - gone for each in self.keepers]
 
     def are_enough(self) -> NDArray[np.bool_]:
         """True for each block that has its copies."""
