@@ -107,9 +107,15 @@ class Promises:
         except (errors.ConversationUnavailableError, errors.StaleVersionError):
             self.counts["commits not acknowledged"] += 1
 
+    def count_short(self, agent: LocalAgent) -> int:
+        """Count the blocks with fewer than two holders, among every tenth."""
+        client, keys = ClusterClient(agent.control), keys_named(sorted(self.kept)[::10])
+        return sum(len(client.locate(key.tobytes()).holders) < 2 for key in keys)
+
     def losses(self) -> dict[str, int]:
-        dpu, lost = next(iter(self.hosts.values())), 0
-        for some in np.array_split(keys_named(sorted(self.kept)), len(self.kept) // 512 + 1):
+        batches = np.array_split(keys_named(sorted(self.kept)), len(self.kept) // 512 + 1)
+        lost = 0
+        for dpu, some in itertools.product(self.hosts.values(), batches):
             result = dpu.retrieve(some, blocks := np.zeros((len(some), BLOCK_BYTES), np.uint8))
             lost += (wrong := verify(blocks, some))
             if wrong:  # a read that runs out of time misses too
@@ -153,6 +159,7 @@ def destroy_two(options: argparse.Namespace, undo: ExitStack) -> bool:
             "repaired_s": round(time.monotonic() - began_s, 1),
         }
 
+    short = 0
     for dead, lost in enumerate(rng.sample(cluster.agents, 2), 1):
         for request in itertools.islice(requests, part):
             promises.serve(list(request.block_ids))
@@ -172,9 +179,10 @@ def destroy_two(options: argparse.Namespace, undo: ExitStack) -> bool:
         print(
             json.dumps({"destroyed": lost.address, **times, "repaired_blocks": blocks}), flush=True
         )
+        short += promises.count_short(cluster.running()[0])
         ClusterClient(cluster.running()[0].control).forget(lost.address)
     cluster.settle()
-    losses = promises.losses()
+    losses = promises.losses() | {"sampled blocks without a replica": short}
     print(json.dumps({"persistent blocks": len(promises.kept), **promises.counts, **losses}))
     return not any(losses.values())
 
