@@ -4,12 +4,14 @@ import pytest
 
 from dpu_agent.features.cluster.checkup import Checkup
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.limits import SECOND
+from kvlane.cluster.limits import MS, SECOND
+from kvlane.cluster.placement import rows_of
+from kvlane.cluster.search import Search
 from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
-from tests.support.operated_cluster import ADDRESSES
+from tests.support.operated_cluster import ADDRESSES, KEY
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +111,16 @@ def test_a_store_does_not_count_a_replica_that_is_lost_while_it_waits(new_cluste
     cluster.site.network.cuts.clear()
     cluster.wait(5)
     assert task.result() == [KeyStatus.NOT_PERSISTENT]
+
+
+def test_a_repair_does_not_make_hosts_miss_the_blocks_of_a_busy_member(new_cluster):
+    machines = (cluster := new_cluster(ADDRESSES, 1)).start(2)
+    asker, busy = (each.agent for each in machines)
+    assert cluster.store(machines[1]) == KeyStatus.OK
+    cluster.wait(1)
+    network = cluster.site.network
+    busy.loop.pause()
+    network.at(network.now + 300 * MS, busy.loop.resume)
+    asker.loop.create_task(asker.member.edge.search(Search.count_keepers, rows_of(KEY)))
+    network.run(200 * MS)
+    assert cluster.retrieve(machines[0]) == KEY

@@ -53,6 +53,8 @@ WAYS: dict[Opcode, Way] = {
     Opcode.RETRIEVE: Search.retrieve,
     Opcode.DELETE: Search.delete,
 }
+_WAYS_OF_REPAIRS = Search.count_keepers, Search.survey_holders
+_ROUNDS_OF_A_REPAIR = 4
 LAGGING, DOUBTFUL, FAILED = 1, 2, 3
 """The flaws of a member that may take copies."""
 _OTHER_ZONE, _SUSPECTED = 100, 1000
@@ -368,7 +370,7 @@ class Node:
         )
 
         def end() -> None:
-            if way != Search.count_keepers:
+            if way not in _WAYS_OF_REPAIRS:
                 counts["searches_total"] += 1
                 counts["remote_lookups_total"] += search.lookup.has_asked_homes
             if way in (Search.match, Search.exist, Search.retrieve, Search.seek):
@@ -379,8 +381,10 @@ class Node:
                 counts["misses_total"] += len(keys) - found
             done(search)
 
-        deadline = min(deadline, now + self.settings.call_timeout_ms * MS)
-        self.requests.run(way(search), end, deadline, self.answer_timeout_ns, now)
+        call_ns, answer_ns = self.settings.call_timeout_ms * MS, self.answer_timeout_ns
+        if way in _WAYS_OF_REPAIRS:  # its many questions queue, and hosts skip a late member too
+            answer_ns = max(answer_ns, call_ns // _ROUNDS_OF_A_REPAIR)
+        self.requests.run(way(search), end, min(deadline, now + call_ns), answer_ns, now)
 
     @property
     def answer_timeout_ns(self) -> int:
