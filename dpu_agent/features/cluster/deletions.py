@@ -114,6 +114,8 @@ class Deletions:
         """
         members = self._node.roster.members.values() if spread.unheard else ()
         silent = [each for each in members if each.boot in spread.unheard]
+        # One that has stopped finds out at its start whether the journals reach back far enough.
+        silent = [e for e in silent if not (e.has_stopped and e.member.learns_deletions)]
         missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
         if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
             binding = copy(deletion)

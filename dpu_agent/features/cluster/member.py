@@ -223,11 +223,7 @@ class ClusterMember:
 
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
-        repairs = (
-            *self._repairs.steps,
-            self._copies.repair_blocks,
-            self._values.end_older,
-        )
+        repairs = *self._repairs.steps, self._copies.repair_blocks, self._values.end_older
         return {
             "announcements": self._announcer.keep_announcing,
             "recommended size": self.advisor.keep_advising,
