@@ -165,7 +165,7 @@ class Edge:
     async def search(
         self, way: Way, keys: KeyArray, owner: int = 0, deadline: int = NEVER, block_bytes: int = 0
     ) -> Search:
-        """Ask other members about keys, for ``call_timeout_ms`` at most."""
+        """Ask other members about keys, as ``Node.search`` does."""
         ended: asyncio.Queue[Search] = asyncio.Queue()
         self.node.search(way, keys, owner, ended.put_nowait, self.now_ns(), deadline, block_bytes)
         self.flush()

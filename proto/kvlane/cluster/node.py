@@ -34,7 +34,7 @@ from kvlane.cluster.mail import Mail
 from kvlane.cluster.membership import Membership
 from kvlane.cluster.placement import FormerHomes, KeyPlacement, fingerprints_of, rows_of
 from kvlane.cluster.publisher import Publisher
-from kvlane.cluster.requests import Requests, Rounds
+from kvlane.cluster.requests import Requests, Rounds, in_windows
 from kvlane.cluster.roster import DEAD, SUSPECT, Roster, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.seeds import Seeds
@@ -54,7 +54,10 @@ WAYS: dict[Opcode, Way] = {
     Opcode.DELETE: Search.delete,
 }
 _WAYS_OF_REPAIRS = Search.count_keepers, Search.survey_holders
-_ROUNDS_OF_A_REPAIR = 4
+_REPAIR_WINDOW = 2
+"""The questions in flight for one search of a repair. Those of hosts queue behind them."""
+_REPAIR_PATIENCE = 3
+"""A repair waits so many times as long for an answer as a host does."""
 LAGGING, DOUBTFUL, FAILED = 1, 2, 3
 """The flaws of a member that may take copies."""
 _OTHER_ZONE, _SUSPECTED = 100, 1000
@@ -363,7 +366,10 @@ class Node:
         deadline: int = NEVER,
         block_bytes: int = 0,
     ) -> None:
-        """Ask other members about keys; ``done`` is called within the call timeout at most."""
+        """Ask other members about keys; ``done`` is called within the call timeout at most.
+
+        A repair's search has no deadline, since it goes as fast as the members answer.
+        """
         search, counts = (
             Search(self.around(), keys, owner, now, block_bytes),
             self.mail.counts,
@@ -381,10 +387,13 @@ class Node:
                 counts["misses_total"] += len(keys) - found
             done(search)
 
-        call_ns, answer_ns = self.settings.call_timeout_ms * MS, self.answer_timeout_ns
-        if way in _WAYS_OF_REPAIRS:  # its many questions queue, and hosts skip a late member too
-            answer_ns = max(answer_ns, call_ns // _ROUNDS_OF_A_REPAIR)
-        self.requests.run(way(search), end, min(deadline, now + call_ns), answer_ns, now)
+        rounds, answer_ns = way(search), self.answer_timeout_ns
+        if way in _WAYS_OF_REPAIRS:
+            rounds = in_windows(rounds, _REPAIR_WINDOW * self._wan_factor, self.roster.by_boot)
+            answer_ns *= _REPAIR_PATIENCE
+        else:
+            deadline = min(deadline, now + self.settings.call_timeout_ms * MS)
+        self.requests.run(rounds, end, deadline, answer_ns, now)
 
     @property
     def answer_timeout_ns(self) -> int:

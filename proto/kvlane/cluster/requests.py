@@ -5,8 +5,9 @@ A call is a generator that yields a list of requests and goes on when all are an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Container, Generator
 from dataclasses import dataclass, field
+from itertools import islice
 
 from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.mail import Mail
@@ -33,6 +34,16 @@ class MemberRequest:
 
 
 Rounds = Generator[list[MemberRequest], None, None]
+
+
+def in_windows(rounds: Rounds, size: int, present: Container[int]) -> Rounds:
+    """Split rounds into ``size`` requests at a time. A member that fails one gets no further."""
+    failed: set[int] = set()
+    for requests in rounds:
+        left = (e for e in requests if e.peer.boot in present and e.peer.boot not in failed)
+        while window := list(islice(left, size)):
+            yield window
+            failed.update(each.peer.boot for each in window if each.answer is None)
 
 
 @dataclass(slots=True, eq=False)

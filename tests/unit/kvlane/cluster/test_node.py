@@ -177,6 +177,20 @@ def test_a_holder_that_delivers_too_slowly_is_asked_again() -> None:
     assert not asker.node.requests.is_shunned(holder.node.mail.boot)
 
 
+@pytest.mark.parametrize("way", [Search.count_keepers, Search.survey_holders])
+def test_a_repair_floods_no_slow_member(way) -> None:
+    world, keys, ended = World(0), key_rows(KEYS * 25), []
+    asker, holder = (world.start(n, files=Files(n + 1)) for n in range(2))
+    hold(world, holder)
+    holder.slowness_ns = 10 * MS
+    for _ in range(4):
+        asker.node.search(way, keys, 0, ended.append, asker.now)
+    asker.flush()
+    assert call(world, asker, Opcode.RETRIEVE, 400) == ALL_OK
+    world.network.run(3 * SECOND)
+    assert (len(ended), asker.node.mail.counts["unanswered_total"]) == (4, 0)
+
+
 def test_shunning_ends_without_another_search() -> None:
     world = World(0, settings=SharedSettings(call_timeout_ms=45))
     asker, holder = world.start_settled(2)
