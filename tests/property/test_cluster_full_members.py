@@ -23,6 +23,14 @@ def fill(cluster):
     return cluster.machines
 
 
+def start_in_zones(cluster, zones):
+    site = cluster.site
+    for zone in zones:
+        site.config = replace(site.config, cluster=replace(site.config.cluster, zone=zone))
+        cluster.start(1)
+    return cluster.machines
+
+
 def crowd(cluster, machine):
     keeper, config = machine.agent.keeper, cluster.site.config
     most_bytes = int(keeper.ledger.catalogue.nbytes / 0.82)
@@ -51,14 +59,10 @@ def test_a_crowded_catalogue_passes_idle_replicas_on_and_keeps_a_new_conversatio
 
 @pytest.mark.parametrize("fault", ["link", "disk"])
 def test_the_only_member_of_a_zone_stops_no_writer_and_gets_its_replicas_later(fault, new_cluster):
-    site = (cluster := new_cluster(ADDRESSES, 2)).site
-    for zone in "aab":
-        site.config = replace(site.config, cluster=replace(site.config.cluster, zone=zone))
-        cluster.start(1)
-    first, _, only = cluster.machines
+    first, _, only = start_in_zones(cluster := new_cluster(ADDRESSES, 2), "aab")
     only.disk.is_full = fault == "disk"
     if fault == "link":
-        site.network.cuts.append((frozenset([first.host]), frozenset([only.host])))
+        cluster.site.network.cuts.append((frozenset([first.host]), frozenset([only.host])))
     assert cluster.store(first) == KeyStatus.OK
     assert cluster.commit(first)
     cluster.wait(60)
@@ -89,3 +93,30 @@ def test_a_drain_displaces_no_persistent_block(terms, new_cluster, monkeypatch):
         assert cluster.call(machine, "store", block, persistent=True) == KeyStatus.OK
     last.agent.loop.wait_for(last.agent.member.hand_over(**terms))
     assert all(cluster.call(first, "retrieve", [key]) for key in keys)
+
+
+def test_a_crowded_catalogue_keeps_the_replicas_behind_a_broken_link(new_cluster):
+    first, second, _ = fill(cluster := new_cluster(ADDRESSES, 2))
+    cluster.site.network.cuts.append((frozenset([second.host]), frozenset([first.host])))
+    crowd(cluster, second)
+    cluster.wait()
+    assert len(records(second)) == 61
+
+
+def test_a_commit_within_one_zone_leaves_the_older_replica_in_the_other(new_cluster):
+    first, _, only = start_in_zones(cluster := new_cluster(ADDRESSES, 2), "aab")
+    assert cluster.commit(first)
+    only.disk.is_full = True
+    assert cluster.commit(first)
+    cluster.wait()
+    assert records(only)
+    only.disk.is_full = False
+    heal(cluster)
+    assert [len(records(each)) for each in cluster.machines] == [1, 0, 1]
+
+
+def test_a_leave_waits_for_a_member_that_drains_for_maintenance(new_cluster):
+    leaving, _, draining = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    draining.agent.loop.wait_for(draining.agent.member.hand_over())
+    assert cluster.store(leaving) == KeyStatus.OK
+    assert leaving.agent.loop.wait_for(leaving.agent.member.hand_over(leaves=True)).left_persistent

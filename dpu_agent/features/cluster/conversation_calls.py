@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -55,6 +55,14 @@ def failure_of(error: KvlaneError) -> ConversationAnswer:
     return ConversationAnswer(error_class=type(error).__name__, error=str(error))
 
 
+def require_current(edge: Edge, address: str, learnt: Mapping[int, int]) -> None:
+    """Raise for a member that its next exchange of journals will fence."""
+    if edge.node.journal.outdates(learnt):
+        raise ConversationUnavailableError(
+            f"{address} has missed deletions that are forgotten; see its conditions, and call again"
+        )
+
+
 async def while_alive(edge: Edge, boot: int, work: asyncio.Future[M], limit_s: float) -> M:
     """Wait for work that needs a member, but not beyond the limit or the member's death.
 
@@ -89,6 +97,7 @@ async def calling(
         async def ask() -> ConversationAnswer:
             channels.append(channel := await edge.connect(member.address))
             undo.callback(channel.close)
+            call.learnt.update(edge.node.journal.learnt())
             send(channel, call, member.boot)
             return await receive(channel, ConversationAnswer)
 
@@ -100,6 +109,7 @@ async def calling(
             ) from None
         if answer.error_class:
             raise _ERRORS.get(answer.error_class, KvlaneError)(answer.error)
+        require_current(edge, member.address, answer.learnt)
         yield answer, channels[0]
 
 

@@ -130,12 +130,13 @@ class ConversationCopies:
         while offers := copying.offers():
             await asyncio.gather(*map(offer, offers))
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
-        if not copying.are_enough()[0]:
+        if not (has_zones := copying.are_enough()[0]):
             node.repairs.ask(self._edge.now_ns())
             if needs_zones or not copying.have_count()[0]:
                 return False
         if keepers != former:
             await keeper.run(self.note_keepers, conversation, keepers)
+        if keepers != former and has_zones:  # or else the older copy in another zone stays
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
             if surplus and record.facts.leases and await self.rescue(await self._held_by(record)):

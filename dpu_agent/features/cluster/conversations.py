@@ -19,6 +19,7 @@ from dpu_agent.features.cluster.conversation_calls import (
     failure_of,
     others,
     receive,
+    require_current,
     send,
     while_alive,
 )
@@ -206,6 +207,7 @@ class ConversationMembers(Members):
         call = await asyncio.wait_for(receive(channel, ConversationCall, packet), TCP_TIMEOUT_S)
         sender = await self._edge.meet(packet)
         try:
+            require_current(self._edge, packet.sender, call.learnt)
             if self._roster.me.member.withholds and not call.HasField("discard"):
                 send(channel, await self._answer_withholding(call))
             elif call.HasField("copy"):
@@ -266,6 +268,7 @@ class ConversationMembers(Members):
                 await self._judge(call.judge, sender)
             case "release":
                 await keeper.run(keeper.collection.free, key_names(rows_of(call.release)))
+        answer.learnt.update(self._edge.node.journal.learnt())
         return answer
 
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:
@@ -358,15 +361,15 @@ class ConversationMembers(Members):
         async with Jobs(MOST_OFFERS) as jobs:
             async for records in self.copies.records(COPIES):
                 for record in records:
-                    await jobs.start(self._have_copy_replaced, record.copy_of)
+                    await jobs.start(self.replace_copy, record.copy_of)
         async with Jobs(MOST_OFFERS) as jobs:
             async for records in self.copies.records(OWN):
                 for record in records:
                     await jobs.start(hand_over, record.facts.id)
         return handed
 
-    async def _have_copy_replaced(self, conversation: bytes) -> bool:
-        """Have a conversation's member give another one a copy; return whether it is told."""
+    async def replace_copy(self, conversation: bytes) -> bool:
+        """Have a conversation's member give another one a copy; return whether it has tried."""
         with contextlib.suppress(KvlaneError):  # a leave counts the copies that are still needed
             if (holder := (await self._seek(conversation)).holder) is not None:
                 call = ConversationCall(id=conversation, adopt=True)
@@ -434,7 +437,7 @@ class ConversationMembers(Members):
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
         for displaced in (record.copy_of for record in removed if record.copy_of):
-            if not await self._have_copy_replaced(displaced):
+            if not await self.replace_copy(displaced):
                 self.copies.on_untold_loss()
         removed = [record for record in removed if not record.copy_of]
         if copied := [record for record in removed if record.keepers]:

@@ -33,6 +33,8 @@ class Collected(NamedTuple):
     removed: Sequence[ConversationRecord] = ()
     has_more: bool = False
     is_urgent: bool = False
+    crowded_out: ConversationRecord | None = None
+    """A copy that another member shall get, before ``Collection.displace`` removes it."""
 
 
 class Reprieve:
@@ -63,13 +65,16 @@ class Collection:
         self._sampled_until = b""
         self._displaced_until_ms = 0
         """The latest use among the copies that were displaced."""
+        self._leaving = b""
+        """The id of the copy that the last step has crowded out."""
 
     def would_displace(self, record: ConversationRecord) -> bool:
         """Return whether a copy of this record would soon be displaced, so it belongs elsewhere."""
         if record.facts.leases or record.facts.used_ms > self._displaced_until_ms:
             return False
-        is_new = self._ledger.catalogue.load(copy_id(record.facts.id)) is None
-        return is_new and self._ledger.catalogue.nbytes > _ROOMY * self._ledger.most_bytes
+        catalogue, copy = self._ledger.catalogue, copy_id(record.facts.id)
+        stays = copy != self._leaving and catalogue.load(copy) is not None
+        return not stays and catalogue.nbytes > _ROOMY * self._ledger.most_bytes
 
     def spare(self, reprieve: Reprieve) -> None:
         """Delete none of some blocks until ``free_spared``."""
@@ -101,7 +106,7 @@ class Collection:
 
     def step(self, busy: Container[bytes], now_ms: int) -> Collected:
         """Do the next piece of work. The ``busy`` conversations are in the middle of a call."""
-        ledger = self._ledger
+        ledger, self._leaving = self._ledger, b""
         is_crowded = ledger.catalogue.nbytes > _CROWDED * ledger.most_bytes
         if (garbage := self.take_garbage()).has_more:
             return garbage._replace(is_urgent=is_crowded)
@@ -114,8 +119,19 @@ class Collection:
         if not due and is_crowded:
             due = [each for each in self._longest_idle(now_ms) if each.facts.id not in busy]
             counter = "displaced"
-        if not due:
-            return Collected()
+            if due and due[0].copy_of:
+                self._leaving = due[0].facts.id
+                return Collected(crowded_out=due[0])
+        return self._remove(due, counter, is_crowded) if due else Collected()
+
+    def displace(self, copy: ConversationRecord) -> Collected:
+        """Remove a copy that no other member has taken, unless it has changed meanwhile."""
+        if self._ledger.catalogue.load(copy.facts.id) != copy:
+            return Collected(has_more=True, is_urgent=True)
+        return self._remove([copy], "displaced", is_crowded=True)
+
+    def _remove(self, due: list[ConversationRecord], counter: str, is_crowded: bool) -> Collected:
+        ledger = self._ledger
         ledger.remove(due, durable=False)
         keys = ledger.drafts.end_all(each.facts.id for each in due)
         ledger.counts[f"{counter}_total"] += len(due)

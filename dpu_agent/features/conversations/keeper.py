@@ -472,6 +472,8 @@ class Keeper:
                 if (self.is_used or self.members.turns) and self.members.may_expire():
                     self.is_used = True
                     step = await self.run(collect)
+                    if (copy := step.crowded_out) and await self.members.replace_copy(copy.copy_of):
+                        step = await self.run(self.collection.displace, copy)
                     if step.has_more:
                         rest_s = 0 if step.is_urgent else _REST_FACTOR * (loop.time() - began_s)
                         await self.members.release(step.keys, step.removed)

@@ -102,6 +102,10 @@ class Members:
         """Bring the copies of a locked conversation up to date; return whether it has enough."""
         return True
 
+    async def replace_copy(self, conversation: bytes) -> bool:
+        """Have a conversation's member give another one a copy; return whether it has tried."""
+        return True
+
     def note_use(self, conversation: bytes) -> None:
         """Have the copies learn soon that a conversation is in use. Any thread may call."""
 

@@ -266,6 +266,14 @@ class DeletionJournal:
 
     # Between members
 
+    def learnt(self) -> dict[int, int]:
+        """Return the newest learnt deletion among those that name this member, or each sponsor."""
+        return self._sponsors.learnt | dict.fromkeys(self._names, self._learnt_stamp)
+
+    def outdates(self, learnt: Mapping[int, int]) -> bool:
+        """Return whether a member that has ``learnt`` so much lacks a deletion forgotten here."""
+        return _lacks_forgotten(learnt, self._forgotten_for)
+
     def question(self) -> Journal:
         """The question for another member's deletions."""
         return Journal(known=list(self._deletions), declines_custody=self._is_draining)
@@ -306,9 +314,8 @@ class DeletionJournal:
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
-        forgotten_stamp = max(answer.forgotten_for.get(name, 0) for name in self._names)
-        has_missed = forgotten_stamp > self._learnt_stamp
-        if has_missed or self._sponsors.are_outdated(answer, self.forgotten_runs):
+        has_missed = _lacks_forgotten(self.learnt(), answer.forgotten_for)
+        if has_missed or self._sponsors.are_given_up(answer, self.forgotten_runs):
             self._outdate()  # it has run, but was cut off for longer than the journals reach
         self._sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
@@ -466,6 +473,10 @@ class Inquiries:
                 self.ask_some()
         due, self._due = [present[boot] for boot in self._due if boot in present], {}
         return [e for e in due if e.member.learns_deletions and e is not self._roster.me]
+
+
+def _lacks_forgotten(learnt: Mapping[int, int], forgotten_for: Mapping[int, int]) -> bool:
+    return any(forgotten_for.get(name, 0) > stamp for name, stamp in learnt.items())
 
 
 def _run_of(member: Rumor) -> tuple[int, bool, bool]:

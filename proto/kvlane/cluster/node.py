@@ -328,13 +328,17 @@ class Node:
                 yield boot
         yield from sorted(later, key=later.__getitem__)
 
-    def may_leave_to(self, keepers: Iterable[int]) -> bool:
+    def may_leave_to(self, keepers: Collection[int]) -> bool:
         """Return whether others keep a block well enough for this member to stop.
 
         One that leaves for good needs all copies that the remaining members could keep.
         """
         staying = self.around().copies.members.keys()
-        possible = min(self.settings.copies, len(staying) + len(self.roster.away()))
+        if len(staying & keepers) >= self.settings.copies:
+            return True
+        present = (each.member for each in self.roster.by_boot.values())
+        returning = sum(bool(e.files_id) and e.draining and not e.leaves for e in present)
+        possible = min(self.settings.copies, len(staying) + returning + len(self.roster.away()))
         return len(staying & keepers) >= max(1, possible * self.roster.me.member.leaves)
 
     def to_repair(self, keepers: Sequence[Collection[int]], search: Search) -> list[int]:

@@ -54,10 +54,8 @@ class Sponsors:
             if name in self.learnt:
                 self.learnt[name] = max(self.learnt[name], deletion.stamp)
 
-    def are_outdated(self, answer: Journal, known_runs: Mapping[int, ForgottenRun]) -> bool:
-        """Return whether a journal has forgotten a deletion or a farewell that they have missed."""
-        if any(answer.forgotten_for.get(name, 0) > stamp for name, stamp in self.learnt.items()):
-            return True
+    def are_given_up(self, answer: Journal, known_runs: Mapping[int, ForgottenRun]) -> bool:
+        """Return whether a journal has forgotten a farewell that they have missed."""
         for run in answer.forgotten_runs:
             if run.identity in self.learnt and run.clock_ms < answer.horizon_ms:
                 own = known_runs.get(run.boot)
