@@ -1,12 +1,16 @@
 """A partition outlasts the journal of deletions, and fences the right members."""
 
+from unittest.mock import patch
+
 import pytest
 
+from dpu_agent.features.cluster.deletions import Deletions
+from dpu_agent.features.cluster.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletions, roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part
+from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part, records
 
 pytestmark = pytest.mark.slow
 
@@ -141,3 +145,31 @@ def test_a_forgotten_machine_that_boots_again_fences_no_other(cluster):
     cluster.wait(5)
     cluster.restart(restarted)
     assert fenced_after_healing(cluster) == [forgotten]
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["conversation", "replica"])
+def test_a_late_member_spreads_no_dropped_conversation_before_it_is_fenced(side, cluster):
+    *sides, third = committed(cluster, 3)
+    part(cluster, late := sides[side])
+    cluster.change(third, drop=True)
+    cluster.wait(120)
+    with patch.object(deletions.Inquiries, "take", return_value=[]):
+        with patch.object(Deletions, "learn_from", return_value=False):
+            assert fenced_after_healing(cluster) == []
+            assert cluster.count_tokens(third) == 0
+    assert fenced_after_healing(cluster) == [late]
+    assert [each for each in cluster.machines if records(each)] == [late]
+
+
+@pytest.mark.parametrize("call", ["drop", "Store"])
+def test_a_call_fails_if_no_journal_syncs_that_a_member_has_missed_it(call, cluster, monkeypatch):
+    first, keeper, _ = committed(cluster, 3)
+    cluster.cut_off(cluster.machines.index(keeper))
+    write = JournalFile.write
+
+    def write_without_names(file, part, *, whole):
+        return not any(each.away for each in part.deletions) and write(file, part, whole=whole)
+
+    monkeypatch.setattr(JournalFile, "write", write_without_names)
+    with pytest.raises(KvlaneError, match=r"too few members have synced|INTERNAL_ERROR"):
+        cluster.change(first, drop=True) if call == "drop" else store_value(first)

@@ -111,3 +111,13 @@ def test_a_value_whose_last_holder_is_down_at_a_forget_is_not_ruled_out(cluster)
     cluster.wait(5)
     with pytest.raises(KvlaneError):
         retrieve(fourth)
+
+
+def test_a_repair_that_has_not_heard_a_holder_of_a_value_is_repeated(cluster):
+    store(cluster.start(3)[0], b"value")
+    first, second, _ = holders_first(cluster, b"value")
+    cluster.wait(1)
+    end_older = first.agent.member._values.end_older
+    assert first.agent.loop.wait_for(end_older()) == 0
+    second.agent.loop.pause()
+    assert first.agent.loop.wait_for(end_older()) == 1

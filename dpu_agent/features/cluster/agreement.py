@@ -236,7 +236,11 @@ class Agreement:
         if self._heads is not None and not all(each.has_stopped for each in unheard):
             await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
         self._require_final(record, unheard, spread.custodians, "may or may not last")
-        await self._deletions.bind(deletion, spread)
+        if not await self._deletions.bind(deletion, spread):
+            raise ConversationUnavailableError(
+                "too few members have synced the drop, so it may or may not last; see "
+                "`kvlane cluster status`, and call again"
+            )
 
     def _unheard(self, silent_boots: Container[int]) -> list[Rumor]:
         away = self._roster.away()

@@ -107,8 +107,8 @@ class Deletions:
         self._note_behind(search := await self._edge.search(way, rows_of(b"")))
         return search
 
-    async def bind(self, deletion: Deletion, spread: Search) -> None:
-        """Note a deletion again before it is confirmed, for the members that have missed it.
+    async def bind(self, deletion: Deletion, spread: Search) -> bool:
+        """Note a deletion for the members that have missed it; return whether enough journals have.
 
         They may stay silent for longer than the journals reach, and must then withhold.
         """
@@ -121,7 +121,12 @@ class Deletions:
             binding = copy(deletion)
             binding.id, binding.is_binding = self._edge.random.getrandbits(64), True
             binding.away[:] = sorted(missed_by.union(deletion.away))
-            await self.spread(binding)
+            spread = await self.spread(binding)
+        if not missed_by:
+            return True
+        keepers = self._node.around().copies.members.values()
+        able = sum(each.member.orders_writes and each.identity not in missed_by for each in keepers)
+        return spread.journals >= min(able, self._node.settings.copies)
 
     def _note_behind(self, search: Search) -> None:
         self._behind |= dict.fromkeys(sorted(search.unheard), False)
@@ -142,7 +147,8 @@ class Deletions:
         if KeyStatus.ABORTED not in statuses:  # or else it is learnt again
             self._node.follow_journal(self._edge.now_ns())
             has_custody = self._journal.note(deletion)
-            answer.has_custody = await self.save() and has_custody
+            answer.is_synced = await self.save()
+            answer.has_custody = answer.is_synced and has_custody
         return answer
 
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.cursor import pieces
+from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.replicas import ValueKey
 from dpu_agent.features.cluster.claims import Claims
@@ -25,7 +26,7 @@ from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.value_order import ValueOrder
-from kvlane.capsule import KeyArray
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE
 from kvlane.cluster.search import Search
@@ -146,16 +147,16 @@ class ClusterValues:
         node, places = self._node, key.places
         await self.edge.learn_members()
         survey = await self.edge.search(Search.survey, places)
-        floors, stamps = self._journal.floors.of(places), self._stamps_in(survey, places)
+        floors = self._journal.floors.of(places)
+        stamps = self._stamps_in(survey, places, floors)
         admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
         stamp, place = int(admitted.max()), int(admitted.argmax())
         unheard = len(survey.unheard) + NEVER * node.awaits_seed
         has_older = bool(((stamps > 0) & (stamps < stamp)).any())
         return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
 
-    def _stamps_in(self, survey: Search, keys: KeyArray) -> NDArray[np.int64]:
+    def _stamps_in(self, survey: Search, keys: KeyArray, floors: Stamps) -> Stamps:
         """Return one row of stamps for this member, and one for each holder."""
-        floors = self._journal.floors.of(keys)
         ours = np.where(self.own.is_readable(keys), self.own.versions(keys)["stamp"], ABSENT)
         return np.array([ours, *(surveyed_stamps(survey, boot, floors) for boot in survey.holders)])
 
@@ -213,22 +214,25 @@ class ClusterValues:
             for key_map in self.intake.value_keys if len(keys) else ():
                 _, rows = key_map.places_among(keys)
                 for first in range(0, len(rows), _COMPARED_AT_ONCE):
-                    for places in await self._with_older(rows[first:][:_COMPARED_AT_ONCE]):
-                        key = ValueKey(key_map.namespace, True, places)
-                        newest = await self._find_newest(key)
-                        if newest.has_older:
-                            failed += not await self._bring(key, newest)
+                    some = rows[first : first + _COMPARED_AT_ONCE]
+                    failed += await self._end_older_in(key_map.namespace, some)
             await asyncio.sleep(0)
         return failed
 
-    async def _with_older(self, rows: NDArray[np.uint8]) -> NDArray[np.uint8]:
-        """Return the rows of places in which the known holders have different stamps."""
+    async def _end_older_in(self, namespace: str, rows: NDArray[np.uint8]) -> int:
+        """Do that for the keys with these rows of places."""
         keys = rows.reshape(-1, KEY_BYTES)
-        stamps = self._stamps_in(await self.edge.search(Search.survey_holders, keys), keys)
+        survey = await self.edge.search(Search.survey_holders, keys)
+        has_failed = (survey.statuses == KeyStatus.ABORTED).reshape(len(rows), -1).any(axis=1)
+        stamps = self._stamps_in(survey, keys, np.zeros(len(keys), np.int64))
         by_key = stamps.reshape(len(stamps), len(rows), -1)
         is_older = (by_key > 0) & (by_key < by_key.max(axis=(0, 2), keepdims=True))
-        found: NDArray[np.uint8] = rows[is_older.any(axis=(0, 2))]
-        return found
+        for row in np.flatnonzero(is_older.any(axis=(0, 2))):
+            key = ValueKey(namespace, True, rows[row])
+            if (newest := await self._find_newest(key)).has_older and newest.place is not None:
+                await self._bring(key, newest)
+            has_failed[row] |= self._journal.floors.of(key.places).max() < by_key[:, row].max()
+        return int(has_failed.sum())
 
     # Writing
 
@@ -268,7 +272,7 @@ class ClusterValues:
                     raise self.refusal(f"{peer.address} does not answer; store again") from None
 
     async def finish(self, key: ValueKey, place: int, stamp: int) -> bool:
-        """Give a value its copies, and end the older ones; return whether it has enough."""
+        """Give a value its copies, and end the older ones; return whether both will last."""
         block, owner = key.places[place:][:1], self._owner_of(key)
         if key.is_persistent and not (await self._copies.secure(block, stamp, owner))[0]:
             return bool(self._journal.floors.of(block)[0] > stamp)  # a newer change has ended it
@@ -276,8 +280,12 @@ class ClusterValues:
         deletion.keys, deletion.stamp, deletion.has_successor = key.places.tobytes(), stamp, True
         deletion.is_binding = True
         former_keys = np.delete(key.places, place, axis=0).tobytes()
-        await self._deletions.bind(deletion, await self._deletions.spread(deletion, former_keys))
-        return True
+        spread = await self._deletions.spread(deletion, former_keys)
+        silent = filter(None, map(self._node.roster.by_boot.get, spread.unheard))
+        # A member of an earlier release learns only the deletions that name it as away.
+        if any(not (e.member.orders_writes or e.identity in deletion.away) for e in silent):
+            return False
+        return await self._deletions.bind(deletion, spread)
 
     def _owner_of(self, key: ValueKey) -> int:
         return self._sources.owner_of_name(key.namespace)

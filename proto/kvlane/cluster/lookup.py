@@ -88,6 +88,15 @@ class Lookup:
         """Return whether the hints of a position leave no holder out."""
         return self._doubts.get(position) == _SURE and position not in self._cut_short
 
+    def possible_holders(self, position: int) -> Iterable[int] | None:
+        """Return all members that may hold a key after ``at_all_homes``; None for too many."""
+        doubt, present = self._doubts[position], self._around.roster.by_boot
+        if doubt is None and len(present) > MAX_ASKED_HOLDERS + 1:
+            return None
+        if doubt is None or position in self._cut_short:
+            return present.keys()
+        return doubt.union(self.hints[position])
+
     def along_chain(self, positions: list[int], *, ends_at_miss: bool) -> Rounds:
         """Ask the homes of a few keys, and their holders for the keys in between."""
         if self._around.is_mirror:

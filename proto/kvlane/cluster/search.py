@@ -54,6 +54,8 @@ class Search:
         self.unheard: set[int] = set()
         self._doubtful: set[int] = set()
         """The members that have not vouched for some key."""
+        self.journals = 0
+        """After ``spread``: the members that have synced the deletion."""
         self.custodians = 0
         """After ``spread``: the journals that the members which are away will ask."""
         self._removed = np.full_like(self.statuses, _NOT_FOUND)
@@ -151,11 +153,20 @@ class Search:
         self.statuses[:] = final
 
     def survey_holders(self) -> Rounds:
-        """Ask the other holders that the directory names for their versions, also of cache."""
-        yield from self.lookup.at_all_homes(list(range(len(self._keys))))
-        hinted = self._hinted()
-        hinted.pop(self._around.roster.me.boot, None)
-        questions = self._requests(hinted, asks_versions=True)
+        """Ask the other holders for their versions, also of cache.
+
+        ABORTED marks a key of which a holder is silent, or may be unknown.
+        """
+        yield from self.lookup.at_all_homes(everything := list(range(len(self._keys))))
+        groups: Groups = defaultdict(list)
+        for position in everything:
+            if (boots := self.lookup.possible_holders(position)) is None:
+                self.statuses[position] = _ABORTED
+            for boot in boots or ():
+                groups[boot].append(position)
+        present, me = self._around.roster.by_boot.values(), self._around.roster.me
+        serving = [each.boot for each in present if each is not me and not each.member.withholds]
+        questions = self._requests({boot: groups[boot] for boot in serving}, asks_versions=True)
         yield from self._ask_who_holds(questions, self.holders, self.statuses)
 
     def keepers(self) -> list[set[int]]:
@@ -188,7 +199,8 @@ class Search:
         """
         by_boot, named = self._around.roster.by_boot, set(deletion.away)
         present = [each for each in by_boot.values() if each.identity not in named]
-        self.unheard, self.custodians = {*by_boot} | self._away(), 0
+        self.unheard = {*by_boot} | self._away()
+        self.journals = self.custodians = 0
         for first in range(0, len(present), QUESTIONS_AT_ONCE):
             peers = present[first : first + QUESTIONS_AT_ONCE]
             positions = list(range(len(self._keys)))
@@ -203,6 +215,7 @@ class Search:
     def _note_removal(self, request: MemberRequest) -> None:
         if request.answer is not None and _ABORTED not in request.answer.found:
             self.unheard.discard(request.peer.boot)
+            self.journals += request.answer.is_synced
             self.custodians += request.answer.has_custody
         for position, status in _answers(request):
             if status != _NOT_FOUND and self._removed[position] != _ABORTED:
