@@ -114,6 +114,8 @@ class ColdTier(LowerTier):
         """The number of persistent and held blocks that did not fit at the start."""
         self.spares_promised = False
         """Whether persistent and held blocks, like cache, evict no persistent block."""
+        self.has_replicas: Callable[[], bool] = lambda: False
+        """While true, they evict the cache of any share instead. All replicas would go together."""
         self._moves = RecentMoves()
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
@@ -224,7 +226,8 @@ class ColdTier(LowerTier):
             rooms[row] = max(rooms[row], copy.length)
         if len(keys) and self._is_short(int(lengths.sum())):
             nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            self._evict(nbytes, owners, spares=not persistent)
+            heeds_shares = not (persistent and self.has_replicas())
+            self._evict(nbytes, owners if heeds_shares else None, spares=not persistent)
         spares = np.full(len(keys), self.spares_promised)
         if self._had_promised and not persistent and self._lacking_bytes(rooms) > 0:
             is_cache = ~self._are_held(keys, lengths)
@@ -251,7 +254,11 @@ class ColdTier(LowerTier):
     def _reserve_evicting(
         self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64]
     ) -> SlotArray:
-        """Let the store evict any block that is not held."""
+        """Let the store evict any block that is not held, or with replicas any cache."""
+        if self._had_promised and self.has_replicas():
+            while self._evict(self._lacking_bytes(lengths)):
+                pass
+            return reserve_for(self.store, keys, lengths, owners, evicts=False)[0]
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
@@ -500,10 +507,11 @@ class ColdTier(LowerTier):
         That ends once the ``owners`` of the new blocks are passed over themselves.
         """
         policy, count, passed = self.store.policy, 0, set[int]()
+        spares = spares or self.spares_promised or self.has_replicas()
         with ExitStack() as undo:
             while nbytes > 0:
                 leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
-                stays = self._let_go(leaving, spares=spares or self.spares_promised)
+                stays = self._let_go(leaving, spares=spares)
                 count += int((~stays).sum())
                 nbytes -= int(self.store.shape.rooms_of(leaving.lengths[~stays]).sum())
                 if not stays.any() and len(stays) == _EVICTED_AT_ONCE:

@@ -381,6 +381,10 @@ class NvmeTier:
         finally:
             self._tier.spares_promised = False
 
+    def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
+        """Evict no persistent block while a function is true. The tier thread calls it."""
+        self._tier.has_replicas = has_replicas
+
     def health(self) -> DiskHealth:
         """Return the state of the disks. One thread may call."""
         log, lost, is_exhausted = self._segments, {}, False

@@ -4,6 +4,7 @@ import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 
 import numpy as np
 import pytest
@@ -348,3 +349,27 @@ def test_a_member_reads_its_encrypted_nvme_values_without_python_also_from_ssd(t
         reader = restart(cluster, reader, *files[1])
         await_repair(cluster)
         wait_until(lambda: steps_for_reads(reader) == 0)
+
+
+@pytest.mark.slow
+def test_a_tenant_beyond_its_share_loses_no_block_with_replicas(tmp_path):
+    shares = "--set=tenants.small={share: 0.1}", "--set=tenants.large={share: 0.9}"
+    batches = [keys_of(number, 50) for number in range(32)]
+    with cluster_of(0, *TWO_COPIES, *shares) as cluster:
+        agents = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+        with host_of(agents[0], namespace=Namespace(name="small")) as small:
+            for keys in batches[:16]:
+                store(small, keys, persistent=True)
+            for first, agent in zip((1000, 2000), agents, strict=True):
+                with host_of(agent, namespace=Namespace(name="large")) as large:
+                    for number in range(first, first + 90):
+                        store(large, keys_of(number, 50))
+            for keys in batches[16:]:
+                wait_until(partial(is_persisted, small, keys))
+            assert all(all(retrieved(small, keys)) for keys in batches)
+
+
+def is_persisted(dpu, keys):
+    fill(blocks := np.empty((len(keys), BLOCK_BYTES), np.uint8), keys)
+    return dpu.store(keys, blocks, persistent=True).ok.all()

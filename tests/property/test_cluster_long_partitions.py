@@ -10,7 +10,17 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletions, roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part, records
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    CHAT,
+    committed,
+    drop_blocks,
+    forget,
+    heal,
+    part,
+    records,
+    stop,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +83,7 @@ def test_a_forgotten_member_is_fenced_however_late_it_returns(restarts, cluster)
     first, _, forgotten = machines = cluster.start(3)
     assert cluster.store(forgotten) == KeyStatus.OK
     part(cluster, forgotten)
-    first.agent.loop.wait_for(first.agent.forget(forgotten.agent.member.node.mail.address))
+    forget(first, forgotten)
     cluster.wait(5)
     assert cluster.delete(first) == KeyStatus.OK
     cluster.wait(150)
@@ -83,7 +93,7 @@ def test_a_forgotten_member_is_fenced_however_late_it_returns(restarts, cluster)
     cluster.wait(5)
     assert fenced_after_healing(cluster) == [forgotten]
     assert cluster.retrieve(first) is None
-    forgotten.agent.loop.wait_for(forgotten.agent.member.deletions.admit(drops=True))
+    drop_blocks(forgotten)
     heal(cluster)
 
 
@@ -127,7 +137,7 @@ def test_newcomers_are_fenced_only_if_they_are_cut_off_with_their_seed(
         heal(cluster)
         part(cluster, first)
     if forgets:
-        keeper.agent.loop.wait_for(keeper.agent.forget(first.agent.member.node.mail.address))
+        forget(keeper, first)
     cluster.change(keeper, drop=True)
     cluster.wait(130)
     assert fenced_after_healing(cluster) == [first, *newcomers * is_cut_off]
@@ -138,7 +148,7 @@ def test_a_forgotten_machine_that_boots_again_fences_no_other(cluster):
     forgotten, second, _, restarted = cluster.start(2) + cluster.start(2)
     forgotten.agent.kill(loses_power=True)
     cluster.wait(110)
-    second.agent.loop.wait_for(second.agent.forget(forgotten.agent.member.node.mail.address))
+    forget(second, forgotten)
     cluster.wait(3)
     restarted.agent.kill()
     cluster.restart(forgotten)
@@ -153,10 +163,12 @@ def test_a_late_member_spreads_no_dropped_conversation_before_it_is_fenced(side,
     part(cluster, late := sides[side])
     cluster.change(third, drop=True)
     cluster.wait(120)
-    with patch.object(deletions.Inquiries, "take", return_value=[]):
-        with patch.object(Deletions, "learn_from", return_value=False):
-            assert fenced_after_healing(cluster) == []
-            assert cluster.count_tokens(third) == 0
+    with (
+        patch.object(deletions.Inquiries, "take", return_value=[]),
+        patch.object(Deletions, "learn_from", return_value=False),
+    ):
+        assert fenced_after_healing(cluster) == []
+        assert cluster.count_tokens(third) == 0
     assert fenced_after_healing(cluster) == [late]
     assert [each for each in cluster.machines if records(each)] == [late]
 
@@ -173,3 +185,36 @@ def test_a_call_fails_if_no_journal_syncs_that_a_member_has_missed_it(call, clus
     monkeypatch.setattr(JournalFile, "write", write_without_names)
     with pytest.raises(KvlaneError, match=r"too few members have synced|INTERNAL_ERROR"):
         cluster.change(first, drop=True) if call == "drop" else store_value(first)
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["forgotten", "left"])
+def test_newcomers_are_fenced_although_their_seed_is_gone(leaves, cluster):
+    first, keeper, _ = committed(cluster, 3)
+    cluster.cut_off(0, 3, 4)
+    cluster.wait()
+    newcomers = cluster.start(2)
+    cluster.change(keeper, drop=True)
+    cluster.wait(130)
+    assert not leaves or first.agent.loop.wait_for(first.agent.leave())
+    stop(first)
+    cluster.wait(2)
+    if not leaves:
+        forget(newcomers[0], first)
+    assert fenced_after_healing(cluster)[-2:] == newcomers
+    assert cluster.count_tokens(keeper) == 0
+
+
+@pytest.mark.parametrize("is_twice", [False, True])
+def test_a_run_is_fenced_once_for_each_time_that_it_is_forgotten(is_twice, cluster):
+    first, _, forgotten = cluster.start(3)
+    part(cluster, forgotten)
+    forget(first, forgotten)
+    assert fenced_after_healing(cluster) == [forgotten]
+    drop_blocks(forgotten)
+    cluster.wait(5)
+    part(cluster, forgotten)
+    if is_twice:
+        forget(first, forgotten)
+    cluster.wait(120)
+    cluster.restart(forgotten)
+    assert fenced_after_healing(cluster) == [forgotten] * is_twice

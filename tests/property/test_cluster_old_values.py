@@ -3,7 +3,7 @@
 import pytest
 
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, heal, part
+from tests.support.operated_cluster import ADDRESSES, drop_blocks, forget, heal, part, stop
 
 pytestmark = pytest.mark.slow
 KEPT_S = 60
@@ -56,7 +56,7 @@ def test_a_forgotten_member_rules_no_value_out_before_its_repair(cluster):
         machine.disk.is_full = True
     lost.agent.kill()
     cluster.wait()
-    holder.agent.loop.wait_for(holder.agent.forget(lost.agent.member.node.mail.address))
+    forget(holder, lost)
     cluster.wait()
     holder.agent.kill()
     for machine in others:  # their memory has had the value
@@ -107,7 +107,7 @@ def test_a_value_whose_last_holder_is_down_at_a_forget_is_not_ruled_out(cluster)
     holder.agent.kill()
     lost.agent.kill()
     cluster.wait()
-    third.agent.loop.wait_for(third.agent.forget(lost.agent.member.node.mail.address))
+    forget(third, lost)
     cluster.wait(5)
     with pytest.raises(KvlaneError):
         retrieve(fourth)
@@ -121,3 +121,30 @@ def test_a_repair_that_has_not_heard_a_holder_of_a_value_is_repeated(cluster):
     assert first.agent.loop.wait_for(end_older()) == 0
     second.agent.loop.pause()
     assert first.agent.loop.wait_for(end_older()) == 1
+
+
+@pytest.mark.parametrize("loss", ["damage", "drop", "forget"])
+def test_a_value_is_not_ruled_out_if_its_last_holder_has_not_heard_of_a_loss(loss, cluster):
+    store(cluster.start(4)[0], b"value")
+    cluster.wait(KEPT_S + 10)
+    holder, lost, third, fourth = holders_first(cluster, b"value")
+    stop(lost)
+    if loss == "forget":
+        cluster.wait(5)
+        holder.agent.kill()
+        forget(third, lost)
+    else:
+        stop(holder)
+        cluster.wait(KEPT_S + 20 if loss == "drop" else 1)
+        cluster.restart(lost)
+        cluster.wait(1)
+    if loss == "drop":
+        drop_blocks(lost)
+    elif loss == "damage":
+        for key, saved in lost.disk.blocks.items():
+            lost.disk.blocks[key] = saved._replace(content=bytes(len(saved.content)))
+        lost.agent.loop.wait_for(lost.agent.scrub())
+    for seconds in 2, 20:
+        cluster.wait(seconds)
+        with pytest.raises(KvlaneError):
+            retrieve(fourth)

@@ -1,8 +1,11 @@
 """A fault that lasts stops neither writers nor the repair of another member's loss."""
 
+from dataclasses import replace
+
 import pytest
 
 from dpu_agent.features.cluster.checkup import Checkup
+from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.placement import rows_of
@@ -10,7 +13,7 @@ from kvlane.cluster.search import Search
 from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
+from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of
 from tests.support.operated_cluster import ADDRESSES, KEY
 
 pytestmark = pytest.mark.slow
@@ -124,3 +127,17 @@ def test_a_repair_does_not_make_hosts_miss_the_blocks_of_a_busy_member(new_clust
     asker.loop.create_task(asker.member.edge.search(Search.count_keepers, rows_of(KEY)))
     network.run(200 * MS)
     assert cluster.retrieve(machines[0]) == KEY
+
+
+def test_cached_blocks_without_their_data_key_make_no_replica(new_cluster, tmp_path):
+    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    assert cluster.commit(first, Chat(SECRET, "chat", is_held=False))
+    offload = replace(cluster.site.config.offload, key_directory=str(tmp_path / "other keys"))
+    cluster.site.config = replace(cluster.site.config, offload=offload)
+    KeyDirectory(offload).prepare(may_create_master=False)
+    keyless, keys = cluster.start(1)[0].agent, rows_of(b"".join(first.disk.blocks))
+    keyless.loop.wait_for(keyless.keeper.members.fetch(keys, SECRET))
+    assert keyless.loop.wait_for(keyless.parts.blocks.try_to_keep(keys)).all()
+    second.agent.kill()
+    cluster.wait(40)
+    assert "copies_missing" in first.agent.causes()

@@ -100,3 +100,16 @@ def heal(cluster):
     cluster.site.network.cuts.clear()
     cluster.wait(60)
     assert not any(each.agent.causes() for each in cluster.machines)
+
+
+def forget(machine, lost):
+    machine.agent.loop.wait_for(machine.agent.forget(lost.agent.member.node.mail.address))
+
+
+def drop_blocks(machine):
+    machine.agent.loop.wait_for(machine.agent.member.deletions.admit(drops=True))
+
+
+def stop(machine):
+    machine.agent.loop.wait_for(machine.agent.stop())
+    machine.agent.kill()

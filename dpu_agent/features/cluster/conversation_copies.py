@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from itertools import filterfalse
 
 import numpy as np
 
@@ -42,6 +43,7 @@ from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError
+from kvlane.key_names import key_names
 
 _COMPARED_AT_ONCE = 1024
 _USES_EVERY_S = 1.0
@@ -285,13 +287,20 @@ class ConversationCopies:
                     f"the conversation's blocks do not come from {holder.address}, where it stays; "
                     f"see the conditions of both members, and call again"
                 )
-            if not (is_here[piece[0]] or (await self._intake.are_usable(keys[piece])).all()):
+            if not await self._has_data_keys(keys[piece], were_here=is_here[piece[0]]):
                 raise ConversationUnavailableError(
                     f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
                     f"give all members the same key directory"
                 )
             if blocks.has_files or draft.is_held:
                 await blocks.keep(keys[piece])
+
+    async def _has_data_keys(self, keys: KeyArray, *, were_here: bool) -> bool:
+        """The blocks that a conversation here lists were checked before, unlike mere cache."""
+        if were_here:
+            unlisted = filterfalse(self._ledger.tree.has, key_names(keys))
+            keys = key_rows(await self._keeper.run(lambda: list(unlisted)))
+        return not len(keys) or bool((await self._intake.are_usable(keys)).all())
 
     async def discard(self, conversations: bytes) -> None:
         """Remove the copies of conversations, whose ids follow each other."""

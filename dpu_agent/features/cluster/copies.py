@@ -20,6 +20,7 @@ from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.jobs import Jobs
+from dpu_agent.features.cluster.least_copies import LeastCopies
 from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.features.cluster.progress import Progress
@@ -29,7 +30,6 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import are_equal
 from kvlane.errors import KvlaneError
@@ -65,9 +65,7 @@ class Copies:
         self._other_losses = 0
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
-        self._repaired_copies = 0
-        """The lowest number of copies in force since the last repair began."""
-        edge.before_flush.append(self._tell_least_copies)
+        self.least = LeastCopies(edge, has_blocks=own.stores[-1].stats().blocks > 0)
 
     async def keep(self, store: DeferredCommand) -> Statuses:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
@@ -215,24 +213,9 @@ class Copies:
         losses = ((files.losses if files else 0) + self._other_losses) % (1 << 32)
         if losses != roster.me.member.losses and now >= self._tell_at:
             self._tell_at = now + _SOON_NS
+            roster.lower_copies_of_away(now)
             self._node.announce(now, losses=losses)
             self._edge.flush()
-
-    def note_member(self, old: Rumor | None, new: Rumor) -> None:
-        """Count one copy less until the next repair, if a member is forgotten or loses blocks."""
-        if old is None or old.boot != new.boot or not self._intake.value_keys:
-            return
-        if (old.is_away and new.member.forgotten_files) or old.member.losses != new.member.losses:
-            journal = self._node.journal
-            self._repaired_copies = journal.least_copies = max(1, journal.least_copies - 1)
-
-    def _tell_least_copies(self) -> None:
-        """A raised number of copies holds for this member's values only after a repair."""
-        node, copies = self._node, self._node.settings.copies
-        self._repaired_copies = min(self._repaired_copies, copies)
-        least = node.journal.least_copies = min(node.journal.least_copies or copies, copies)
-        if least != node.roster.me.member.least_copies and self._own.has_files:
-            node.announce(self._edge.now_ns(), least_copies=least)
 
     @property
     def is_repairing(self) -> bool:
@@ -284,7 +267,7 @@ class Copies:
         """Make the missing copies of all persistent blocks, and count those left short."""
         if not self._repairs_blocks:
             return 0
-        self._repaired_copies = self._node.settings.copies
+        self.least.begin_repair()
         await self._announcer.announce()
         own, lacking = self._own, 0
 
@@ -307,8 +290,7 @@ class Copies:
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         if not lacking:
-            self._node.journal.least_copies = self._repaired_copies
-            self._edge.flush()
+            self.least.end_repair()
         return lacking
 
 

@@ -108,6 +108,8 @@ class ClusterMember:
         secure = _secure_of(agent.guard)
         self.edge = edge = Edge(node, outside.sockets, self._transfer, secure, parts.environment)
         self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
+        if files:
+            files.follow_replicas(lambda: node.settings.copies > 1)
         self._announcer = announcer = BlockAnnouncer(edge, own)
         self._etcd, self._path = outside.etcd, outside.open_path(edge)
         self._intake = intake = Intake(parts, edge, self._path)
@@ -398,7 +400,8 @@ class ClusterMember:
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
-        self._copies.note_member(old, new)
+        if self._intake.value_keys:
+            self._copies.least.note_member(old, new)
         self._known.changed.set()
         self.deletions.changed.set()
         self._settings.note_member(new)
@@ -442,6 +445,8 @@ class ClusterMember:
     async def _drop_all(self) -> int:
         count = await self.own.delete_all()  # first, since conversations collect theirs
         await self._conversations.copies.remove_all()
+        if count and not self.node.journal.has_left:
+            self._copies.note_loss()
         return count
 
     def _kept_bytes(self) -> int:

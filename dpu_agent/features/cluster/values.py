@@ -123,7 +123,7 @@ class ClusterValues:
             newest = await self._find_or_rule_out(key)
             if newest.place is None:
                 if key.is_persistent:
-                    self._require_absent(key, newest, self._least_copies(newest))
+                    self._require_absent(key, newest, has_copies=True)
                 return None
             if not fetches or await self._bring(key, newest):
                 return newest.place
@@ -181,16 +181,10 @@ class ClusterValues:
             await self.finish(key, newest.place, stamp)
         return True
 
-    def _least_copies(self, newest: _Newest) -> int:
-        """Return the number of copies that each value of the unheard members is sure to have."""
-        unheard = newest.survey.unheard
-        members = self._node.roster.members.values() if unheard else ()
-        told = [each.member.least_copies for each in members if each.boot in unheard]
-        return min([self._node.settings.copies, *filter(None, told)])
-
-    def _require_absent(self, key: ValueKey, newest: _Newest, enough_to_hide: int) -> None:
+    def _require_absent(self, key: ValueKey, newest: _Newest, *, has_copies: bool) -> None:
         """Raise if so many members are unheard that they may have a key's only value."""
         is_known = self._journal.has_successor(key.places.tobytes())
+        enough_to_hide = self._copies.least.among(newest.survey.unheard) if has_copies else 1
         if newest.unheard >= (1 if is_known else enough_to_hide):
             raise self.refusal(
                 "members that do not answer may have its value; start them, or see `kvlane cluster "
@@ -250,7 +244,7 @@ class ClusterValues:
             newest = await find(key)
             if must_exist is not None and newest.place is None:
                 has_copies = claims is not None and key.is_persistent
-                self._require_absent(key, newest, self._least_copies(newest) if has_copies else 1)
+                self._require_absent(key, newest, has_copies=has_copies)
             if must_exist not in (None, newest.place is not None):
                 return None
             place = len(key.places) - 1 if is_empty else int(newest.place == 0)

@@ -234,6 +234,11 @@ class SimulatedFiles:
         self.sync_stamps, self.is_persistent = tier.sync_stamps, tier.is_promised
         self.cold_keys: Counter[bytes] = Counter()
         self.mover = TierMover(top, tier, address)
+        self._tier = tier
+
+    def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
+        """Do as ``NvmeTier`` does."""
+        self._tier.has_replicas = has_replicas
 
     def start(self, press: Callable[[], None]) -> None:
         """Have each completion ask the mover for a turn."""

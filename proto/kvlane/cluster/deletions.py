@@ -14,7 +14,7 @@ from enum import Enum, auto
 
 from kvlane.cluster.floors import Floors
 from kvlane.cluster.limits import JOURNAL_PAGE_BYTES, MAX_DELETED_KEYS, MAX_DELETIONS, MS, SECOND
-from kvlane.cluster.roster import DEAD, Roster, Rumor
+from kvlane.cluster.roster import DEAD, FAREWELL_INCARNATIONS, Roster, Rumor
 from kvlane.cluster.sponsors import Sponsors
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
@@ -23,6 +23,8 @@ from kvlane.seams import Rng
 
 _GIVEN_UP = -1
 _KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
+_KEPT_DEPARTED = 32
+"""The missed deletions of so many former members still count, for those that joined by them."""
 _PLACES_BYTES = 3 * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
@@ -55,13 +57,14 @@ class DeletionJournal:
         self.clock_ms, self._horizon_ms = state.clock_ms, state.horizon_ms
         self._current_until_ms = state.current_until_ms
         self.custody, self.awaited = set(state.custody), set(state.awaited)
-        self.has_left, self.least_copies = state.has_left, state.least_copies
+        self.has_left = state.has_left
         self.is_founding = state.is_founding or not state.serial
         """True for new files, until their member has found its cluster or founded one."""
         self._boot = me.boot
         self._runs = list(state.runs)
         """The boot numbers that others have met, since an operator has admitted these files."""
         self._given_up_runs = list(state.given_up_runs)
+        self._returned_runs = dict(state.returned_runs)
         self._has_met_others = False
         self.standing = Standing.WAITING if saved else Standing.CURRENT
         self._clock.hear(state.stamp)
@@ -107,10 +110,10 @@ class DeletionJournal:
             awaited=sorted(self.awaited),
             is_current=self.is_current,
             has_left=self.has_left,
-            least_copies=self.least_copies,
             is_founding=self.is_founding,
             runs=self._runs,
             given_up_runs=self._given_up_runs,
+            returned_runs=self._returned_runs,
             stamp=self._clock.read(),
             base_stamp=self.base_stamp,
             forgotten_stamp=self.forgotten_stamp,
@@ -159,7 +162,15 @@ class DeletionJournal:
     def _give_up(self, boot: int) -> None:
         self._runs = [each for each in self._runs if each != boot]
         self._given_up_runs = [*dict.fromkeys([*self._given_up_runs, boot])][-_KEPT_RUNS:]
+        others = {*self._given_up_runs} - {boot}
+        self._returned_runs = {b: at for b, at in self._returned_runs.items() if b in others}
         self._outdate()
+
+    def _is_new_farewell(self, boot: int, incarnation: int) -> bool:
+        """Return whether a farewell gives up a run on these files, and has not fenced them yet."""
+        if boot in self._returned_runs:
+            return incarnation >= self._returned_runs[boot] + FAREWELL_INCARNATIONS
+        return boot in self._runs
 
     def _outdate(self) -> None:
         if not self.has_left:
@@ -196,9 +207,12 @@ class DeletionJournal:
 
     def hear_farewell(self, rumor: Rumor) -> None:
         """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
-        if rumor.boot == self._boot or (rumor.member.forgotten_files and rumor.boot in self._runs):
+        is_new = self._is_new_farewell(rumor.boot, rumor.member.incarnation)
+        if rumor.boot == self._boot or (rumor.member.forgotten_files and is_new):
             self.note_farewell(rumor)
             self._give_up(rumor.boot)
+        if rumor.boot == self._boot:
+            self._returned_runs[rumor.boot] = rumor.member.incarnation
 
     def _add(self, deletion: Deletion) -> None:
         if deletion.id in self._deletions or deletion.clock_ms < self._horizon_ms:
@@ -320,8 +334,9 @@ class DeletionJournal:
         self._sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         self._note_forgotten_runs(answer.forgotten_runs)
-        for boot in self.forgotten_runs.keys() & self._runs:
-            self._give_up(boot)
+        for boot, run in self.forgotten_runs.items():
+            if self._is_new_farewell(boot, run.incarnation):
+                self._give_up(boot)
         if self._files_id and not self.custody:  # a newcomer has noted them by a clock that lags
             for each in self._deletions.values():
                 self.nbytes -= each.ByteSize()
@@ -369,9 +384,10 @@ class DeletionJournal:
         self._is_draining = roster.me.member.draining
         if self._is_draining:
             self.custody = set()
-        if self._forgotten_for:
+        if len(stamps := self._forgotten_for) > _KEPT_DEPARTED:
             known = {each.identity for each in roster.members.values()}
-            self._forgotten_for = {n: s for n, s in self._forgotten_for.items() if n in known}
+            for name in sorted(stamps.keys() - known, key=stamps.__getitem__)[:-_KEPT_DEPARTED]:
+                del stamps[name]
         if self.is_current:
             if self._files_id:
                 gone = [roster.members[address] for address in roster.gone]
@@ -502,7 +518,7 @@ def _facts_of(state: Journal) -> tuple[object, ...]:
     is_given_up = state.current_until_ms == _GIVEN_UP
     lists = list(state.custody), list(state.awaited), list(state.runs), list(state.forgotten_runs)
     flags = state.has_left, state.is_founding, is_given_up
-    numbers = state.base_stamp, state.restored_stamp, state.least_copies
+    numbers = state.base_stamp, state.restored_stamp, dict(state.returned_runs)
     return *lists, set(state.sponsors), *flags, *numbers
 
 

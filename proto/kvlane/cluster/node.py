@@ -7,7 +7,7 @@ An edge calls ``receive``, ``tick`` and ``search`` with the time. After each cal
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import reduce
 from operator import xor
 from typing import Any

@@ -24,7 +24,7 @@ STATE_NAMES = {ALIVE: "alive", SUSPECT: "suspect", DEAD: "dead", LEFT: "left"}
 FORGET_NS = 24 * 3600 * SECOND
 _FIELD_BYTES = 3
 """Tag and length of a rumor in a packet."""
-_FAREWELL_INCARNATIONS = 1 << 16
+FAREWELL_INCARNATIONS = 1 << 16
 """A member that is given up may still run. No rumor of its own outranks a step of this size."""
 
 
@@ -62,7 +62,7 @@ class Rumor:
     @property
     def may_run_forgotten(self) -> bool:
         """True for a member that an operator has given up, and whose machine was silent."""
-        is_given_up = self.member.leaves and self.member.incarnation >= _FAREWELL_INCARNATIONS
+        is_given_up = self.member.leaves and self.member.incarnation >= FAREWELL_INCARNATIONS
         return is_given_up and self.has_left_empty and not self.member.has_stopped
 
     @property
@@ -259,15 +259,20 @@ class Roster:
         """
         if for_good:
             known = self.members[address]
-            self.apply(_farewell_to(known, known.member.incarnation + _FAREWELL_INCARNATIONS), now)
+            self.apply(_farewell_to(known, known.member.incarnation + FAREWELL_INCARNATIONS), now)
         else:
             self._amend(address, now, state=LEFT, files_id=0, forgotten_files=0)
 
     def lower_copies_of_away(self, now: int) -> None:
         """Tell the cluster that the members which are away cannot repair the loss of another."""
         for address in self.away():
-            if (copies := self.members[address].member.least_copies) > 1:
-                self._amend(address, now, least_copies=copies - 1)
+            self.lower_copies(address, self.members[address].member.least_copies - 1, now)
+
+    def lower_copies(self, address: str, copies: int, now: int) -> None:
+        """Tell the cluster that the values of a member which is away may have only so many."""
+        known = self.members[address]
+        if known.is_away and 0 < copies < known.member.least_copies:
+            self._amend(address, now, least_copies=copies)
 
     def note_refusal(self, address: str, now: int) -> None:
         """Tell the cluster that a dead member does not run, since its machine says so."""

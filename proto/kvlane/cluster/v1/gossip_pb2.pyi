@@ -136,7 +136,7 @@ class Expiry(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., outline: _Optional[bytes] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "least_copies", "sponsors", "given_up_runs")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "sponsors", "given_up_runs", "returned_runs")
     class ForgottenForEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +145,13 @@ class Journal(_message.Message):
         value: int
         def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     class SponsorsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class ReturnedRunsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -174,9 +181,9 @@ class Journal(_message.Message):
     DECLINES_CUSTODY_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDING_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_RUNS_FIELD_NUMBER: _ClassVar[int]
-    LEAST_COPIES_FIELD_NUMBER: _ClassVar[int]
     SPONSORS_FIELD_NUMBER: _ClassVar[int]
     GIVEN_UP_RUNS_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_RUNS_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -200,10 +207,10 @@ class Journal(_message.Message):
     declines_custody: bool
     is_founding: bool
     forgotten_runs: _containers.RepeatedCompositeFieldContainer[ForgottenRun]
-    least_copies: int
     sponsors: _containers.ScalarMap[int, int]
     given_up_runs: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., least_copies: _Optional[int] = ..., sponsors: _Optional[_Mapping[int, int]] = ..., given_up_runs: _Optional[_Iterable[int]] = ...) -> None: ...
+    returned_runs: _containers.ScalarMap[int, int]
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., sponsors: _Optional[_Mapping[int, int]] = ..., given_up_runs: _Optional[_Iterable[int]] = ..., returned_runs: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ForgottenRun(_message.Message):
     __slots__ = ("boot", "incarnation", "clock_ms", "identity")
