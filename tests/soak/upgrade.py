@@ -13,8 +13,8 @@ import sys
 import tempfile
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import numpy as np
@@ -29,6 +29,7 @@ from tests.support.clusters import keys_of
 from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
+_RACED_KEYS = 100
 _DIRECTORY_LAG_S = 1
 """A cluster under load never settles, and earlier builds find NVMe values by the directory."""
 SIZES = (
@@ -91,13 +92,31 @@ class Changes:
             time.sleep(_DIRECTORY_LAG_S)
             self._check(cluster)
 
+    def overwrite_beside_readers(self, cluster: LocalCluster) -> None:
+        """The oldest member stores first, and the newest again while the others read."""
+        with ExitStack() as undo:
+            devices = [undo.enter_context(NvmeHost(each.nvmeof[0])) for each in cluster.running()]
+            threads = undo.enter_context(ThreadPoolExecutor(MEMBERS))
+            keys = [b"raced %d" % next(self._numbers) for _ in range(_RACED_KEYS)]
+            for key in keys:
+                devices[0].store(key, b"old")
+            time.sleep(_DIRECTORY_LAG_S)
+            for key in keys:
+                reads = [threads.submit(each.retrieve, key) for each in devices[:-1]]
+                devices[-1].store(key, b"new")
+                wait(reads)
+                self._values[key.decode()] = b"new"
+        time.sleep(_DIRECTORY_LAG_S)
+        self._check(cluster)
+
     def _check(self, cluster: LocalCluster) -> None:
         for agent in cluster.running():
             with NvmeHost(agent.nvmeof[0]) as device, chats.host(agent) as dpu:
                 for name, value in self._values.items():
                     key = name.encode()
                     assert (device.retrieve(key)[0] if device.exist(key) else None) == value, name
-                    assert chats.heard(dpu.conversation(name)) == self._said[name], name
+                for name, said in self._said.items():
+                    assert chats.heard(dpu.conversation(name)) == said, name
 
 
 def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
@@ -128,6 +147,7 @@ def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
                     folder, f"--listen={agent.control}", f"--set=cluster.listen={agent.address}"
                 )
                 changes.make_and_check(cluster)
+                changes.overwrite_beside_readers(cluster)
         finally:
             stop.set()
         kept, refused = zip(*(each.result() for each in loads), strict=True)

@@ -115,7 +115,7 @@ class Deletions:
         members = self._node.roster.members.values() if spread.unheard else ()
         silent = [each for each in members if each.boot in spread.unheard]
         # One that has stopped finds out at its start whether the journals reach back far enough.
-        silent = [e for e in silent if not (e.has_stopped and e.member.learns_deletions)]
+        silent = [e for e in silent if not (e.has_stopped and e.member.orders_writes)]
         missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
         if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
             binding = copy(deletion)
@@ -138,18 +138,24 @@ class Deletions:
 
     async def enact(self, packet: Packet) -> Packet:
         """Apply and note the deletion of a ``remove``, and return the answer."""
-        deletion = packet.deletion if packet.HasField("deletion") else self._node.new_deletion()
+        is_noted, deletion = packet.HasField("deletion"), packet.deletion
         deletion.keys = deletion.keys or packet.remove
-        deletion.stamp = deletion.stamp or self._node.clock.new_stamp()  # of an earlier release
         self._journal.floors.add(deletion)  # first, so that nothing older is taken meanwhile
-        statuses = await self._apply([deletion])
+        statuses = await self._apply([self._stamped(deletion)])
         answer = Packet(found=statuses.tobytes())
-        if KeyStatus.ABORTED not in statuses:  # or else it is learnt again
+        if is_noted and KeyStatus.ABORTED not in statuses:  # or else it is learnt again
             self._node.follow_journal(self._edge.now_ns())
             has_custody = self._journal.note(deletion)
             answer.is_synced = await self.save()
             answer.has_custody = answer.is_synced and has_custody
         return answer
+
+    def _stamped(self, deletion: Deletion) -> Deletion:
+        """One of an earlier release may be late, so it ends only the blocks that are here now."""
+        if deletion.stamp:
+            return deletion
+        stamp = self._node.clock.new_stamp()
+        return Deletion(keys=deletion.keys, conversations=deletion.conversations, stamp=stamp)
 
     async def _on_remove(self, packet: Packet, channel: Channel) -> None:
         channel.send(await self.enact(packet))
@@ -226,14 +232,10 @@ class Deletions:
             self.changed.set()
 
     async def _apply_missed(self, deletions: Sequence[Deletion]) -> None:
-        stamped = []
         for each in deletions:
             self._journal.floors.add(each)
-            if not each.stamp:  # one of an earlier release ends all that is here now
-                stamped.append(Deletion(keys=each.keys, conversations=each.conversations))
-                stamped[-1].stamp = self._node.clock.new_stamp()
         if deletions:
-            statuses = await self._apply([*(each for each in deletions if each.stamp), *stamped])
+            statuses = await self._apply([*map(self._stamped, deletions)])
             if KeyStatus.OK in statuses:
                 self.on_late()
             if KeyStatus.ABORTED in statuses:

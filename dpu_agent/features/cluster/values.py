@@ -28,7 +28,7 @@ from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.value_order import ValueOrder
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
-from kvlane.cluster.roster import ALIVE
+from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT
 from kvlane.cluster.v1.gossip_pb2 import Packet
@@ -248,22 +248,12 @@ class ClusterValues:
             if must_exist not in (None, newest.place is not None):
                 return None
             place = len(key.places) - 1 if is_empty else int(newest.place == 0)
+            self._require_former_release(newest.survey)
             if not is_empty:
                 await self._clear_former_release(key, place, newest.survey)
             store = _Store(self, key, place, until)
             await store.begin(claim)
             return store
-
-    async def _clear_former_release(self, key: ValueKey, place: int, survey: Search) -> None:
-        """A member without stamps would count an older block in the place as a copy."""
-        for boot, held in survey.holders.items():
-            peer = self._node.roster.by_boot.get(boot)
-            if peer is not None and place in held and not peer.member.orders_writes:
-                removal = Packet(remove=key.places[place].tobytes(), receiver=boot)
-                try:
-                    await asyncio.wait_for(self.edge.ask(peer.address, removal), TCP_TIMEOUT_S)
-                except PEER_ERRORS:
-                    raise self.refusal(f"{peer.address} does not answer; store again") from None
 
     async def finish(self, key: ValueKey, place: int, stamp: int) -> bool:
         """Give a value its copies, and end the older ones; return whether both will last."""
@@ -275,10 +265,6 @@ class ClusterValues:
         deletion.is_binding = True
         former_keys = np.delete(key.places, place, axis=0).tobytes()
         spread = await self._deletions.spread(deletion, former_keys)
-        silent = filter(None, map(self._node.roster.by_boot.get, spread.unheard))
-        # A member of an earlier release learns only the deletions that name it as away.
-        if any(not (e.member.orders_writes or e.identity in deletion.away) for e in silent):
-            return False
         return await self._deletions.bind(deletion, spread)
 
     def _owner_of(self, key: ValueKey) -> int:
@@ -289,6 +275,51 @@ class ClusterValues:
         self.edge.warn("an NVMe command is refused, because %s", cause)
         return AgentUnreachableError(cause)
 
+    # Beside members of an earlier release, whose values have no stamps
+
+    def of_former_release(self) -> list[Rumor]:
+        """Return those that may be running."""
+        members = self._node.roster.members.values()
+        return [each for each in members if not (each.member.orders_writes or each.has_stopped)]
+
+    def _require_former_release(self, survey: Search) -> None:
+        """The older value of a silent one would pass for a new one at its return."""
+        for each in self.of_former_release() if survey.unheard else ():
+            if each.boot in survey.unheard:
+                raise self.refusal(
+                    f"{each.address} runs an earlier release and does not answer; start it, or see "
+                    f"`kvlane cluster forget`"
+                )
+
+    async def _clear_former_release(self, key: ValueKey, place: int, survey: Search) -> None:
+        """They would count an older block in the place as a copy."""
+        for boot, held in survey.holders.items():
+            peer = self._node.roster.by_boot.get(boot)
+            if peer is not None and place in held and not peer.member.orders_writes:
+                removal = Packet(remove=key.places[place].tobytes(), receiver=boot)
+                try:
+                    await asyncio.wait_for(self.edge.ask(peer.address, removal), TCP_TIMEOUT_S)
+                except PEER_ERRORS:
+                    raise self.refusal(f"{peer.address} does not answer; store again") from None
+
+    async def outrank_copies(self, key: ValueKey, place: int) -> bool:
+        """Finish a Store again with new stamps, until no member has a block in another place.
+
+        A copy of their older value is stamped as it arrives, which may be during the Store.
+        """
+        block, others = key.places[place:][:1], np.delete(key.places, place, axis=0)
+        for _ in range(_MOST_SURVEYS):
+            self._require_former_release(survey := await self.edge.search(Search.survey, others))
+            if not (survey.holders or self.own.is_readable(others).any()):
+                return not (survey.unheard & self._node.roster.by_boot.keys())
+            async with self.intake.turns.on(block):
+                if not self.own.is_readable(block)[0]:  # a newer change has ended it
+                    return True
+                self.own.stamp(block, stamp := self._node.clock.new_stamp())
+            if not await self.finish(key, place, stamp):
+                break
+        return False
+
 
 class _Store:
     """The ``ValueStore`` of a member. It has the turn of its place until the block is stamped."""
@@ -297,7 +328,7 @@ class _Store:
         """``until`` is the stamp at which its claim ends."""
         self._values, self._key, self.place, self._until = values, key, place, until
         self._block, self._clock = key.places[place:][:1], values.edge.node.clock
-        self._stamp = 0
+        self._stamp, self._is_upgrading = 0, bool(values.of_former_release())
 
     async def begin(self, claim: AsyncExitStack) -> None:
         values = self._values
@@ -316,7 +347,10 @@ class _Store:
                 if is_stored:
                     self._values.own.stamp(self._block, self._stamp)
             if is_stored:
-                if not await self._values.finish(self._key, self.place, self._stamp):
+                lasts = await self._values.finish(self._key, self.place, self._stamp)
+                if lasts and (self._is_upgrading or self._values.of_former_release()):
+                    lasts = await self._values.outrank_copies(self._key, self.place)
+                if not lasts:
                     raise self._values.refusal(
                         "too few members have synced it; see `kvlane status`"
                     )
