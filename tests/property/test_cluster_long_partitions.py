@@ -20,6 +20,7 @@ from tests.support.operated_cluster import (
     part,
     records,
     stop,
+    store_value,
 )
 
 pytestmark = pytest.mark.slow
@@ -38,10 +39,6 @@ def fenced_after_healing(cluster):
     cluster.site.network.cuts.clear()
     cluster.wait(60)
     return [each for each in cluster.machines if not each.agent.serves]
-
-
-def store_value(machine):
-    machine.agent.loop.wait_for(machine.agent.nvme.store(b"key", b"value", 0))
 
 
 def test_refused_deletes_and_expiries_do_not_fence_the_larger_side(cluster):

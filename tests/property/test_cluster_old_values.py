@@ -3,7 +3,16 @@
 import pytest
 
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, drop_blocks, forget, heal, part, stop
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    drop_blocks,
+    forget,
+    heal,
+    part,
+    retrieve_value,
+    stop,
+    store_value,
+)
 
 pytestmark = pytest.mark.slow
 KEPT_S = 60
@@ -16,14 +25,6 @@ def cluster(new_cluster):
     return cluster
 
 
-def store(machine, value, key=b"key"):
-    machine.agent.loop.wait_for(machine.agent.nvme.store(key, value, 0))
-
-
-def retrieve(machine, key=b"key"):
-    return machine.agent.loop.wait_for(machine.agent.nvme.retrieve(key))
-
-
 def holders_first(cluster, value):
     def lacks(machine):
         return all(each.content != value for each in machine.disk.blocks.values())
@@ -34,22 +35,22 @@ def holders_first(cluster, value):
 def test_a_raised_number_of_copies_rules_no_value_out_before_its_repair(cluster):
     cluster.share(copies=1)
     first, _, holder = cluster.start(3)
-    store(holder, b"value")
+    store_value(holder, b"value")
     cluster.wait(KEPT_S + 10)
     holder.agent.kill()
     cluster.share(copies=2)
     cluster.wait()
     with pytest.raises(KvlaneError):
-        retrieve(first)
+        retrieve_value(first)
     cluster.restart(holder)
     cluster.wait()
     holder.agent.kill()
     cluster.wait()
-    assert (retrieve(first), retrieve(first, b"other")) == (b"value", None)
+    assert (retrieve_value(first), retrieve_value(first, b"other")) == (b"value", None)
 
 
 def test_a_forgotten_member_rules_no_value_out_before_its_repair(cluster):
-    store(cluster.start(4)[0], b"value")
+    store_value(cluster.start(4)[0], b"value")
     cluster.wait(KEPT_S + 10)
     holder, lost, *others = holders_first(cluster, b"value")
     for machine in others:
@@ -63,17 +64,17 @@ def test_a_forgotten_member_rules_no_value_out_before_its_repair(cluster):
         cluster.restart(machine)
         cluster.wait(10)
     with pytest.raises(KvlaneError):
-        retrieve(others[0])
+        retrieve_value(others[0])
 
 
 @pytest.mark.parametrize("copies", [1, 2])
 def test_a_restored_value_gives_way_when_the_newer_one_returns(copies, cluster):
     cluster.share(copies=copies)
     first, second, *_ = cluster.start(2 * copies + 1)
-    store(first, b"old")
+    store_value(first, b"old")
     first.agent.loop.wait_for(first.agent.back_up(first.backups))
-    store(second, b"newer")
-    store(second, b"newest")
+    store_value(second, b"newer")
+    store_value(second, b"newest")
     cluster.wait(KEPT_S + 10)
     *others, last = holders_first(cluster, b"newest")
     for holder in others[:copies]:
@@ -84,24 +85,24 @@ def test_a_restored_value_gives_way_when_the_newer_one_returns(copies, cluster):
     for holder in others[:copies]:
         cluster.restart(holder)
     heal(cluster)
-    assert set(map(retrieve, cluster.machines)) == {b"newest"}
+    assert set(map(retrieve_value, cluster.machines)) == {b"newest"}
 
 
 def test_a_failed_store_that_lasts_ends_the_cached_values(cluster):
-    store(cluster.start(4)[0], b"old")
+    store_value(cluster.start(4)[0], b"old")
     *_, writer, reader = holders_first(cluster, b"old")
-    assert retrieve(reader) == b"old"
+    assert retrieve_value(reader) == b"old"
     part(cluster, writer)
     with pytest.raises(KvlaneError):
-        store(writer, b"new")
+        store_value(writer, b"new")
     heal(cluster)
-    store(reader, b"later", b"other")
+    store_value(reader, b"later", b"other")
     cluster.wait(KEPT_S + 10)
-    assert set(map(retrieve, cluster.machines)) == {b"new"}
+    assert set(map(retrieve_value, cluster.machines)) == {b"new"}
 
 
 def test_a_value_whose_last_holder_is_down_at_a_forget_is_not_ruled_out(cluster):
-    store(cluster.start(4)[0], b"value")
+    store_value(cluster.start(4)[0], b"value")
     cluster.wait(KEPT_S + 10)
     holder, lost, third, fourth = holders_first(cluster, b"value")
     holder.agent.kill()
@@ -110,11 +111,11 @@ def test_a_value_whose_last_holder_is_down_at_a_forget_is_not_ruled_out(cluster)
     forget(third, lost)
     cluster.wait(5)
     with pytest.raises(KvlaneError):
-        retrieve(fourth)
+        retrieve_value(fourth)
 
 
 def test_a_repair_that_has_not_heard_a_holder_of_a_value_is_repeated(cluster):
-    store(cluster.start(3)[0], b"value")
+    store_value(cluster.start(3)[0], b"value")
     first, second, _ = holders_first(cluster, b"value")
     cluster.wait(1)
     end_older = first.agent.member._values.end_older
@@ -125,7 +126,7 @@ def test_a_repair_that_has_not_heard_a_holder_of_a_value_is_repeated(cluster):
 
 @pytest.mark.parametrize("loss", ["damage", "drop", "forget"])
 def test_a_value_is_not_ruled_out_if_its_last_holder_has_not_heard_of_a_loss(loss, cluster):
-    store(cluster.start(4)[0], b"value")
+    store_value(cluster.start(4)[0], b"value")
     cluster.wait(KEPT_S + 10)
     holder, lost, third, fourth = holders_first(cluster, b"value")
     stop(lost)
@@ -147,4 +148,15 @@ def test_a_value_is_not_ruled_out_if_its_last_holder_has_not_heard_of_a_loss(los
     for seconds in 2, 20:
         cluster.wait(seconds)
         with pytest.raises(KvlaneError):
-            retrieve(fourth)
+            retrieve_value(fourth)
+
+
+def test_a_restart_does_not_count_a_repaired_loss_again(cluster):
+    first, _, damaged, restarted = cluster.start(4)
+    damaged.agent.member._copies.note_loss()
+    cluster.wait()
+    cluster.restart(restarted)
+    cluster.wait()
+    first.agent.kill()
+    cluster.wait()
+    assert retrieve_value(restarted) is None

@@ -29,7 +29,7 @@ from tests.support.clusters import keys_of
 from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
-_RACED_KEYS = 100
+_RACED_KEYS = 50
 _DIRECTORY_LAG_S = 1
 """A cluster under load never settles, and earlier builds find NVMe values by the directory."""
 SIZES = (

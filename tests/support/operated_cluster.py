@@ -113,3 +113,11 @@ def drop_blocks(machine):
 def stop(machine):
     machine.agent.loop.wait_for(machine.agent.stop())
     machine.agent.kill()
+
+
+def store_value(machine, value=b"value", key=b"key"):
+    machine.agent.loop.wait_for(machine.agent.nvme.store(key, value, 0))
+
+
+def retrieve_value(machine, key=b"key"):
+    return machine.agent.loop.wait_for(machine.agent.nvme.retrieve(key))

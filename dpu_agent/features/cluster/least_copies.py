@@ -11,6 +11,9 @@ from collections.abc import Collection
 from dpu_agent.features.cluster.edge import Edge
 from kvlane.cluster.roster import ALIVE, DEAD, Rumor
 
+_HEARD_AFTER_S = 600.0
+"""A member that is still present so long after a loss has heard of it."""
+
 
 class LeastCopies:
     """Lives on the agent's loop."""
@@ -22,6 +25,7 @@ class LeastCopies:
         self._after_repair = self._own
         self._lowered: dict[int, int] = {}
         """The numbers of the present members that have said nothing since a loss."""
+        self._lowered_until_s = 0.0
         edge.before_flush.append(self._announce)
 
     def among(self, boots: Collection[int]) -> int:
@@ -51,14 +55,19 @@ class LeastCopies:
         elif new.state == ALIVE or old.boot != new.boot:
             self._lowered.pop(old.boot, None)
         is_forgotten = old.is_away and new.member.forgotten_files
-        if old.boot == new.boot and (is_forgotten or old.member.losses != new.member.losses):
+        # Incarnation 0 is from the saved list of members, which has no losses.
+        has_lost = old.member.incarnation and old.member.losses != new.member.losses
+        if old.boot == new.boot and (is_forgotten or has_lost):
             self._after_repair = self._own = max(1, self._own - 1)
+            self._lowered_until_s = self._edge.now_s() + _HEARD_AFTER_S
             for boot, each in self._roster.by_boot.items():
                 if (number := self._number_of(each)) > 1:
                     self._lowered[boot] = number - 1
 
     def _announce(self) -> None:
         """A raised number of copies holds for this member's values only after a repair."""
+        if self._lowered and self._edge.now_s() > self._lowered_until_s:
+            self._lowered.clear()
         me, copies = self._roster.me.member, self._node.settings.copies
         self._own, self._after_repair = min(self._own, copies), min(self._after_repair, copies)
         if self._own != me.least_copies and me.files_id:

@@ -308,14 +308,23 @@ class ClusterValues:
         A copy of their older value is stamped as it arrives, which may be during the Store.
         """
         block, others = key.places[place:][:1], np.delete(key.places, place, axis=0)
+        present = self._node.roster.by_boot
         for _ in range(_MOST_SURVEYS):
             self._require_former_release(survey := await self.edge.search(Search.survey, others))
-            if not (survey.holders or self.own.is_readable(others).any()):
-                return not (survey.unheard & self._node.roster.by_boot.keys())
+            if any(not present[boot].member.withholds for boot in survey.unheard & present.keys()):
+                break
+            highest = self._stamps_in(survey, others, self._journal.floors.of(others)).max()
+            if highest == ABSENT:
+                return True
+            # The block may also be that of a later Store, whose deletion this member has missed.
+            for boot in survey.versions.keys() & survey.holders.keys():
+                if boot not in present or not await self._deletions.learn_from(present[boot]):
+                    return False
             async with self.intake.turns.on(block):
-                if not self.own.is_readable(block)[0]:  # a newer change has ended it
+                ours = self.own.versions(block)["stamp"]
+                if not self._journal.floors.admit(block, ours)[0]:  # a newer change has ended it
                     return True
-                self.own.stamp(block, stamp := self._node.clock.new_stamp())
+                self.own.stamp(block, stamp := int(max(highest, ours[0])) + 1)
             if not await self.finish(key, place, stamp):
                 break
         return False

@@ -19,6 +19,8 @@ from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRe
 _NODES_AT_ONCE, _CONVERSATIONS_AT_ONCE = 256, 32
 _CROWDED = 0.8
 """Above this part of the catalogue's limit, the longest idle conversations expire early."""
+_NEARLY_FULL = 0.9
+"""Above this part, an idle copy goes at once, whether or not another member has taken it."""
 _ROOMY = 0.7
 """Below this part, the displaced copies may come back."""
 _SAMPLED_COPIES = 15
@@ -74,7 +76,10 @@ class Collection:
             return False
         catalogue, copy = self._ledger.catalogue, copy_id(record.facts.id)
         stays = copy != self._leaving and catalogue.load(copy) is not None
-        return not stays and catalogue.nbytes > _ROOMY * self._ledger.most_bytes
+        return not stays and self._is_above(_ROOMY)
+
+    def _is_above(self, part: float) -> bool:
+        return self._ledger.catalogue.nbytes > part * self._ledger.most_bytes
 
     def spare(self, reprieve: Reprieve) -> None:
         """Delete none of some blocks until ``free_spared``."""
@@ -107,7 +112,7 @@ class Collection:
     def step(self, busy: Container[bytes], now_ms: int) -> Collected:
         """Do the next piece of work. The ``busy`` conversations are in the middle of a call."""
         ledger, self._leaving = self._ledger, b""
-        is_crowded = ledger.catalogue.nbytes > _CROWDED * ledger.most_bytes
+        is_crowded = self._is_above(_CROWDED)
         if (garbage := self.take_garbage()).has_more:
             return garbage._replace(is_urgent=is_crowded)
         due, counter = [each for each in self._due(now_ms) if each.facts.id not in busy], "expired"
@@ -119,7 +124,7 @@ class Collection:
         if not due and is_crowded:
             due = [each for each in self._longest_idle(now_ms) if each.facts.id not in busy]
             counter = "displaced"
-            if due and due[0].copy_of:
+            if due and due[0].copy_of and not self._is_above(_NEARLY_FULL):
                 self._leaving = due[0].facts.id
                 return Collected(crowded_out=due[0])
         return self._remove(due, counter, is_crowded) if due else Collected()
@@ -169,7 +174,8 @@ class Collection:
         median = copies[len(copies) // 2]
         if not found[0].copy_of and found[0].facts.used_ms <= median.facts.used_ms:
             return found
-        if (copy := next(filter(self.has_original, copies), None)) is None:
+        last_resort = copies[0] if self._is_above(_NEARLY_FULL) else None
+        if (copy := next(filter(self.has_original, copies), last_resort)) is None:
             return []
         self._displaced_until_ms = max(self._displaced_until_ms, copy.facts.used_ms)
         return [copy]

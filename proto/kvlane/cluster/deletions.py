@@ -329,6 +329,7 @@ class DeletionJournal:
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
         has_missed = _lacks_forgotten(self.learnt(), answer.forgotten_for)
+        has_missed &= not self._is_upgrading  # an earlier release has not noted what it has learnt
         if has_missed or self._sponsors.are_given_up(answer, self.forgotten_runs):
             self._outdate()  # it has run, but was cut off for longer than the journals reach
         self._sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
@@ -423,6 +424,8 @@ class DeletionJournal:
 
     def _become_current(self) -> None:
         self.standing = Standing.CURRENT
+        if self._is_upgrading:
+            self._learnt_stamp = self._clock.read()
         self._is_upgrading, self._restored_stamp = False, 0
         self.base_stamp = self.base_stamp or self._clock.new_stamp()
         self._current_until_ms = self.clock_ms = max(self.clock_ms, self._horizon_ms)

@@ -1,0 +1,61 @@
+"""The rules for members of an earlier release harm no other member."""
+
+import asyncio
+
+import pytest
+
+from dpu_agent.features.cluster.values import ClusterValues
+from kvlane.cluster.deletions import DeletionJournal
+from kvlane.cluster.roster import Roster, rumor_of
+from kvlane.cluster.stamps import StampClock
+from kvlane.cluster.timing import TIMINGS
+from kvlane.cluster.v1.gossip_pb2 import Journal, Member
+from tests.support.operated_cluster import ADDRESSES, forget, part, retrieve_value, store_value
+
+
+@pytest.fixture
+def cluster(new_cluster, monkeypatch):
+    monkeypatch.setattr(ClusterValues, "of_former_release", lambda _: [rumor_of(Member(boot=1))])
+    return new_cluster(ADDRESSES, 2)
+
+
+@pytest.mark.slow
+def test_a_stalled_store_turns_no_later_one_back(cluster):
+    stalled, writer, _ = cluster.start(3)
+    loop, values = stalled.agent.loop, stalled.agent.member._values
+    outrank_copies = values.outrank_copies
+
+    async def after_pause(*arguments):
+        loop.pause()
+        await asyncio.sleep(0.001)
+        return await outrank_copies(*arguments)
+
+    values.outrank_copies = after_pause
+    loop.create_task(stalled.agent.nvme.store(b"key", b"earlier", 0))
+    cluster.wait()
+    store_value(writer, b"later")
+    loop.resume()
+    cluster.wait()
+    assert set(map(retrieve_value, cluster.machines)) == {b"later"}
+
+
+@pytest.mark.slow
+def test_a_fenced_member_stops_no_store(cluster):
+    first, second, fenced = cluster.start(3)
+    part(cluster, fenced)
+    forget(first, fenced)
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    store_value(first)
+    assert (fenced.agent.serves, retrieve_value(second)) == (False, b"value")
+
+
+@pytest.mark.parametrize("horizon_ms", [50, 150])
+def test_a_journal_without_stamps_is_fenced_only_by_its_age(horizon_ms):
+    me, peer, clock = Member(boot=1, files_id=1), rumor_of(Member(boot=2, files_id=2)), StampClock()
+    journal = DeletionJournal(me, [Journal(serial=1, current_until_ms=100)], 0, clock)
+    for _ in range(2):
+        clock.hear(7)
+        journal.merge(peer, Journal(clock_ms=200, horizon_ms=horizon_ms, forgotten_for={1: 7}))
+        journal.follow(Roster(me, TIMINGS["lan"]))
+        assert journal.is_current == (horizon_ms < 100)
