@@ -116,7 +116,7 @@ class ColdTier(LowerTier):
         """Whether persistent and held blocks, like cache, evict no persistent block."""
         self.has_replicas: Callable[[], bool] = lambda: False
         """While true, they evict the cache of any share instead. All replicas would go together."""
-        self._moves = RecentMoves()
+        self._moves, self._polled_at = RecentMoves(), 0
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
 
@@ -233,32 +233,42 @@ class ColdTier(LowerTier):
             is_cache = ~self._are_held(keys, lengths)
             is_cache[[row for row, copy in aside.items() if copy.is_promised]] = False
             spares |= is_cache
+        if self._had_promised and self.has_replicas():
+            while self._evict(self._lacking_bytes(rooms[~spares])):
+                pass
+            spares[:] = True
         if not spares.any():
             slots = self._reserve_evicting(keys, rooms, owners)
         else:
-            slots, is_aside = np.full(len(keys), -1), np.isin(np.arange(len(keys)), list(aside))
-            slots[~spares] = self._reserve_evicting(keys[~spares], rooms[~spares], owners[~spares])
+            slots, is_aside = np.full(len(keys), -1), np.zeros(len(keys), np.bool_)
+            is_aside[list(aside)] = True
+            if len(rows := np.flatnonzero(~spares)):
+                slots[rows] = self._reserve_evicting(keys[rows], rooms[rows], owners[rows])
             slots[spares] = self._reserve_sparing(
                 keys[spares], rooms[spares], owners[spares], is_aside[spares]
             )
         for row, copy in aside.items():
-            if slots[row] >= 0 and copy.length == rooms[row]:
+            if slots[row] >= 0:
                 self._former[int(slots[row])] = copy
-                continue
-            if slots[row] < 0:
-                # Another block of this batch took the slot.
-                self.evicted_promised += copy.is_promised
-            self._forget([copy.location])
+            else:
+                self._put_back(keys[row : row + 1], owners[row : row + 1], copy)
         return slots
+
+    def _put_back(self, key: KeyArray, owner: NDArray[np.int64], copy: _Copy) -> None:
+        """Index a copy again, whose replacement has found no room."""
+        slots, _ = reserve_for(self.store, key, np.array([copy.length]), owner, evicts=False)
+        if slots[0] < 0:  # another block of this batch has taken its room
+            self.evicted_promised += copy.is_promised
+            self._forget([copy.location])
+            return
+        self._restore(int(slots[0]), copy)
+        self.locations[slots] = copy.location
+        self.store.publish(slots, np.array([copy.checksum], np.uint32), self._polled_at)
 
     def _reserve_evicting(
         self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64]
     ) -> SlotArray:
-        """Let the store evict any block that is not held, or with replicas any cache."""
-        if self._had_promised and self.has_replicas():
-            while self._evict(self._lacking_bytes(lengths)):
-                pass
-            return reserve_for(self.store, keys, lengths, owners, evicts=False)[0]
+        """Let the store evict any block that is not held."""
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
@@ -270,15 +280,17 @@ class ColdTier(LowerTier):
     ) -> SlotArray:
         """Evict cache first, and then take only free slots.
 
-        The rows ``is_aside`` have just given their slots up, so they get theirs before the others.
+        The rows ``is_aside`` have just given their slots up, so the others get none unless they do.
         """
         while self._evict(self._lacking_bytes(lengths), owners, spares=True):
             pass
         slots = np.full(len(keys), -1)
-        for rows in (is_aside, ~is_aside):
+        for rows in filter(np.any, (is_aside, ~is_aside)):
             slots[rows], _ = reserve_for(
                 self.store, keys[rows], lengths[rows], owners[rows], evicts=False
             )
+            if (slots[rows] < 0).any():
+                break
         return slots
 
     def _lacking_bytes(self, lengths: NDArray[np.int64]) -> int:
@@ -331,6 +343,7 @@ class ColdTier(LowerTier):
             self._forget(places[~is_kept & done.have(ItemStatus.OK)[blocks.positions]].tolist())
 
     def _restore(self, slot: int, former: _Copy) -> None:
+        self._trim(slot, former.length)
         self._set_promised(np.array([slot]), is_promised=former.is_promised)
         self.unreadable[slot] = True
         self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
@@ -485,6 +498,7 @@ class ColdTier(LowerTier):
         A block may move before its write is reported, so moves are fetched before completions and
         applied after them. Only the next fetch acknowledges moves, hence the loop.
         """
+        self._polled_at = now
         for notes in self._notes:
             notes.try_again(now)
         worked = False

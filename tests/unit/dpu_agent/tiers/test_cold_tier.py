@@ -8,6 +8,7 @@ import zlib
 from dataclasses import replace
 from types import FrameType
 
+import numpy as np
 import pytest
 
 from dpu_agent.cache.store import BlockStore
@@ -256,3 +257,23 @@ def test_a_shorter_block_replaces_its_persistent_copy_only_once_it_is_written(fa
     assert (len(rig.medium.blocks), rig.tier.may_be_promised(keys).all()) == (1, True)
     kept = rig.tier.store.used_table["length"][rig.tier._slots_of(keys)]
     assert kept.tolist() == [BLOCK_BYTES if fails else len(short)]
+
+
+@pytest.mark.parametrize("fault", [None, "write", "room"])
+def test_a_longer_block_replaces_its_persistent_copy_only_once_it_is_written(fault, monkeypatch):
+    rig, keys, short_bytes = Rig(), key_array(1), BLOCK_BYTES // 2
+    slots, _ = rig.hot.reserve(keys, np.array([short_bytes]))
+    rig.hot.publish(slots, np.array([zlib.crc32(bytes(short_bytes))], np.uint32), 0)
+    rig.mover.keep(keys, lambda: None)
+    rig.step()
+    rig.tier.outdate(keys, are_outdated=True)
+    rig.hot.delete(keys)
+    rig.store(1)
+    rig.medium.fails = fault == "write"
+    if fault == "room":
+        monkeypatch.setattr(rig.tier, "_reserve_evicting", lambda *_: np.array([-1]))
+    rig.mover.keep(keys, lambda: None, persistent=False)
+    rig.step()
+    assert (len(rig.medium.blocks), rig.tier.may_be_promised(keys).all()) == (1, True)
+    kept = rig.cold.used_table["length"][rig.tier._slots_of(keys)]
+    assert kept.tolist() == [short_bytes if fault else BLOCK_BYTES]
