@@ -47,7 +47,7 @@ REMEDIES = {
     "keep` serves the blocks, even deleted and overwritten ones, and `kvlane cluster drop` deletes "
     "them all",
     "copies_missing": "if this lasts, end the other conditions first; then start or add members "
-    "with files and room, or lower cluster.shared.copies",
+    "with files and room, delete blocks, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "keys_refused": "give this agent the present master key, check the key service, or replace a "
     "damaged key file by its saved copy",

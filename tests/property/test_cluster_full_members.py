@@ -31,9 +31,9 @@ def start_in_zones(cluster, zones):
     return cluster.machines
 
 
-def crowd(cluster, machine):
+def crowd(cluster, machine, part=0.82):
     keeper, config = machine.agent.keeper, cluster.site.config
-    most_bytes = int(keeper.ledger.catalogue.nbytes / 0.82)
+    most_bytes = int(keeper.ledger.catalogue.nbytes / part)
     section = replace(config.conversations, catalogue_bytes=most_bytes)
     machine.agent.loop.wait_for(keeper.reconfigure(replace(config, conversations=section)))
 
@@ -120,3 +120,20 @@ def test_a_leave_waits_for_a_member_that_drains_for_maintenance(new_cluster):
     draining.agent.loop.wait_for(draining.agent.member.hand_over())
     assert cluster.store(leaving) == KeyStatus.OK
     assert leaving.agent.loop.wait_for(leaving.agent.member.hand_over(leaves=True)).left_persistent
+
+
+def test_a_nearly_full_catalogue_makes_room_beside_a_broken_link(new_cluster):
+    first, second, _ = fill(cluster := new_cluster(ADDRESSES, 2))
+    cluster.site.network.cuts.append((frozenset([second.host]), frozenset([first.host])))
+    crowd(cluster, second, 1.01)
+    cluster.wait(60)
+    assert cluster.commit(second)
+
+
+def test_a_store_that_finds_no_room_shows_in_the_status(new_cluster):
+    first, full = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    full.disk.is_full = True
+    assert cluster.store(first) == KeyStatus.NOT_PERSISTENT
+    assert "room" in first.agent.causes()["copies_missing"]
+    full.disk.is_full = False
+    heal(cluster)

@@ -63,6 +63,8 @@ class Copies:
         self._intake, self._is_running = intake, False
         self._tell_at = 0
         self._other_losses = 0
+        self._has_refused = False
+        """True if the last persistent write has got too few copies."""
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
         self.least = LeastCopies(edge, has_blocks=own.stores[-1].stats().blocks > 0)
@@ -102,7 +104,8 @@ class Copies:
                 is_here = own.is_readable(keys) & (own.versions(keys)["stamp"] >= least_stamp)
             if len(rows := np.flatnonzero(~enough & is_here)):
                 enough[rows] = await self._secure_once(keys[rows], owner, block_bytes)
-        if not enough.all():
+        self._has_refused = not enough.all()
+        if self._has_refused:
             self._node.repairs.ask(self._edge.now_ns())
         return enough
 
@@ -230,10 +233,18 @@ class Copies:
             cause = f"{members} members keep copies, so nothing is acknowledged as persistent"
             cause += ", and no deletion is confirmed" * self._node.awaits_seed
             return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
+        if copies > 1 and self._has_refused and (full := self._count_full()):
+            cause = f"{full} of {members} members have no room for them"
+            return {"copies_missing": f"persistent writes fail, because {cause}"}
         if copies > 1 and (lacking := self._node.repairs.lacking):
             cause = "lacked a copy at the last repair, or a member has not answered for them"
             return {"copies_missing": f"{lacking:,} blocks or conversations {cause}"}
         return {}
+
+    def _count_full(self) -> int:
+        own = self._own
+        is_full = own.has_files and own.spare_persistent_bytes() < own.usual_bytes
+        return self._offers.count_full() + is_full
 
     async def keep_repairing(self, deletions: Deletions, steps: Sequence[RepairStep]) -> None:
         """Repair whenever that is due, and the member has had the time to learn its deletions."""

@@ -80,6 +80,10 @@ class Offers:
         """Return whether a member has lately had no room for any block of an offer."""
         return self._edge.now_s() - self._refused_at_s.get(boot, -_DOUBT_S) < _DOUBT_S
 
+    def count_full(self) -> int:
+        """Count the members for which ``is_full`` is true."""
+        return sum(map(self.is_full, self._refused_at_s))
+
     async def await_turn(self, boot: int) -> bool:
         """Return True if a paced offer to a member can be made at once.
 
