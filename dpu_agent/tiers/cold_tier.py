@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import Victims, choose_victims, peek, unpin_held
+from dpu_agent.cache._slot_kernels import pins
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
@@ -110,6 +111,8 @@ class ColdTier(LowerTier):
         """Whether any block has been persistent. Until then the store may choose all victims."""
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
+        self.withdrawn_promised = 0
+        """The number of persistent blocks whose successor has left memory during its write."""
         self.discarded_promised = 0
         """The number of persistent and held blocks that did not fit at the start."""
         self.spares_promised = False
@@ -179,6 +182,8 @@ class ColdTier(LowerTier):
         """Update the locations of blocks that compaction has moved."""
         new_of = dict(moved)
         self._moves.tell(moved)
+        for slot, copy in self._former.items():
+            self._former[slot] = copy._replace(location=newest_of(new_of, copy.location))
         # Look up by key: a search by location would scan all slots.
         slots = self._slots_of(key_rows(self._medium.keys_at(list(new_of))))
         for slot in slots[slots >= 0].tolist():
@@ -330,8 +335,9 @@ class ColdTier(LowerTier):
             former = self._former.pop(slot := slots.item(row))
             if is_kept[row]:
                 self._trim(slot, done.lengths[blocks.positions[row]])
-            elif blocks.are_deleted[row]:
-                self._forget([former.location])  # it has no slot, so ``remove`` missed it
+            elif done.statuses[blocks.positions[row]] is ItemStatus.OK:
+                self.withdrawn_promised += former.is_promised
+                self._forget([former.location])
             else:  # the write failed, and an unreadable copy is better than none
                 self._restore(slot, former)
                 places[row], checksums[row], is_kept[row] = former.location, former.checksum, True
@@ -373,6 +379,10 @@ class ColdTier(LowerTier):
         self.store.delete(keys)
         self.store.unpin(held, generations)
         self._forget(self._clear(held))
+        names = set(key_names(keys)) if self._former else ()
+        for slot in list(self._former):  # the index does not have these copies
+            if self.store.arrays.by_key.keys[slot].tobytes() in names:
+                self._forget([self._former.pop(slot).location])
         return slots >= 0
 
     def _slots_of(self, keys: KeyArray) -> SlotArray:
@@ -456,6 +466,9 @@ class ColdTier(LowerTier):
         positions = np.flatnonzero(self._are_doubtful(keys))
         if len(positions) == 0:
             return {}
+        slots = self._slots_of(keys[positions])
+        if self._lacking_bytes(self.store.lengths(slots)) > 0:  # a pinned slot would free no room
+            positions = positions[pins(self.store.arrays.table[slots]) == 0]
         slots = self._slots_of(keys[positions])
         aside = {}
         for position, slot in zip(positions.tolist(), slots.tolist(), strict=True):

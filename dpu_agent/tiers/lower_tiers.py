@@ -21,6 +21,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.memory_below import MemoryBelow
 from dpu_agent.tiers.nvme import NvmeTier
 from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.replacement import Replacement
 from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.stacked_mover import Mover, StackedMover
 from dpu_agent.tiers.thread import Resume, TierThread, TierWork
@@ -187,20 +188,17 @@ class LowerTiers:
         self._thread.call(begin)
         return renewed
 
-    def outdate(self, keys: KeyArray, *, are_outdated: bool) -> Future[None]:
-        """Let a STORE replace the lower copies of blocks, or take that back for those in files."""
+    def new_replacement(self, keys: KeyArray) -> Replacement:
+        """Return a replacement of blocks, whose steps ``run`` takes."""
+        memories = [self._top, self.memory.store] if self.memory else [self._top]
+        return Replacement(keys, memories, self._mover, self._tiers[-1].mover)
+
+    def run(self, step: Callable[[Callable[[], None]], None]) -> Future[None]:
+        """Call ``step(tell)`` in the tier thread. The future ends with ``tell()``."""
         done: Future[None] = Future()
         done.set_running_or_notify_cancel()
-
-        def change() -> None:
-            if self.memory is not None and are_outdated:
-                self.memory.store.delete(keys)
-            if self.nvme is not None:
-                self.nvme.outdate(keys, are_outdated=are_outdated)
-            done.set_result(None)
-
         assert self._thread is not None
-        self._thread.call(change)
+        self._thread.call(partial(step, partial(done.set_result, None)))
         return done
 
     def sync_stamps(self, keys: KeyArray) -> Future[bool]:

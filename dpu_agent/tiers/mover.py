@@ -107,6 +107,15 @@ class TierMover:
         """Copy blocks to the lower tier; call ``tell()`` when all writes have ended."""
         self._demotions.keep(keys, tell, persistent=persistent)
 
+    def refuse_reads(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+        """Promote none of these blocks, and call ``tell()`` when their pending reads have ended."""
+        self._promotions.refused.update(key_names(keys))
+        self._promotions.after_reads(keys, tell)
+
+    def allow_reads(self, keys: KeyArray) -> None:
+        """Undo ``refuse_reads``."""
+        self._promotions.refused.difference_update(key_names(keys))
+
     def hold_copies(self, keys: KeyArray) -> Held:
         """Pin the lower tier's copies of these blocks."""
         held = Held(self.lower.store)

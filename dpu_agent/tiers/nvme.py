@@ -343,7 +343,8 @@ class NvmeTier:
     def losses(self) -> int:
         """A count that grows whenever a persistent block may have been lost. Thread-safe."""
         figures = self.mover.figures
-        return figures.damaged + figures.unread + self.evicted_persistent + self.log.losses
+        removed = self.evicted_persistent + self._tier.withdrawn_promised
+        return figures.damaged + figures.unread + removed + self.log.losses
 
     @property
     def guesses(self) -> Guesses:

@@ -83,6 +83,8 @@ class Promotions:
         self._readings: dict[bytes, _Reading] = {}
         self._tickets: dict[int, list[_Reading]] = {}
         self._waiting: list[Wish] = []
+        self.refused: set[bytes] = set()
+        """The keys whose lower copies are being replaced, and count as unreadable."""
         self._is_crowded = False
         """True while a wish waits for a slot, so that later ones must not take one."""
         self.crowded_word = np.zeros(1, np.int64)
@@ -119,6 +121,9 @@ class Promotions:
         is_below = present(self._lower.store, key_rows(new)).tolist()
         wish.absent = [name for name, there in zip(new, is_below, strict=True) if not there]
         wanted = list(compress(new, is_below))
+        if self.refused:
+            wish.refusals = dict.fromkeys(self.refused.intersection(wanted), KeyStatus.NOT_FOUND)
+            wanted = [name for name in wanted if name not in self.refused]
         if may_read and wanted:
             self._read(wanted, now, may_drop=end is WaitEnd.DROP)
         if unread := [name for name in wanted if name not in self._readings][:1]:
@@ -132,7 +137,7 @@ class Promotions:
             if end is None:
                 return False
             self._figures.no_room += len(wanted)
-            wish.refusals = dict.fromkeys(wanted, KeyStatus.NO_SPACE)
+            wish.refusals |= dict.fromkeys(wanted, KeyStatus.NO_SPACE)
         if wish.missing == 0:
             wish.tell(wish)
         return True
@@ -159,7 +164,7 @@ class Promotions:
 
     def guess(self, key: bytes, now: int) -> int:
         """Start prefetching a block; return its length, or 0 if no read was started."""
-        if key in self._readings or present(self._upper, key_rows([key]))[0]:
+        if key in self._readings or key in self.refused or present(self._upper, key_rows([key]))[0]:
             return 0
         begun = self._read([key], now)
         for reading in begun:

@@ -15,7 +15,7 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.access import OK, TierAccess
+from dpu_agent.tiers.access import TierAccess
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.stamps import ABSENT, VERSION, Versions
@@ -92,22 +92,18 @@ class VersionedAccess(TierAccess):
     async def superseding(self, keys: KeyArray) -> AsyncIterator[None]:
         """Let STOREs inside replace blocks. Files keep a block until its successor is written.
 
-        A read may bring a block back meanwhile, so that its STORE answers EXISTS.
+        A read that is under way may bring a block back, so that its STORE answers EXISTS.
         """
-        in_files, lower = keys[self.is_in_files(keys)], self._lower
-        if lower is None or not len(keys):
+        if (lower := self._lower) is None or not len(keys):
             self.store.delete(keys)
             yield
             return
+        replacement = lower.new_replacement(keys)
         try:
-            await asyncio.wrap_future(lower.outdate(keys, are_outdated=True))
-            self.store.delete(keys)
+            await asyncio.wrap_future(lower.run(replacement.begin))
             yield
         finally:
-            is_replaced = self.store.exist(in_files) == OK
-            lower.outdate(in_files[~is_replaced], are_outdated=False)
-            if is_replaced.any():
-                await asyncio.wrap_future(lower.keep(in_files[is_replaced]))
+            await asyncio.wrap_future(lower.run(replacement.end))
 
 
 @contextmanager

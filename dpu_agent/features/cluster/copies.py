@@ -31,7 +31,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying, keeps_copies
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import are_equal
+from kvlane.cluster.stamps import ABSENT, are_equal
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
@@ -93,6 +93,8 @@ class Copies:
         """
         own, until_s = self._own, self._edge.now_s() + _QUICK_S
         enough = await self._secure_once(keys, owner, block_bytes)
+        stamps = own.versions(keys)["stamp"]  # a failed replacement leaves the former block
+        enough &= (stamps == ABSENT) | (stamps >= least_stamp)
         for pause_s in _RETRY_PAUSES_S:
             if enough.all() or self._edge.now_s() > until_s:
                 break

@@ -1,0 +1,67 @@
+"""A replacement leaves the files with a readable block: the successor, or else the former one."""
+
+import zlib
+
+import numpy as np
+import pytest
+
+from dpu_agent.tiers.replacement import Replacement
+from tests.support.capsule_host import key_array
+from tests.support.lower_tier_rig import BLOCK_BYTES, StackRig
+
+KEYS, FORMER, SUCCESSOR = key_array(1), 1, 2
+
+
+def begun(rig):
+    rig.store(FORMER)
+    rig.leave(FORMER)
+    replacement = Replacement(KEYS, [rig.hot, rig.warm], rig.mover, rig.lower)
+    rig.mover.want(KEYS, rig.mover.end, rig.now)
+    replacement.begin(lambda: None)
+    rig.step()
+    return replacement
+
+
+def replace(rig, replacement):
+    slots, _ = rig.hot.reserve(KEYS, np.array([BLOCK_BYTES]))
+    (payload := rig.payload(int(slots[0])))[:] = SUCCESSOR
+    rig.hot.publish(slots, np.array([zlib.crc32(payload)], np.uint32), rig.now)
+    rig.step()
+    replacement.end(lambda: None)
+    rig.step()
+
+
+def read(rig):
+    assert rig.lower.lower.has(KEYS).all()
+    rig.mover.want(KEYS, rig.mover.end, rig.now)
+    rig.step()
+    assert [each[1][0] for each in rig.medium.blocks.values()] == [rig.content(1)]
+    return rig.content(1)
+
+
+def test_a_read_does_not_keep_the_successor_from_the_files():
+    replacement = begun(rig := StackRig())
+    rig.mover.want(KEYS, rig.mover.end, rig.now)
+    replace(rig, replacement)
+    assert read(rig) == SUCCESSOR
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_compaction_may_move_a_block_whose_successor_waits_in_vain(deletes):
+    replacement = begun(rig := StackRig())
+    rig.medium.is_full = True
+    replace(rig, replacement)
+    rig.medium.move_all()
+    rig.step()
+    if deletes:
+        rig.mover.delete(KEYS, lambda _is_durable: None, rig.now)
+    rig.now += 6 * 10**9
+    rig.step()
+    assert not rig.medium.blocks if deletes else read(rig) == FORMER
+
+
+def test_a_pinned_block_stays_if_the_files_have_no_other_slot():
+    replacement = begun(rig := StackRig(cold=1))
+    rig.mover.hold_copies(KEYS)
+    replace(rig, replacement)
+    assert read(rig) == FORMER
