@@ -1,15 +1,26 @@
 """Members without room stop no writer, and lose no replica in silence."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
+from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane_tools.world.agents import disk
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES
-from tests.support.operated_cluster import ADDRESSES, CHAT, KEY, heal, records
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    CHAT,
+    KEY,
+    committed,
+    heal,
+    hold,
+    records,
+    stop,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -136,4 +147,30 @@ def test_a_store_that_finds_no_room_shows_in_the_status(new_cluster):
     assert cluster.store(first) == KeyStatus.NOT_PERSISTENT
     assert "room" in first.agent.causes()["copies_missing"]
     full.disk.is_full = False
+    heal(cluster)
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["conversation", "replica"])
+def test_held_blocks_that_a_full_member_has_lost_are_replicated_elsewhere(side, new_cluster):
+    *sides, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    hold(cluster, sides[0])
+    stop(full := sides[side])
+    keys = set(full.disk.blocks)
+    full.disk.blocks.clear()
+    full.disk.is_full = True
+    cluster.restart(full)
+    cluster.wait(40)
+    assert set(third.disk.blocks) == keys
+
+
+def test_a_member_whose_files_refuse_a_missed_deletion_says_so(new_cluster):
+    full, second, _ = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    assert cluster.store(full) == KeyStatus.OK
+    stop(full)
+    cluster.wait(2)
+    assert cluster.delete(second) == KeyStatus.OK
+    with patch.object(LocalBlocks, "delete", return_value=KeyStatus.ABORTED):
+        cluster.restart(full)
+        cluster.wait()
+    assert "files take no deletion" in full.agent.causes()["blocks_withheld"]
     heal(cluster)

@@ -20,6 +20,7 @@ from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.leases import leases_of
 from dpu_agent.features.conversations.tree import root_of
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.settings import differing_names
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
@@ -72,7 +73,30 @@ class ConversationRepairs:
         while names and (page := await self._keeper.run(lambda: next(pages, None))):
             held = [(key, names[root]) for root, key, length in page if length and root in names]
             lacking += await self._copies.rescue(held)
+        for listed in records if lacking else ():
+            with contextlib.suppress(KvlaneError):  # the next repair tries again
+                await self._pass_on_if_incomplete(listed.facts.id)
         return lacking
+
+    async def _pass_on_if_incomplete(self, name: bytes) -> None:
+        """Have another member replicate a record whose blocks the files here do not take."""
+        keeper = self._keeper
+
+        def listed_keys() -> tuple[bytes, list[bytes]]:
+            if (record := self._ledger.catalogue.load(name)) is None:
+                return b"", []
+            blocks = (block for _, block in self._ledger.tree.nodes(record.tips).values())
+            return record.copy_of, [each.stored_key for each in blocks if each.length]
+
+        original, keys = await keeper.run(listed_keys)
+        if keeper.blocks.is_in_files(key_rows(keys)).all():
+            return
+        if original:
+            await keeper.members.replace_copy(original)
+            return
+        found, _ = await self._compare([copy := parcels.copy_id(name)])
+        for member, _ in found[copy][:1]:
+            await ask(self._edge, member, ConversationCall(id=name, adopt=True), LONG_CALL_S)
 
     async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
         """Return the records with these ids that others have, or raise if a member is silent."""

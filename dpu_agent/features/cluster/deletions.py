@@ -47,6 +47,7 @@ class Deletions:
         """The members that have missed a deletion of this one, and whether each is being told."""
         self._saving, self._learning = asyncio.Lock(), asyncio.Lock()
         self._began_s, self._asking = self._edge.now_s(), 0
+        self._files_refuse = False
         self.changed, self.serves = asyncio.Event(), asyncio.Event()
         if not self._node.roster.me.member.withholds:
             self.serves.set()
@@ -238,7 +239,8 @@ class Deletions:
             statuses = await self._apply([*map(self._stamped, deletions)])
             if KeyStatus.OK in statuses:
                 self.on_late()
-            if KeyStatus.ABORTED in statuses:
+            self._files_refuse = KeyStatus.ABORTED in statuses
+            if self._files_refuse:
                 raise StorageError("the files take no deletion; see the conditions")
 
     async def keep_learning(self, before_serving: Callable[[], Awaitable[None]]) -> None:
@@ -306,6 +308,8 @@ class Deletions:
                 f"{MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, or has lost "
                 f"its {NAME}"
             )
+        if self._files_refuse:
+            return "its files take no deletion, so repair them first (see `kvlane storage status`)"
         if twin := self._journal.twin(self._node.roster):
             return f"{twin.address} serves from the same files, or from a copy of them"
         unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
