@@ -1,5 +1,6 @@
 """Members without room stop no writer, and lose no replica in silence."""
 
+from contextlib import suppress
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -8,6 +9,8 @@ import pytest
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
+from kvlane.cluster.limits import MS
+from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents import disk
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES
@@ -19,7 +22,9 @@ from tests.support.operated_cluster import (
     heal,
     hold,
     records,
+    retrieve_value,
     stop,
+    store_value,
 )
 
 pytestmark = pytest.mark.slow
@@ -174,3 +179,17 @@ def test_a_member_whose_files_refuse_a_missed_deletion_says_so(new_cluster):
         cluster.wait()
     assert "files take no deletion" in full.agent.causes()["blocks_withheld"]
     heal(cluster)
+
+
+def test_a_store_whose_value_was_not_written_ends_no_other(new_cluster):
+    full, second, third = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    keys = [b"%d" % number for number in range(100)]
+    for key in keys:
+        store_value(full, b"former", key)
+    full.disk.is_full = True
+    for number, key in enumerate(keys):
+        second.agent.loop.create_task(second.agent.nvme.store(key, b"one", 0))
+        cluster.site.network.run(number * MS // 8)
+        with suppress(KvlaneError):
+            store_value(full, b"other", key)
+        assert retrieve_value(third, key) in (b"one", b"other")

@@ -92,8 +92,10 @@ class Copies:
         A rival's write may replace a block between two steps, so a quick failure is tried again.
         """
         own, until_s = self._own, self._edge.now_s() + _QUICK_S
-        enough = await self._secure_once(keys, owner, block_bytes)
-        stamps = own.versions(keys)["stamp"]  # a failed replacement leaves the former block
+        # A failed replacement leaves the former block, whose copies must not count for this write.
+        enough: Mask = own.versions(keys)["stamp"] >= least_stamp
+        enough &= await self._secure_once(keys, owner, block_bytes)
+        stamps = own.versions(keys)["stamp"]
         enough &= (stamps == ABSENT) | (stamps >= least_stamp)
         for pause_s in _RETRY_PAUSES_S:
             if enough.all() or self._edge.now_s() > until_s:
