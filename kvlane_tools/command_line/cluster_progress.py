@@ -31,8 +31,9 @@ def drain_text(figures: Mapping[str, float]) -> str:
 
 def repair_text(figures: Mapping[str, float]) -> str:
     """Describe the running repair; empty without one."""
-    is_running = figures.get("repair_remaining_blocks")
-    return f"running; {_remaining_text(figures, 'repair')}" if is_running else ""
+    if figures.get("repair_remaining_blocks"):
+        return f"running; {_remaining_text(figures, 'repair')}"
+    return "running" if figures.get("repairing") else ""
 
 
 def _remaining_text(figures: Mapping[str, float], work: str) -> str:

@@ -14,7 +14,7 @@ from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of
-from tests.support.operated_cluster import ADDRESSES, KEY
+from tests.support.operated_cluster import ADDRESSES, KEY, stop
 
 pytestmark = pytest.mark.slow
 
@@ -141,3 +141,15 @@ def test_cached_blocks_without_their_data_key_make_no_replica(new_cluster, tmp_p
     second.agent.kill()
     cluster.wait(40)
     assert "copies_missing" in first.agent.causes()
+
+
+def test_a_running_repair_does_not_copy_the_replicas_of_a_restarting_member(new_cluster):
+    first, *others = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    assert cluster.store(first) == KeyStatus.OK
+    empty, keeper = sorted(others, key=lambda each: KEY in each.disk.blocks)
+    stop(keeper)
+    cluster.wait(2)
+    first.agent.loop.wait_for(first.agent.member._copies.repair_blocks())
+    assert KEY not in empty.disk.blocks
+    cluster.wait(305)
+    assert KEY in empty.disk.blocks

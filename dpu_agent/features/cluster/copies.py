@@ -302,6 +302,8 @@ class Copies:
                 persistent = piece.only(own.keeps(piece.keys))
                 self.progress.advance(len(piece.keys) - len(persistent.keys))
                 for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
+                    if (schedule := self._node.repairs).gives_way:
+                        return lacking or schedule.lacking
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         if not lacking:

@@ -169,7 +169,7 @@ class RepairSchedule:
         """True while a block is left to the first of its keepers, so that it gets no more copies
         than it needs."""
         self._wanted_at, self._retry_ns = now + _FIRST_RETRY_NS, _FIRST_RETRY_NS
-        self._is_urgent = False
+        self._is_urgent = self._runs_urgently = False
         self._restarting: dict[int, int] = {}
         """The end of the grace of each member that restarts or drains, by its files."""
 
@@ -203,8 +203,14 @@ class RepairSchedule:
 
     def begin(self, now: int) -> None:
         """Note that a repair begins; changes from now on need another."""
+        self._runs_urgently = self._is_urgent
         self._wanted_at, self._is_urgent = now + _ROUTINE_NS, False
         self._restarting = {each: end for each, end in self._restarting.items() if end > now}
+
+    @property
+    def gives_way(self) -> bool:
+        """True if the running repair shall end, because a member restarts and none is lost."""
+        return bool(self._restarting) and not self._runs_urgently
 
     def end(self, lacking: int, now: int) -> None:
         """Note a repair's result, and try again later if copies are still missing."""
