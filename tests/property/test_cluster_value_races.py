@@ -1,0 +1,53 @@
+"""All members overwrite one NVMe key within milliseconds, while disks fill and members restart."""
+
+import asyncio
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from kvlane.errors import KvlaneError
+from tests.support.operated_cluster import ADDRESSES, retrieve_value, store_value
+
+ROUNDS, WITHIN_S = 40, 0.02
+SEEDS = [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.long) for n in range(24)]
+
+
+async def store_later(agent, value, delay_s):
+    await asyncio.sleep(delay_s)
+    with suppress(KvlaneError):
+        await agent.nvme.store(b"key", value, 0)
+        return True
+
+
+def race(cluster, rng):
+    """Return the values of some simultaneous Stores, and whether any is acknowledged."""
+    tasks = {}
+    for agent in rng.choices(cluster.running(), k=rng.randint(1, 4)):
+        value = rng.randbytes(rng.choice([8, 100, 1000]))
+        tasks[value] = agent.loop.create_task(store_later(agent, value, rng.uniform(0, WITHIN_S)))
+    cluster.site.network.run_until(lambda: all(each.done() for each in tasks.values()))
+    return set(tasks), any(each.result() for each in tasks.values())
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(seed, new_cluster):
+    rng, cluster = Random(seed), new_cluster(ADDRESSES, 1 if seed % 4 == 3 else 2)
+    machines, allowed = cluster.start(3), {b"first"}
+    store_value(machines[0], b"first")
+    for _ in range(ROUNDS):
+        for machine in machines:
+            machine.disk.is_full = rng.random() < 0.3
+        values, is_acknowledged = race(cluster, rng)
+        allowed = values if is_acknowledged else allowed | values
+        if rng.random() < 0.15:
+            for machine in machines:
+                machine.agent.kill()
+                machine.disk.is_full = False
+            for machine in machines:
+                cluster.restart(machine)
+            cluster.wait(8)
+            assert retrieve_value(rng.choice(machines)) in allowed
+        elif rng.random() < 0.5:
+            with suppress(KvlaneError):
+                assert retrieve_value(rng.choice(machines)) in allowed
