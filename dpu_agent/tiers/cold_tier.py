@@ -111,8 +111,8 @@ class ColdTier(LowerTier):
         """Whether any block has been persistent. Until then the store may choose all victims."""
         self.evicted_promised = 0
         """The number of persistent blocks that were evicted."""
-        self.withdrawn_promised = 0
-        """The number of persistent blocks whose successor has left memory during its write."""
+        self.unchanged: set[bytes] = set()
+        """The keys whose copies no write replaces, because the successor may still be withdrawn."""
         self.discarded_promised = 0
         """The number of persistent and held blocks that did not fit at the start."""
         self.spares_promised = False
@@ -335,8 +335,7 @@ class ColdTier(LowerTier):
             former = self._former.pop(slot := slots.item(row))
             if is_kept[row]:
                 self._trim(slot, done.lengths[blocks.positions[row]])
-            elif done.statuses[blocks.positions[row]] is ItemStatus.OK:
-                self.withdrawn_promised += former.is_promised
+            elif done.statuses[blocks.positions[row]] is ItemStatus.OK:  # and deleted since
                 self._forget([former.location])
             else:  # the write failed, and an unreadable copy is better than none
                 self._restore(slot, former)
@@ -466,6 +465,7 @@ class ColdTier(LowerTier):
         positions = np.flatnonzero(self._are_doubtful(keys))
         if len(positions) == 0:
             return {}
+        positions = positions[[name not in self.unchanged for name in key_names(keys[positions])]]
         slots = self._slots_of(keys[positions])
         if self._lacking_bytes(self.store.lengths(slots)) > 0:  # a pinned slot would free no room
             positions = positions[pins(self.store.arrays.table[slots]) == 0]

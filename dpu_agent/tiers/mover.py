@@ -108,9 +108,9 @@ class TierMover:
         self._demotions.keep(keys, tell, persistent=persistent)
 
     def refuse_reads(self, keys: KeyArray, tell: Callable[[], None]) -> None:
-        """Promote none of these blocks, and call ``tell()`` when their pending reads have ended."""
+        """Promote none of these blocks, and call ``tell()`` after their pending transfers."""
         self._promotions.refused.update(key_names(keys))
-        self._promotions.after_reads(keys, tell)
+        self._promotions.after_reads(keys, partial(self._demotions.after_copies, keys, tell))
 
     def allow_reads(self, keys: KeyArray) -> None:
         """Undo ``refuse_reads``."""

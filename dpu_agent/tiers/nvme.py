@@ -343,8 +343,7 @@ class NvmeTier:
     def losses(self) -> int:
         """A count that grows whenever a persistent block may have been lost. Thread-safe."""
         figures = self.mover.figures
-        removed = self.evicted_persistent + self._tier.withdrawn_promised
-        return figures.damaged + figures.unread + removed + self.log.losses
+        return figures.damaged + figures.unread + self.evicted_persistent + self.log.losses
 
     @property
     def guesses(self) -> Guesses:

@@ -13,6 +13,7 @@ from dpu_agent.tiers.lower_tier import present
 from dpu_agent.tiers.mover import TierMover
 from dpu_agent.tiers.stacked_mover import Mover
 from kvlane.capsule import KeyArray
+from kvlane.key_names import key_names
 
 
 class Replacement:
@@ -36,6 +37,7 @@ class Replacement:
             if self._files is not None:
                 self._in_files = self._keys[self._files.has(self._keys)]
                 self._files.outdate(self._keys, are_outdated=True)
+                self._files.unchanged.update(key_names(self._keys))
             self._remove_from_memory(self._keys)
             tell()
 
@@ -45,9 +47,11 @@ class Replacement:
         """Write the successors of the blocks that the files had."""
 
         def write() -> None:
+            if self._files is not None:
+                self._files.unchanged.difference_update(key_names(self._keys))
             self._mover.keep(self._in_files, partial(self._settle, tell), persistent=False)
 
-        self._lowest.refuse_reads(self._keys, write)  # ``begin`` may still wait for a read
+        self._lowest.refuse_reads(self._keys, write)  # ``begin`` may still be waiting
 
     def _settle(self, tell: Callable[[], None]) -> None:
         if (files := self._files) is not None:

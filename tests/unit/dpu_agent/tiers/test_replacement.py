@@ -22,10 +22,14 @@ def begun(rig):
     return replacement
 
 
-def replace(rig, replacement):
+def store_successor(rig):
     slots, _ = rig.hot.reserve(KEYS, np.array([BLOCK_BYTES]))
     (payload := rig.payload(int(slots[0])))[:] = SUCCESSOR
     rig.hot.publish(slots, np.array([zlib.crc32(payload)], np.uint32), rig.now)
+
+
+def replace(rig, replacement):
+    store_successor(rig)
     rig.step()
     replacement.end(lambda: None)
     rig.step()
@@ -58,6 +62,18 @@ def test_compaction_may_move_a_block_whose_successor_waits_in_vain(deletes):
     rig.now += 6 * 10**9
     rig.step()
     assert not rig.medium.blocks if deletes else read(rig) == FORMER
+
+
+def test_a_withdrawn_successor_leaves_the_former_block():
+    replacement = begun(rig := StackRig())
+    store_successor(rig)
+    rig.sink(FORMER)
+    rig.lower.keep(KEYS, lambda: None)
+    for store in rig.hot, rig.warm:
+        store.delete(KEYS)
+    replacement.end(lambda: None)
+    rig.step()
+    assert read(rig) == FORMER
 
 
 def test_a_pinned_block_stays_if_the_files_have_no_other_slot():
