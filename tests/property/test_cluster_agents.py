@@ -184,7 +184,7 @@ def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(monkeypatch):
     seek, hand_over_all, steps = ConversationMembers._seek, Handover.hand_over_all, []
 
     async def fail_in_a_drain(self, conversation):
-        if inspect.stack(0)[1].function == "_have_copy_replaced":
+        if inspect.stack(0)[1].function == "replace_copy":
             steps.append("failure")
             raise ConversationUnavailableError("etcd fails")
         return await seek(self, conversation)

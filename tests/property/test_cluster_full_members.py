@@ -193,3 +193,18 @@ def test_a_store_whose_value_was_not_written_ends_no_other(new_cluster):
         with suppress(KvlaneError):
             store_value(full, b"other", key)
         assert retrieve_value(third, key) in (b"one", b"other")
+
+
+def test_a_repeated_hold_fails_until_its_blocks_are_in_the_files(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    stop(first)
+    first.disk.blocks.clear()
+    cluster.restart(first)
+    cluster.wait()
+    first.disk.is_full = True
+    for _ in range(2):
+        with pytest.raises(KvlaneError, match="not reached the lowest tier"):
+            hold(cluster, first)
+    first.disk.is_full = False
+    hold(cluster, first)
+    assert first.disk.blocks.keys() == keeper.disk.blocks.keys()

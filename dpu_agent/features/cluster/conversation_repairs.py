@@ -85,8 +85,7 @@ class ConversationRepairs:
         def listed_keys() -> tuple[bytes, list[bytes]]:
             if (record := self._ledger.catalogue.load(name)) is None:
                 return b"", []
-            blocks = (block for _, block in self._ledger.tree.nodes(record.tips).values())
-            return record.copy_of, [each.stored_key for each in blocks if each.length]
+            return record.copy_of, self._ledger.tree.keys(record.tips)
 
         original, keys = await keeper.run(listed_keys)
         if keeper.blocks.is_in_files(key_rows(keys)).all():

@@ -77,6 +77,8 @@ class Keeper:
         catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.ledger.tier_bytes = files.capacity_bytes if files else 0
+        self._has_failed_hold = False
+        """True if blocks may count as held that have not reached the files."""
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
@@ -395,7 +397,15 @@ class Keeper:
             self.members.require_clock()
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
-        await self.secure(key_rows(keys), record.facts.namespace, is_held=True)
+        rows = key_rows(keys)
+        if asked.ttl_ms and self._has_failed_hold:
+            listed = key_rows(await self.run(self.ledger.tree.keys, record.tips))
+            rows = np.unique(np.vstack((rows, listed[~self.blocks.is_in_files(listed)])), axis=0)
+        try:
+            await self.secure(rows, record.facts.namespace, is_held=True)
+        except BaseException:
+            self._has_failed_hold = True
+            raise
         if not await self.members.copy(record) and asked.ttl_ms:
             raise ConversationUnavailableError(
                 "too few members have synced the hold, so it may or may not last; see `kvlane "

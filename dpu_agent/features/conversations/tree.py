@@ -89,6 +89,10 @@ class Tree:
         rows = self._upwards(_LISTED, tip, "up.start + up.size > ?", after)
         return [row for row in reversed(rows) if row[1] + row[2] > after]
 
+    def keys(self, tips: Sequence[int]) -> list[bytes]:
+        """Return the stored keys of these versions' blocks, as far as they have rows."""
+        return [block.stored_key for _, block in self.nodes(tips).values() if block.length]
+
     def nodes(
         self, tips: Iterable[int], known: Container[int] = ()
     ) -> dict[int, tuple[int, StoredBlock]]:
