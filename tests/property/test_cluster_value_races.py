@@ -6,8 +6,11 @@ from random import Random
 
 import pytest
 
+from dpu_agent.features.cluster.offers import OfferTerms
+from kvlane.capsule import KeyStatus
+from kvlane.cluster.placement import rows_of
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, retrieve_value, store_value
+from tests.support.operated_cluster import ADDRESSES, KEY, retrieve_value, store_value
 
 ROUNDS, WITHIN_S = 40, 0.02
 SEEDS = [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.long) for n in range(24)]
@@ -51,3 +54,13 @@ def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(seed, new
         elif rng.random() < 0.5:
             with suppress(KvlaneError):
                 assert retrieve_value(rng.choice(machines)) in allowed
+
+
+@pytest.mark.slow
+def test_the_offer_of_a_block_that_has_no_stamp_yet_counts_for_no_write(new_cluster):
+    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    assert cluster.delete(first) == KeyStatus.NOT_FOUND
+    assert cluster.call(first, "store", {KEY: KEY}, persistent=False) == KeyStatus.OK
+    taker, terms = second.agent.member.node.roster.me, OfferTerms(persistent=True, least_stamp=1)
+    offer = first.agent.member._copies._offers.make(taker, 0, rows_of(KEY), terms)
+    assert not first.agent.loop.wait_for(offer).any()

@@ -92,9 +92,10 @@ class Copies:
         A rival's write may replace a block between two steps, so a quick failure is tried again.
         """
         own, until_s = self._own, self._edge.now_s() + _QUICK_S
+        terms = _FOR_A_STORE._replace(least_stamp=least_stamp)
         # A failed replacement leaves the former block, whose copies must not count for this write.
         enough: Mask = own.versions(keys)["stamp"] >= least_stamp
-        enough &= await self._secure_once(keys, owner, block_bytes)
+        enough &= await self._secure_once(keys, terms, owner, block_bytes)
         stamps = own.versions(keys)["stamp"]
         enough &= (stamps == ABSENT) | (stamps >= least_stamp)
         for pause_s in _RETRY_PAUSES_S:
@@ -107,13 +108,15 @@ class Copies:
             async with self._intake.turns.on(keys):
                 is_here = own.is_readable(keys) & (own.versions(keys)["stamp"] >= least_stamp)
             if len(rows := np.flatnonzero(~enough & is_here)):
-                enough[rows] = await self._secure_once(keys[rows], owner, block_bytes)
+                enough[rows] = await self._secure_once(keys[rows], terms, owner, block_bytes)
         self._has_refused = not enough.all()
         if self._has_refused:
             self._node.repairs.ask(self._edge.now_ns())
         return enough
 
-    async def _secure_once(self, keys: KeyArray, owner: int, block_bytes: int) -> Mask:
+    async def _secure_once(
+        self, keys: KeyArray, terms: OfferTerms, owner: int, block_bytes: int
+    ) -> Mask:
         if self._node.settings.copies == 1:
             is_synced: Mask = await self._own.persist(keys) == OK
             if not self._node.roster.me.member.leaves:  # or else its handover may miss them
@@ -125,10 +128,10 @@ class Copies:
             batch = keys[start : start + size]
             takers.plan = self._node.around().copies
             copying = Copying(takers.plan, takers, [[self._me]] * len(batch), self._is_last_resort)
-            await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
+            await self._spread(copying, source, batch, terms, "copied_blocks_total")
             if len(unsynced := np.flatnonzero((await here)[start : start + size] != OK)):
                 copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))
-                await self._spread(copying, source, batch, _FOR_A_STORE, "copied_blocks_total")
+                await self._spread(copying, source, batch, terms, "copied_blocks_total")
             done.append(copying.have_count())
             if (done[-1] & ~copying.are_enough()).any():
                 self._node.repairs.ask(self._edge.now_ns())
@@ -302,8 +305,8 @@ class Copies:
                 persistent = piece.only(own.keeps(piece.keys))
                 self.progress.advance(len(piece.keys) - len(persistent.keys))
                 for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
-                    if (schedule := self._node.repairs).gives_way:
-                        return lacking or schedule.lacking
+                    if not lacking and self._node.repairs.gives_way:
+                        return 0
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         if not lacking:

@@ -43,6 +43,8 @@ class OfferTerms(NamedTuple):
     persistent: bool = False
     spares_persistent: bool = False
     is_paced: bool = True
+    least_stamp: int = 0
+    """A block that is older at the moment of the offer does not count as taken."""
 
 
 def by_source(piece: Piece, size: int) -> Iterator[tuple[int, KeyArray]]:
@@ -124,7 +126,7 @@ class Offers:
         edge = self._edge
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent
-        offer.versions = self._own.versions(keys).tobytes()
+        offer.versions = (versions := self._own.versions(keys)).tobytes()
         offer.has_values = bool(self._intake.are_values(keys).any())
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
@@ -145,7 +147,10 @@ class Offers:
             self._refused_at_s = {b: at for b, at in self._refused_at_s.items() if self.is_full(b)}
             self._refused_at_s[taker.boot] = edge.now_s()
         taken: Mask = np.isin(np.frombuffer(answer.found, np.uint8), (OK, SUPERSEDED))
-        return taken if len(taken) == len(keys) else None
+        if len(taken) != len(keys):
+            return None
+        taken &= versions["stamp"] >= terms.least_stamp
+        return taken
 
     async def _on_offer(self, packet: Packet, channel: Channel) -> None:
         roster, offer = self._edge.node.roster, packet.offer

@@ -203,7 +203,8 @@ class RepairSchedule:
 
     def begin(self, now: int) -> None:
         """Note that a repair begins; changes from now on need another."""
-        self._runs_urgently = self._is_urgent
+        is_overdue = any(end <= now for end in self._restarting.values())
+        self._runs_urgently = self._is_urgent or is_overdue or self.lacking > 0
         self._wanted_at, self._is_urgent = now + _ROUTINE_NS, False
         self._restarting = {each: end for each, end in self._restarting.items() if end > now}
 

@@ -90,3 +90,15 @@ def test_a_batch_looks_at_few_of_many_members_and_still_finds_a_rare_zone():
     assert len(seen) <= 16
     plan = plan_of("a" * 1023 + "b", 2)
     assert plan.takers({1}, plan.in_order(7)) == [1024]
+
+
+@pytest.mark.parametrize("cause", ["routine", "lacking", "overdue"])
+def test_only_a_routine_repair_ends_for_a_restart(cause):
+    schedule = RepairSchedule(0)
+    first, second = (rumor_of(Member(boot=n, files_id=n, state=ALIVE)) for n in (1, 2))
+    if cause == "overdue":
+        schedule.note_member(first, first.but(state=LEFT), 0)
+    schedule.end(int(cause == "lacking"), 0)
+    schedule.begin(now := schedule.due_at)
+    schedule.note_member(second, second.but(state=LEFT), now)
+    assert schedule.gives_way == (cause == "routine")
