@@ -47,6 +47,13 @@ def start_in_zones(cluster, zones):
     return cluster.machines
 
 
+def lose_blocks(cluster, machine):
+    stop(machine)
+    machine.disk.blocks.clear()
+    cluster.restart(machine)
+    cluster.wait(1)
+
+
 def crowd(cluster, machine, part=0.82):
     keeper, config = machine.agent.keeper, cluster.site.config
     most_bytes = int(keeper.ledger.catalogue.nbytes / part)
@@ -197,14 +204,35 @@ def test_a_store_whose_value_was_not_written_ends_no_other(new_cluster):
 
 def test_a_repeated_hold_fails_until_its_blocks_are_in_the_files(new_cluster):
     first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    stop(first)
-    first.disk.blocks.clear()
-    cluster.restart(first)
-    cluster.wait()
+    lose_blocks(cluster, first)
     first.disk.is_full = True
     for _ in range(2):
         with pytest.raises(KvlaneError, match="not reached the lowest tier"):
             hold(cluster, first)
+        cluster.restart(first)
+        cluster.wait(1)
     first.disk.is_full = False
+    hold(cluster, first)
+    assert first.disk.blocks.keys() == keeper.disk.blocks.keys()
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_last_member_with_held_blocks_leaves_only_when_others_have_them(is_full, new_cluster):
+    first, keeper, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    hold(cluster, first)
+    keys = set(first.disk.blocks)
+    lose_blocks(cluster, first)
+    first.disk.is_full = is_full
+    assert keeper.agent.loop.wait_for(keeper.agent.leave()) != is_full
+    assert is_full or set(first.disk.blocks) == set(third.disk.blocks) == keys
+
+
+def test_a_hold_is_refused_while_its_blocks_are_behind_a_broken_link(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    lose_blocks(cluster, first)
+    cluster.site.network.cuts.append((frozenset([first.host]), frozenset([keeper.host])))
+    with pytest.raises(KvlaneError, match="does not send them"):
+        hold(cluster, first)
+    heal(cluster)
     hold(cluster, first)
     assert first.disk.blocks.keys() == keeper.disk.blocks.keys()

@@ -141,7 +141,7 @@ class ConversationCopies:
         if keepers != former and has_zones:  # or else the older copy in another zone stays
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
-            if surplus and record.facts.leases and await self.rescue(await self._held_by(record)):
+            if surplus and await self.lacks_held(record):
                 node.repairs.ask(self._edge.now_ns())
                 return True
             call = ConversationCall(discard=conversation, originals=[record])
@@ -411,9 +411,12 @@ class ConversationCopies:
         )
         self._node.repairs.ask(self._edge.now_ns())
 
-    async def _held_by(self, record: ConversationRecord) -> list[tuple[bytes, str]]:
-        blocks = parcels.blocks_in(await self.pack(parcels.pack, record))
-        return [(each.stored_key, record.facts.namespace) for each in blocks if each.length]
+    async def lacks_held(self, record: ConversationRecord) -> bool:
+        """Fetch the lost blocks of a held record; return whether some stay only with others."""
+        if not record.facts.leases:
+            return False
+        keys = await self._keeper.run(self._ledger.tree.keys, record.tips)
+        return await self.rescue([(key, record.facts.namespace) for key in keys]) > 0
 
     async def rescue(self, held: Sequence[tuple[bytes, str]]) -> int:
         """Fetch the blocks, each with its namespace, that the files lack; count those that fail."""

@@ -44,8 +44,8 @@ class ConversationRepairs:
 
     @property
     def steps(self) -> Sequence[RepairStep]:
-        """Copies take over, the missing ones are made, and lost held blocks are fetched."""
-        return self._check_all_copies, self._check_all_own, self._rescue_all_held
+        """Copies take over, lost held blocks are fetched, and the missing copies are made."""
+        return self._check_all_copies, self._rescue_all_held, self._check_all_own
 
     async def _check_all_copies(self) -> int:
         lacking = 0

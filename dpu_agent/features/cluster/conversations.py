@@ -248,7 +248,9 @@ class ConversationMembers(Members):
                 async with self.alone_with(call.id, takes=True):
                     if (record := await keeper.load(call.id)) is not None:
                         answer.has = True
-                        await self.copy(record)
+                        # A copy without its blocks must not let the sender leave.
+                        if not await self.copies.lacks_held(record):
+                            await self.copy(record)
             case "holds":
                 await self.copies.take_holds(call.holds)
             case "promote":

@@ -77,8 +77,6 @@ class Keeper:
         catalogue = open_catalogue(files.log if files else None, environment)
         self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
         self.ledger.tier_bytes = files.capacity_bytes if files else 0
-        self._has_failed_hold = False
-        """True if blocks may count as held that have not reached the files."""
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
@@ -397,19 +395,28 @@ class Keeper:
             self.members.require_clock()
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
-        rows = key_rows(keys)
-        if asked.ttl_ms and self._has_failed_hold:
-            listed = key_rows(await self.run(self.ledger.tree.keys, record.tips))
-            rows = np.unique(np.vstack((rows, listed[~self.blocks.is_in_files(listed)])), axis=0)
-        try:
-            await self.secure(rows, record.facts.namespace, is_held=True)
-        except BaseException:
-            self._has_failed_hold = True
-            raise
+        if asked.ttl_ms:
+            await self._secure_held(record, key_rows(keys))
         if not await self.members.copy(record) and asked.ttl_ms:
             raise ConversationUnavailableError(
                 "too few members have synced the hold, so it may or may not last; see `kvlane "
                 "cluster status`, then hold again"
+            )
+
+    async def _secure_held(self, record: ConversationRecord, keys: KeyArray) -> None:
+        """Secure the newly held blocks, and those that a failed hold has left outside the files."""
+        blocks, namespace = self.blocks, record.facts.namespace
+        if blocks.has_files:
+            listed = key_rows(await self.run(self.ledger.tree.keys, record.tips))
+            unsynced = listed[~blocks.is_in_files(listed)]
+            keys = key_rows([*dict.fromkeys([*key_names(keys), *key_names(unsynced)])])
+        if await self.secure(keys, namespace, is_held=True):
+            return
+        missing = keys[~blocks.is_readable(keys)][:1]
+        if await self.members.fetch(missing, namespace) or blocks.is_readable(missing).any():
+            raise ConversationUnavailableError(
+                "a member that may have blocks of the conversation does not send them; see "
+                "`kvlane cluster status`, then hold again"
             )
 
     async def _fork(
