@@ -217,14 +217,28 @@ def test_a_repeated_hold_fails_until_its_blocks_are_in_the_files(new_cluster):
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_the_last_member_with_held_blocks_leaves_only_when_others_have_them(is_full, new_cluster):
-    first, keeper, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+@pytest.mark.parametrize(("members", "leaves"), [(2, True), (3, True), (2, False)])
+def test_the_last_held_blocks_go_only_when_others_have_them(members, leaves, is_full, new_cluster):
+    first, keeper, *others = committed(cluster := new_cluster(ADDRESSES, 2), members)
     hold(cluster, first)
     keys = set(first.disk.blocks)
     lose_blocks(cluster, first)
     first.disk.is_full = is_full
-    assert keeper.agent.loop.wait_for(keeper.agent.leave()) != is_full
-    assert is_full or set(first.disk.blocks) == set(third.disk.blocks) == keys
+    if leaves:
+        assert keeper.agent.loop.wait_for(keeper.agent.leave()) != is_full
+    else:
+        cluster.share(copies=1)
+        cluster.wait()
+        assert bool(records(keeper)) == is_full
+    assert all(set(e.disk.blocks) == keys for e in ([keeper] if is_full else [first, *others]))
+
+
+def test_held_blocks_that_a_silent_member_may_have_count_as_lacking(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    hold(cluster, first)
+    lose_blocks(cluster, first)
+    keeper.agent.loop.pause()
+    assert first.agent.loop.wait_for(first.agent.keeper.members.copies.lacks_held(*records(first)))
 
 
 def test_a_hold_is_refused_while_its_blocks_are_behind_a_broken_link(new_cluster):

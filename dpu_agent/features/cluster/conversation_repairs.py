@@ -97,17 +97,22 @@ class ConversationRepairs:
         for member, _ in found[copy][:1]:
             await ask(self._edge, member, ConversationCall(id=name, adopt=True), LONG_CALL_S)
 
-    async def _elsewhere(self, ids: Sequence[bytes]) -> dict[bytes, Found]:
+    async def _elsewhere(
+        self, ids: Sequence[bytes], *, needs_blocks: bool = False
+    ) -> dict[bytes, Found]:
         """Return the records with these ids that others have, or raise if a member is silent."""
-        found, silent = await self._compare(ids)
+        found, silent = await self._compare(ids, needs_blocks=needs_blocks)
         if silent:
             raise ConversationUnavailableError(f"{silent[0]} does not answer")
         return found
 
-    async def _compare(self, ids: Sequence[bytes]) -> tuple[dict[bytes, Found], list[str]]:
+    async def _compare(
+        self, ids: Sequence[bytes], *, needs_blocks: bool = False
+    ) -> tuple[dict[bytes, Found], list[str]]:
         """Return the records with these ids that others have, and the silent members."""
-        call, found = ConversationCall(compare=b"".join(ids)), defaultdict(list)
-        answers, silent = await ask_each(self._edge, others(self._edge), call, TCP_TIMEOUT_S)
+        call = ConversationCall(compare=b"".join(ids), needs_blocks=needs_blocks)
+        found, limit_s = defaultdict(list), LONG_CALL_S if needs_blocks else TCP_TIMEOUT_S
+        answers, silent = await ask_each(self._edge, others(self._edge), call, limit_s)
         for member, answer in answers:
             for record in answer.records:
                 found[record.facts.id].append((member, record))
@@ -120,7 +125,7 @@ class ConversationRepairs:
             ids = [each for copy in copies for each in (copy.copy_of, copy.facts.id)]
             found: dict[bytes, Found] = defaultdict(list)
             with contextlib.suppress(KvlaneError):
-                found |= await self._elsewhere(ids)
+                found |= await self._elsewhere(ids, needs_blocks=True)
             for copy in copies:
                 others_have = *found[copy.copy_of], *found[copy.facts.id]
                 keepers = [m.boot for m, record in others_have if parcels.replaces(record, copy)]
@@ -142,10 +147,17 @@ class ConversationRepairs:
             await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
             return False
         elif not self._copies.are_wanted:
-            if not self._agrees_on_copies(holders[0]):
+            if not (self._agrees_on_copies(holders[0]) and await self._is_whole(holders[0], copy)):
                 return False
             await self._copies.discard_superseded(originals[:1])
         return True
+
+    async def _is_whole(self, holder: Rumor, copy: ConversationRecord) -> bool:
+        """Return whether a conversation's member has its held blocks."""
+        if not copy.facts.leases:
+            return True
+        call = ConversationCall(compare=copy.copy_of, needs_blocks=True)
+        return bool((await ask(self._edge, holder, call, LONG_CALL_S)).records)
 
     def _agrees_on_copies(self, holder: Rumor) -> bool:
         """Return whether the number of copies is sure here, and a holder has the same."""

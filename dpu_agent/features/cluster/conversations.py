@@ -248,8 +248,7 @@ class ConversationMembers(Members):
                 async with self.alone_with(call.id, takes=True):
                     if (record := await keeper.load(call.id)) is not None:
                         answer.has = True
-                        # A copy without its blocks must not let the sender leave.
-                        if not await self.copies.lacks_held(record):
+                        if not await self.copies.lacks_held(record):  # or the copy would too
                             await self.copy(record)
             case "holds":
                 await self.copies.take_holds(call.holds)
@@ -260,10 +259,7 @@ class ConversationMembers(Members):
             case "discard":
                 await self.copies.discard(call.discard)
             case "compare":
-                ids = map(bytes, rows_of(call.compare, ID_BYTES))
-                answer.records.extend(
-                    await keeper.run(list, filter(None, map(keeper.ledger.catalogue.load, ids)))
-                )
+                answer.records.extend(await self._compared(call))
             case "judge":
                 if (peer := self._roster.members.get(sender)) is not None:
                     await self._learn_drops_from(peer)
@@ -272,6 +268,13 @@ class ConversationMembers(Members):
                 await keeper.run(keeper.collection.free, key_names(rows_of(call.release)))
         answer.learnt.update(self._edge.node.journal.learnt())
         return answer
+
+    async def _compared(self, call: ConversationCall) -> list[ConversationRecord]:
+        ids, load = map(bytes, rows_of(call.compare, ID_BYTES)), self._keeper.ledger.catalogue.load
+        records = await self._keeper.run(lambda: list(filter(None, map(load, ids))))
+        if call.needs_blocks:
+            return [each for each in records if not await self.copies.lacks_held(each)]
+        return records
 
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:
         """Refuse a copy while the conversation itself is here, unless the sender's side wins."""

@@ -55,7 +55,7 @@ class MemberReplicas(Replicas):
         return self._floors.admit(keys, stamps)
 
     async def rescue(self, keys: KeyArray, owners: Stamps, are_persistent: Mask) -> int:
-        """Return the number of blocks that others have, and that the files still lack."""
+        """Return the number of blocks that others may have, and that the files still lack."""
         own, lacking = self._own, 0
         size = min(_SURVEYED_AT_ONCE, own.piece_blocks)
         is_lost = ~own.is_in_files(keys)
@@ -64,6 +64,8 @@ class MemberReplicas(Replicas):
             for some in (rows[first : first + size] for first in range(0, len(rows), size)):
                 survey = await self._edge.search(Search.survey, keys[some])
                 is_known = await self._intake.take_newest(keys[some], owner, survey)
+                silent = filter(None, map(self._node.roster.by_boot.get, survey.unheard))
+                is_known |= any(not each.member.withholds for each in silent)
                 await own.persist(keys[some[are_persistent[some]]])
                 await own.try_to_keep(keys[some])
                 lacking += int((is_known & ~own.is_in_files(keys[some])).sum())

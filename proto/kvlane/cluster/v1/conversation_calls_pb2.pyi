@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ConversationCall(_message.Message):
-    __slots__ = ("id", "ask", "read", "change", "find", "take", "adopt", "compare", "judge", "release", "copy", "promote", "discard", "holds", "originals", "learnt")
+    __slots__ = ("id", "ask", "read", "change", "find", "take", "adopt", "compare", "judge", "release", "copy", "promote", "discard", "holds", "originals", "learnt", "needs_blocks")
     class LearntEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -32,6 +32,7 @@ class ConversationCall(_message.Message):
     HOLDS_FIELD_NUMBER: _ClassVar[int]
     ORIGINALS_FIELD_NUMBER: _ClassVar[int]
     LEARNT_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ask: bool
     read: _conversations_pb2.ReadConversationRequest
@@ -48,7 +49,8 @@ class ConversationCall(_message.Message):
     holds: _conversations_pb2.ConversationRecord
     originals: _containers.RepeatedCompositeFieldContainer[_conversations_pb2.ConversationRecord]
     learnt: _containers.ScalarMap[int, int]
-    def __init__(self, id: _Optional[bytes] = ..., ask: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationRequest, _Mapping]] = ..., change: _Optional[_Union[_conversations_pb2.ChangeConversationRequest, _Mapping]] = ..., find: _Optional[_Union[_conversations_pb2.FindConversationsRequest, _Mapping]] = ..., take: bool = ..., adopt: bool = ..., compare: _Optional[bytes] = ..., judge: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., release: _Optional[bytes] = ..., copy: _Optional[_Union[ConversationParcel, _Mapping]] = ..., promote: bool = ..., discard: _Optional[bytes] = ..., holds: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., originals: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., learnt: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    needs_blocks: bool
+    def __init__(self, id: _Optional[bytes] = ..., ask: bool = ..., read: _Optional[_Union[_conversations_pb2.ReadConversationRequest, _Mapping]] = ..., change: _Optional[_Union[_conversations_pb2.ChangeConversationRequest, _Mapping]] = ..., find: _Optional[_Union[_conversations_pb2.FindConversationsRequest, _Mapping]] = ..., take: bool = ..., adopt: bool = ..., compare: _Optional[bytes] = ..., judge: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., release: _Optional[bytes] = ..., copy: _Optional[_Union[ConversationParcel, _Mapping]] = ..., promote: bool = ..., discard: _Optional[bytes] = ..., holds: _Optional[_Union[_conversations_pb2.ConversationRecord, _Mapping]] = ..., originals: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., learnt: _Optional[_Mapping[int, int]] = ..., needs_blocks: bool = ...) -> None: ...
 
 class ConversationParcel(_message.Message):
     __slots__ = ("record", "blocks", "parents", "stored_keys", "stored_lengths", "shared_blocks", "versions")
