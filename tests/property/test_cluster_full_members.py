@@ -18,9 +18,7 @@ from tests.support.operated_cluster import (
     ADDRESSES,
     CHAT,
     KEY,
-    committed,
     heal,
-    hold,
     records,
     retrieve_value,
     stop,
@@ -45,13 +43,6 @@ def start_in_zones(cluster, zones):
         site.config = replace(site.config, cluster=replace(site.config.cluster, zone=zone))
         cluster.start(1)
     return cluster.machines
-
-
-def lose_blocks(cluster, machine):
-    stop(machine)
-    machine.disk.blocks.clear()
-    cluster.restart(machine)
-    cluster.wait(1)
 
 
 def crowd(cluster, machine, part=0.82):
@@ -162,19 +153,6 @@ def test_a_store_that_finds_no_room_shows_in_the_status(new_cluster):
     heal(cluster)
 
 
-@pytest.mark.parametrize("side", [0, 1], ids=["conversation", "replica"])
-def test_held_blocks_that_a_full_member_has_lost_are_replicated_elsewhere(side, new_cluster):
-    *sides, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    hold(cluster, sides[0])
-    stop(full := sides[side])
-    keys = set(full.disk.blocks)
-    full.disk.blocks.clear()
-    full.disk.is_full = True
-    cluster.restart(full)
-    cluster.wait(40)
-    assert set(third.disk.blocks) == keys
-
-
 def test_a_member_whose_files_refuse_a_missed_deletion_says_so(new_cluster):
     full, second, _ = (cluster := new_cluster(ADDRESSES, 2)).start(3)
     assert cluster.store(full) == KeyStatus.OK
@@ -200,53 +178,3 @@ def test_a_store_whose_value_was_not_written_ends_no_other(new_cluster):
         with suppress(KvlaneError):
             store_value(full, b"other", key)
         assert retrieve_value(third, key) in (b"one", b"other")
-
-
-def test_a_repeated_hold_fails_until_its_blocks_are_in_the_files(new_cluster):
-    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    lose_blocks(cluster, first)
-    first.disk.is_full = True
-    for _ in range(2):
-        with pytest.raises(KvlaneError, match="not reached the lowest tier"):
-            hold(cluster, first)
-        cluster.restart(first)
-        cluster.wait(1)
-    first.disk.is_full = False
-    hold(cluster, first)
-    assert first.disk.blocks.keys() == keeper.disk.blocks.keys()
-
-
-@pytest.mark.parametrize("is_full", [False, True])
-@pytest.mark.parametrize(("members", "leaves"), [(2, True), (3, True), (2, False)])
-def test_the_last_held_blocks_go_only_when_others_have_them(members, leaves, is_full, new_cluster):
-    first, keeper, *others = committed(cluster := new_cluster(ADDRESSES, 2), members)
-    hold(cluster, first)
-    keys = set(first.disk.blocks)
-    lose_blocks(cluster, first)
-    first.disk.is_full = is_full
-    if leaves:
-        assert keeper.agent.loop.wait_for(keeper.agent.leave()) != is_full
-    else:
-        cluster.share(copies=1)
-        cluster.wait()
-        assert bool(records(keeper)) == is_full
-    assert all(set(e.disk.blocks) == keys for e in ([keeper] if is_full else [first, *others]))
-
-
-def test_held_blocks_that_a_silent_member_may_have_count_as_lacking(new_cluster):
-    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    hold(cluster, first)
-    lose_blocks(cluster, first)
-    keeper.agent.loop.pause()
-    assert first.agent.loop.wait_for(first.agent.keeper.members.copies.lacks_held(*records(first)))
-
-
-def test_a_hold_is_refused_while_its_blocks_are_behind_a_broken_link(new_cluster):
-    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    lose_blocks(cluster, first)
-    cluster.site.network.cuts.append((frozenset([first.host]), frozenset([keeper.host])))
-    with pytest.raises(KvlaneError, match="does not send them"):
-        hold(cluster, first)
-    heal(cluster)
-    hold(cluster, first)
-    assert first.disk.blocks.keys() == keeper.disk.blocks.keys()

@@ -47,8 +47,10 @@ class Operated(Cluster):
     def store(self, machine):
         return self.call(machine, "store", {KEY: KEY}, persistent=True)
 
-    def commit(self, machine, chat=CHAT):
+    def commit(self, machine, chat=CHAT, skipped_tokens=0):
         chats = Chats(self._hosts, self)
+        for _ in range(skipped_tokens):
+            next(chats._tokens)
         with patch.object(self, "choose_agent", lambda: machine.agent):  # also for its retries
             return machine.agent.loop.wait_for(chats.append(machine.agent, chat))
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversation_calls import LONG_CALL_S, ask, ask_each, others
-from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen
 from dpu_agent.features.cluster.intake import Intake
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
@@ -141,7 +141,7 @@ class ConversationCopies:
         if keepers != former and has_zones:  # or else the older copy in another zone stays
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
-            if surplus and await self.lacks_held(record):
+            if surplus and not await self._is_whole_everywhere(conversation):
                 node.repairs.ask(self._edge.now_ns())
                 return True
             call = ConversationCall(discard=conversation, originals=[record])
@@ -411,6 +411,19 @@ class ConversationCopies:
         )
         self._node.repairs.ask(self._edge.now_ns())
 
+    async def _is_whole_everywhere(self, conversation: bytes) -> bool:
+        """Return whether this member and the keepers have a locked conversation's held blocks."""
+        if (record := await self._keeper.load(conversation)) is None or not record.facts.leases:
+            return True
+        if await self.lacks_held(record):
+            return False
+        if not self.are_wanted:
+            return True
+        keepers = [each for each in others(self._edge) if each.member.files_id in record.keepers]
+        call = ConversationCall(compare=parcels.copy_id(conversation), needs_blocks=True)
+        answers, silent = await ask_each(self._edge, keepers, call, TCP_TIMEOUT_S)
+        return not silent and all(answer.records for _, answer in answers)
+
     async def lacks_held(self, record: ConversationRecord) -> bool:
         """Fetch the lost blocks of a held record; return whether some stay only with others."""
         if not record.facts.leases:
@@ -447,6 +460,7 @@ class ConversationCopies:
             # The former copies are all that the fork has, until it gets some under its new name.
             async with self._keeper.members.turn(fork):
                 has_copies = not self.are_wanted or await self.spread(fork)
+                has_copies = has_copies and await self._is_whole_everywhere(fork)
             if has_copies:
                 await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
             self.uncompared.update(member.address for member in members)

@@ -414,6 +414,7 @@ class Keeper:
             return
         missing = keys[~blocks.is_readable(keys)][:1]
         if await self.members.fetch(missing, namespace) or blocks.is_readable(missing).any():
+            await self.members.copy(record)  # the lease protects the other blocks
             raise ConversationUnavailableError(
                 "a member that may have blocks of the conversation does not send them; see "
                 "`kvlane cluster status`, then hold again"
