@@ -267,7 +267,11 @@ class Agreement:
 
     async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:
         """A member that is cut off finds this head at its next read or commit."""
-        if not await heads.replace(conversation, await heads.get(conversation), new):
+        is_buried = await heads.replace(conversation, await heads.get(conversation), new)
+        if not is_buried and not (head := await heads.get(conversation)).revision:
+            # A member that has learnt the drop has deleted the ended head meanwhile.
+            is_buried = await heads.replace(conversation, head, new)
+        if not is_buried:
             raise ConversationUnavailableError("another member commits meanwhile; call again")
         if len(self._tombstones) < _MOST_DEAD_HEADS:
             self._tombstones[conversation] = new.stamp
