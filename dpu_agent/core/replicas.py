@@ -76,9 +76,17 @@ class Replicas:
         return np.ones(len(keys), np.bool_)
 
     async def rescue(
-        self, keys: KeyArray, owners: Stamps, are_persistent: NDArray[np.bool_]
+        self,
+        keys: KeyArray,
+        owners: Stamps,
+        are_persistent: NDArray[np.bool_],
+        *,
+        counts_away: bool = False,
     ) -> int:
-        """Write lost blocks to the files again, from other members; count those that fail."""
+        """Write lost blocks to the files again, from other members; count those that fail.
+
+        ``counts_away`` also counts those that only an absent or withholding member may have.
+        """
         return 0
 
     def ask_for_repair(self) -> None:

@@ -67,12 +67,24 @@ def test_the_last_held_blocks_go_only_when_others_have_them(members, leaves, is_
     assert all(set(e.disk.blocks) == keys for e in ([keeper] if is_full else [first, *others]))
 
 
-def test_held_blocks_that_a_silent_member_may_have_count_as_lacking(new_cluster):
+@pytest.mark.parametrize("silent_s", [0, 20], ids=["alive", "away"])
+def test_held_blocks_that_a_silent_member_may_have_count_as_lacking(silent_s, new_cluster):
     first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
     hold(cluster, first)
     lose_blocks(cluster, first)
     keeper.agent.loop.pause()
+    cluster.wait(silent_s)
     assert first.agent.loop.wait_for(first.agent.keeper.members.copies.lacks_held(*records(first)))
+
+
+def test_a_replica_whose_member_is_gone_does_not_count_as_whole(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    hold(cluster, first)
+    copies, (record,) = first.agent.keeper.members.copies, records(first)
+    assert first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id))
+    stop(keeper)
+    cluster.wait(1)
+    assert not first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id))
 
 
 def test_a_hold_is_refused_while_its_blocks_are_behind_a_broken_link(new_cluster):

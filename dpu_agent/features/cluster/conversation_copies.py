@@ -421,17 +421,19 @@ class ConversationCopies:
             return True
         keepers = [each for each in others(self._edge) if each.member.files_id in record.keepers]
         call = ConversationCall(compare=parcels.copy_id(conversation), needs_blocks=True)
-        answers, silent = await ask_each(self._edge, keepers, call, TCP_TIMEOUT_S)
-        return not silent and all(answer.records for _, answer in answers)
+        answers, _ = await ask_each(self._edge, keepers, call, TCP_TIMEOUT_S)
+        whole = {each.member.files_id for each, answer in answers if answer.records}
+        return whole.issuperset(record.keepers)
 
-    async def lacks_held(self, record: ConversationRecord) -> bool:
-        """Fetch the lost blocks of a held record; return whether some stay only with others."""
+    async def lacks_held(self, record: ConversationRecord, *, counts_away: bool = True) -> bool:
+        """Fetch the lost blocks of a held record; return whether some may be only with others."""
         if not record.facts.leases:
             return False
         keys = await self._keeper.run(self._ledger.tree.keys, record.tips)
-        return await self.rescue([(key, record.facts.namespace) for key in keys]) > 0
+        held = [(key, record.facts.namespace) for key in keys]
+        return await self.rescue(held, counts_away=counts_away) > 0
 
-    async def rescue(self, held: Sequence[tuple[bytes, str]]) -> int:
+    async def rescue(self, held: Sequence[tuple[bytes, str]], *, counts_away: bool = False) -> int:
         """Fetch the blocks, each with its namespace, that the files lack; count those that fail."""
         blocks = self._keeper.blocks
         if not (held and blocks.has_files):
@@ -440,7 +442,10 @@ class ConversationCopies:
         lost = np.flatnonzero(~blocks.is_in_files(keys))
         names = [held[row][1] for row in lost.tolist()]
         owners = np.array([*map(self._sources.owner_of_name, names)], np.int64)
-        return await self.replicas.rescue(keys[lost], owners, np.zeros(len(lost), np.bool_))
+        are_persistent = np.zeros(len(lost), np.bool_)
+        return await self.replicas.rescue(
+            keys[lost], owners, are_persistent, counts_away=counts_away
+        )
 
     async def settle(
         self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool

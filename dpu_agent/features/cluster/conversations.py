@@ -248,7 +248,8 @@ class ConversationMembers(Members):
                 async with self.alone_with(call.id, takes=True):
                     if (record := await keeper.load(call.id)) is not None:
                         answer.has = True
-                        if not await self.copies.lacks_held(record):  # or the copy would too
+                        # A new copy would lack them too.
+                        if not await self.copies.lacks_held(record, counts_away=False):
                             await self.copy(record)
             case "holds":
                 await self.copies.take_holds(call.holds)

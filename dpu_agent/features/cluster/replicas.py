@@ -54,7 +54,9 @@ class MemberReplicas(Replicas):
         """Apply the journal's floors."""
         return self._floors.admit(keys, stamps)
 
-    async def rescue(self, keys: KeyArray, owners: Stamps, are_persistent: Mask) -> int:
+    async def rescue(
+        self, keys: KeyArray, owners: Stamps, are_persistent: Mask, *, counts_away: bool = False
+    ) -> int:
         """Return the number of blocks that others may have, and that the files still lack."""
         own, lacking = self._own, 0
         size = min(_SURVEYED_AT_ONCE, own.piece_blocks)
@@ -66,6 +68,7 @@ class MemberReplicas(Replicas):
                 is_known = await self._intake.take_newest(keys[some], owner, survey)
                 silent = filter(None, map(self._node.roster.by_boot.get, survey.unheard))
                 is_known |= any(not each.member.withholds for each in silent)
+                is_known |= counts_away and bool(survey.unheard)
                 await own.persist(keys[some[are_persistent[some]]])
                 await own.try_to_keep(keys[some])
                 lacking += int((is_known & ~own.is_in_files(keys[some])).sum())
