@@ -13,8 +13,9 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -30,6 +31,7 @@ from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
 _RACED_KEYS = 50
+_SHOWN_LINES = 40
 _DIRECTORY_LAG_S = 1
 """A cluster under load never settles, and earlier builds find NVMe values by the directory."""
 SIZES = (
@@ -119,15 +121,38 @@ class Changes:
                     assert chats.heard(dpu.conversation(name)) == said, name
 
 
+def extract(revision: str, work: Path) -> None:
+    """Write a revision's sources, without a race of b13381e that aborts its agents under load.
+
+    NumPy overruns its result if another thread changes the mask by which it indexes.
+    """
+    sources = subprocess.check_output(["git", "archive", revision], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
+    tier, mask = work / "dpu_agent/tiers/cold_tier.py", "lengths[self._promised[: len(lengths)]"
+    tier.write_text(tier.read_text().replace(mask, f"{mask}.copy()"))
+
+
+@contextmanager
+def logs_on_failure(cluster: LocalCluster) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        for number, agent in enumerate(cluster.agents):
+            build = "old" if number < MEMBERS else "new"
+            print(f"The {build} agent at {agent.control}, exit status {agent.process.poll()}:")
+            print(*agent.log.read_text().splitlines()[-_SHOWN_LINES:], sep="\n")
+        raise
+
+
 def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
     shared = f"--set=cluster.shared={{copies: {copies}, mirror_members: {mirror_members}}}"
-    sources = subprocess.check_output(["git", "archive", old], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
+    extract(old, work)
     as_old = ["env", f"--chdir={work}", f"PYTHONPATH={work}{os.pathsep}{work / 'proto'}"]
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
     with (
         reserved_port(MEMBERS) as port,
         closing(LocalCluster(*SIZES, *VALUES, shared)) as cluster,
+        logs_on_failure(cluster),
         ThreadPoolExecutor(MEMBERS) as hosts,
     ):
         agents = [
