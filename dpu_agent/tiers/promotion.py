@@ -121,7 +121,7 @@ class Promotions:
         is_below = present(self._lower.store, key_rows(new)).tolist()
         wish.absent = [name for name, there in zip(new, is_below, strict=True) if not there]
         wanted = list(compress(new, is_below))
-        if self.refused:
+        if self.refused or wish.refusals:  # a replacement may have ended while the wish waited
             wish.refusals = dict.fromkeys(self.refused.intersection(wanted), KeyStatus.NOT_FOUND)
             wanted = [name for name in wanted if name not in self.refused]
         if may_read and wanted:

@@ -81,3 +81,17 @@ def test_a_pinned_block_stays_if_the_files_have_no_other_slot():
     rig.mover.hold_copies(KEYS)
     replace(rig, replacement)
     assert read(rig) == FORMER
+
+
+def test_a_read_that_waits_beyond_a_replacement_gets_the_block():
+    rig, both, wishes = StackRig(), key_array(1, 3), []
+    rig.store(3)
+    rig.leave(3)
+    replacement = begun(rig)
+    written, _ = rig.warm.reserve(both[1:], np.array([BLOCK_BYTES]))  # the read waits for this
+    rig.lower.want(both, wishes.append, rig.now)
+    assert not wishes
+    replacement.end(lambda: None)
+    rig.warm.abort(written)
+    rig.step()
+    assert [(len(each.pins), each.refusals) for each in wishes] == [(2, {})]
