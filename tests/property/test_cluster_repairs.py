@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from dpu_agent.features.cluster import copies
 from dpu_agent.features.cluster.checkup import Checkup
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
+from kvlane.cluster.copies import RepairSchedule
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.search import Search
@@ -153,3 +155,15 @@ def test_a_running_repair_does_not_copy_the_replicas_of_a_restarting_member(new_
     assert KEY not in empty.disk.blocks
     cluster.wait(305)
     assert KEY in empty.disk.blocks
+
+
+def test_a_repair_that_gives_way_counts_the_blocks_of_its_running_jobs(new_cluster, monkeypatch):
+    first, keeper = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    blocks = {key_of(PLAIN, number): KEY for number in range(2)}
+    assert cluster.call(first, "store", blocks, persistent=True) == KeyStatus.OK
+    stop(keeper)
+    cluster.wait(2)
+    answers = iter([False, True])
+    monkeypatch.setattr(copies, "MAX_KEYS_PER_CAPSULE", 1)
+    monkeypatch.setattr(RepairSchedule, "gives_way", property(lambda _: next(answers)))
+    assert first.agent.loop.wait_for(first.agent.member._copies.repair_blocks()) == 1

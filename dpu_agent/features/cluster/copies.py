@@ -306,7 +306,8 @@ class Copies:
                 self.progress.advance(len(piece.keys) - len(persistent.keys))
                 for source, listed in by_source(persistent, MAX_KEYS_PER_CAPSULE):
                     if not lacking and self._node.repairs.gives_way:
-                        return 0
+                        await jobs.finish()
+                        return lacking
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         if not lacking:

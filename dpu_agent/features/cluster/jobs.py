@@ -25,7 +25,7 @@ class Jobs:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None:
-                await self._await_fewer(1)
+                await self.finish()
         finally:
             if tasks := [task for task in self._running if task.cancel()]:
                 await asyncio.wait(tasks)
@@ -37,6 +37,10 @@ class Jobs:
         await self._await_fewer(self._most)
         self._running[task := asyncio.ensure_future(job(*arguments, **named))] = None
         task.add_done_callback(self._note_end)
+
+    async def finish(self) -> None:
+        """Wait for the running jobs, or raise the error of one."""
+        await self._await_fewer(1)
 
     async def _await_fewer(self, count: int) -> None:
         while len(self._running) >= count and self._error is None:
