@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -80,12 +80,12 @@ class Replicas:
         keys: KeyArray,
         owners: Stamps,
         are_persistent: NDArray[np.bool_],
-        *,
-        counts_away: bool = False,
+        discarding: Collection[int] = (),
     ) -> int:
         """Write lost blocks to the files again, from other members; count those that fail.
 
-        ``counts_away`` also counts those that only an absent or withholding member may have.
+        ``discarding`` has the boots of members that are about to discard their copies. Unless
+        they all answer, each block that stays lost counts.
         """
         return 0
 

@@ -74,17 +74,49 @@ def test_held_blocks_that_a_silent_member_may_have_count_as_lacking(silent_s, ne
     lose_blocks(cluster, first)
     keeper.agent.loop.pause()
     cluster.wait(silent_s)
-    assert first.agent.loop.wait_for(first.agent.keeper.members.copies.lacks_held(*records(first)))
+    discarding = [keeper.agent.member.node.mail.boot] if silent_s else []
+    copies = first.agent.keeper.members.copies
+    assert first.agent.loop.wait_for(copies.lacks_held(*records(first), discarding))
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["move", "leave"])
+def test_blocks_that_no_member_has_hold_up_nothing_while_one_is_away(leaves, new_cluster):
+    first, keeper, third, lost = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    for machine in first, keeper:
+        lose_blocks(cluster, machine)
+    cluster.wait(5)
+    hold(cluster, first)
+    lost.agent.kill()
+    cluster.wait(30)
+    if leaves:
+        assert keeper.agent.loop.wait_for(keeper.agent.leave())
+    else:
+        assert cluster.commit(third)
+        cluster.wait(30)
+        assert sum(len(records(each)) for each in (first, keeper, third)) == 2
+
+
+def test_a_surplus_replica_that_has_missed_the_hold_gives_its_blocks_first(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    keys = set(keeper.disk.blocks)
+    lose_blocks(cluster, first)
+    keeper.agent.kill()
+    cluster.share(copies=1)
+    cluster.wait(30)
+    hold(cluster, first)
+    cluster.restart(keeper)
+    cluster.wait(60)
+    assert set(first.disk.blocks) == keys
 
 
 def test_a_replica_whose_member_is_gone_does_not_count_as_whole(new_cluster):
     first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
     hold(cluster, first)
     copies, (record,) = first.agent.keeper.members.copies, records(first)
-    assert first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id))
+    assert first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id, []))
     stop(keeper)
     cluster.wait(1)
-    assert not first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id))
+    assert not first.agent.loop.wait_for(copies._is_whole_everywhere(record.facts.id, []))
 
 
 def test_a_hold_is_refused_while_its_blocks_are_behind_a_broken_link(new_cluster):

@@ -1,6 +1,7 @@
 """A fault that lasts stops neither writers nor the repair of another member's loss."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -16,7 +17,7 @@ from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of
-from tests.support.operated_cluster import ADDRESSES, KEY, stop
+from tests.support.operated_cluster import ADDRESSES, KEY, hold, stop
 
 pytestmark = pytest.mark.slow
 
@@ -167,3 +168,21 @@ def test_a_repair_that_gives_way_counts_the_blocks_of_its_running_jobs(new_clust
     monkeypatch.setattr(copies, "MAX_KEYS_PER_CAPSULE", 1)
     monkeypatch.setattr(RepairSchedule, "gives_way", property(lambda _: next(answers)))
     assert first.agent.loop.wait_for(first.agent.member._copies.repair_blocks()) == 1
+
+
+@pytest.mark.parametrize("lack", ["member", "room"])
+@pytest.mark.parametrize("data", ["block", "conversation", "held conversation"])
+def test_a_repair_that_cannot_make_a_replica_backs_off(data, lack, new_cluster):
+    first, lost = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    assert cluster.store(first) == KeyStatus.OK if data == "block" else cluster.commit(first)
+    if data == "held conversation":
+        hold(cluster, first)
+    if lack == "room":
+        cluster.start(1)[0].disk.is_full = True
+    lost.agent.kill()
+    cluster.wait(100)
+    schedule = first.agent.member.node.repairs
+    with patch.object(schedule, "begin", wraps=schedule.begin) as begin:
+        cluster.wait(100)
+    assert 1 <= begin.call_count <= 2
+    assert "copies_missing" in first.agent.causes()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from itertools import filterfalse
 
 import numpy as np
@@ -103,9 +103,12 @@ class ConversationCopies:
             )
 
     async def spread(
-        self, conversation: bytes, *, is_commit: bool = False, needs_zones: bool = False
+        self, conversation: bytes, *, is_commit: bool = False, is_repair: bool = False
     ) -> bool:
-        """Copy a locked conversation, and remove surplus copies; return whether it has enough."""
+        """Copy a locked conversation, and remove surplus copies; return whether it has enough.
+
+        Other callers ask for a repair of what is left to do. A repair gets False, and backs off.
+        """
         keeper, node, me = self._keeper, self._node, self._node.roster.me
         if (record := await keeper.load(conversation)) is None:
             return True
@@ -133,15 +136,19 @@ class ConversationCopies:
             await asyncio.gather(*map(offer, offers))
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
         if not (has_zones := copying.are_enough()[0]):
+            if is_repair:
+                return False
             node.repairs.ask(self._edge.now_ns())
-            if needs_zones or not copying.have_count()[0]:
+            if not copying.have_count()[0]:
                 return False
         if keepers != former:
             await keeper.run(self.note_keepers, conversation, keepers)
         if keepers != former and has_zones:  # or else the older copy in another zone stays
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
-            if surplus and not await self._is_whole_everywhere(conversation):
+            if surplus and not await self._is_whole_everywhere(conversation, surplus):
+                if is_repair:
+                    return False
                 node.repairs.ask(self._edge.now_ns())
                 return True
             call = ConversationCall(discard=conversation, originals=[record])
@@ -411,11 +418,11 @@ class ConversationCopies:
         )
         self._node.repairs.ask(self._edge.now_ns())
 
-    async def _is_whole_everywhere(self, conversation: bytes) -> bool:
+    async def _is_whole_everywhere(self, conversation: bytes, discarding: Sequence[Rumor]) -> bool:
         """Return whether this member and the keepers have a locked conversation's held blocks."""
         if (record := await self._keeper.load(conversation)) is None or not record.facts.leases:
             return True
-        if await self.lacks_held(record):
+        if await self.lacks_held(record, [each.boot for each in discarding]):
             return False
         if not self.are_wanted:
             return True
@@ -425,15 +432,19 @@ class ConversationCopies:
         whole = {each.member.files_id for each, answer in answers if answer.records}
         return whole.issuperset(record.keepers)
 
-    async def lacks_held(self, record: ConversationRecord, *, counts_away: bool = True) -> bool:
+    async def lacks_held(
+        self, record: ConversationRecord, discarding: Collection[int] = ()
+    ) -> bool:
         """Fetch the lost blocks of a held record; return whether some may be only with others."""
         if not record.facts.leases:
             return False
         keys = await self._keeper.run(self._ledger.tree.keys, record.tips)
         held = [(key, record.facts.namespace) for key in keys]
-        return await self.rescue(held, counts_away=counts_away) > 0
+        return await self.rescue(held, discarding) > 0
 
-    async def rescue(self, held: Sequence[tuple[bytes, str]], *, counts_away: bool = False) -> int:
+    async def rescue(
+        self, held: Sequence[tuple[bytes, str]], discarding: Collection[int] = ()
+    ) -> int:
         """Fetch the blocks, each with its namespace, that the files lack; count those that fail."""
         blocks = self._keeper.blocks
         if not (held and blocks.has_files):
@@ -443,9 +454,7 @@ class ConversationCopies:
         names = [held[row][1] for row in lost.tolist()]
         owners = np.array([*map(self._sources.owner_of_name, names)], np.int64)
         are_persistent = np.zeros(len(lost), np.bool_)
-        return await self.replicas.rescue(
-            keys[lost], owners, are_persistent, counts_away=counts_away
-        )
+        return await self.replicas.rescue(keys[lost], owners, are_persistent, discarding)
 
     async def settle(
         self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool
@@ -465,7 +474,7 @@ class ConversationCopies:
             # The former copies are all that the fork has, until it gets some under its new name.
             async with self._keeper.members.turn(fork):
                 has_copies = not self.are_wanted or await self.spread(fork)
-                has_copies = has_copies and await self._is_whole_everywhere(fork)
+                has_copies = has_copies and await self._is_whole_everywhere(fork, members)
             if has_copies:
                 await ask_each(self._edge, members, discard, self._edge.call_timeout_s)
             self.uncompared.update(member.address for member in members)

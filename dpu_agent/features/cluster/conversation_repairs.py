@@ -147,16 +147,16 @@ class ConversationRepairs:
             await ask_each(self._edge, holders, ConversationCall(holds=copy), LONG_CALL_S)
             return False
         elif not self._copies.are_wanted:
-            if not (self._agrees_on_copies(holders[0]) and await self._is_whole(holders[0], copy)):
+            if not (self._agrees_on_copies(holders[0]) and await self._is_whole(*found[0])):
                 return False
             await self._copies.discard_superseded(originals[:1])
         return True
 
-    async def _is_whole(self, holder: Rumor, copy: ConversationRecord) -> bool:
+    async def _is_whole(self, holder: Rumor, original: ConversationRecord) -> bool:
         """Return whether a conversation's member has its held blocks."""
-        if not copy.facts.leases:
+        if not original.facts.leases:
             return True
-        call = ConversationCall(compare=copy.copy_of, needs_blocks=True)
+        call = ConversationCall(compare=original.facts.id, needs_blocks=True)
         return bool((await ask(self._edge, holder, call, LONG_CALL_S)).records)
 
     def _agrees_on_copies(self, holder: Rumor) -> bool:
@@ -207,7 +207,7 @@ class ConversationRepairs:
                 await self._keeper.run(
                     self._copies.note_keepers, conversation, [*dict.fromkeys(keepers)]
                 )
-                lacking += not await self._copies.spread(conversation, needs_zones=True)
+                lacking += not await self._copies.spread(conversation, is_repair=True)
             nbytes = record.facts.row_bytes * (
                 record.facts.versions[-1].tokens if record.tips else 0
             )

@@ -215,7 +215,7 @@ class ConversationMembers(Members):
             elif call.take:
                 await self._give(call.id, packet.boot, channel)
             else:
-                send(channel, await self._answer(call, packet.sender))
+                send(channel, await self._answer(call, packet.sender, packet.boot))
         except KvlaneError as error:
             send(channel, failure_of(error))
 
@@ -226,7 +226,7 @@ class ConversationMembers(Members):
         is_busy = kept is not None and self._deletions.serves_soon()
         return ConversationAnswer(withholds=True, is_busy=is_busy)
 
-    async def _answer(self, call: ConversationCall, sender: str) -> ConversationAnswer:
+    async def _answer(self, call: ConversationCall, sender: str, boot: int) -> ConversationAnswer:
         keeper, answer = self._keeper, ConversationAnswer()
         match call.WhichOneof("call"):
             case "ask":
@@ -248,8 +248,7 @@ class ConversationMembers(Members):
                 async with self.alone_with(call.id, takes=True):
                     if (record := await keeper.load(call.id)) is not None:
                         answer.has = True
-                        # A new copy would lack them too.
-                        if not await self.copies.lacks_held(record, counts_away=False):
+                        if not await self.copies.lacks_held(record):  # or the copy would too
                             await self.copy(record)
             case "holds":
                 await self.copies.take_holds(call.holds)
@@ -260,7 +259,7 @@ class ConversationMembers(Members):
             case "discard":
                 await self.copies.discard(call.discard)
             case "compare":
-                answer.records.extend(await self._compared(call))
+                answer.records.extend(await self._compared(call, boot))
             case "judge":
                 if (peer := self._roster.members.get(sender)) is not None:
                     await self._learn_drops_from(peer)
@@ -270,11 +269,11 @@ class ConversationMembers(Members):
         answer.learnt.update(self._edge.node.journal.learnt())
         return answer
 
-    async def _compared(self, call: ConversationCall) -> list[ConversationRecord]:
+    async def _compared(self, call: ConversationCall, asker: int) -> list[ConversationRecord]:
         ids, load = map(bytes, rows_of(call.compare, ID_BYTES)), self._keeper.ledger.catalogue.load
         records = await self._keeper.run(lambda: list(filter(None, map(load, ids))))
         if call.needs_blocks:
-            return [each for each in records if not await self.copies.lacks_held(each)]
+            return [each for each in records if not await self.copies.lacks_held(each, [asker])]
         return records
 
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:

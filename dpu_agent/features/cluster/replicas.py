@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -55,7 +57,7 @@ class MemberReplicas(Replicas):
         return self._floors.admit(keys, stamps)
 
     async def rescue(
-        self, keys: KeyArray, owners: Stamps, are_persistent: Mask, *, counts_away: bool = False
+        self, keys: KeyArray, owners: Stamps, are_persistent: Mask, discarding: Collection[int] = ()
     ) -> int:
         """Return the number of blocks that others may have, and that the files still lack."""
         own, lacking = self._own, 0
@@ -64,11 +66,12 @@ class MemberReplicas(Replicas):
         for owner in np.unique(owners[is_lost]).tolist():
             rows = np.flatnonzero((owners == owner) & is_lost)
             for some in (rows[first : first + size] for first in range(0, len(rows), size)):
+                asked = set(self._node.roster.by_boot)
                 survey = await self._edge.search(Search.survey, keys[some])
                 is_known = await self._intake.take_newest(keys[some], owner, survey)
                 silent = filter(None, map(self._node.roster.by_boot.get, survey.unheard))
                 is_known |= any(not each.member.withholds for each in silent)
-                is_known |= counts_away and bool(survey.unheard)
+                is_known |= not (asked - survey.unheard).issuperset(discarding)
                 await own.persist(keys[some[are_persistent[some]]])
                 await own.try_to_keep(keys[some])
                 lacking += int((is_known & ~own.is_in_files(keys[some])).sum())
