@@ -186,3 +186,15 @@ def test_a_repair_that_cannot_make_a_replica_backs_off(data, lack, new_cluster):
         cluster.wait(100)
     assert 1 <= begin.call_count <= 2
     assert "copies_missing" in first.agent.causes()
+
+
+def test_a_new_member_ends_the_back_off_of_repairs(new_cluster):
+    first, lost = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    assert cluster.store(first) == KeyStatus.OK
+    lost.agent.kill()
+    cluster.wait(200)
+    (new := cluster.add()).disk.is_full = True
+    cluster.wait(15)
+    new.disk.is_full = False
+    cluster.wait(30)
+    assert KEY in new.disk.blocks

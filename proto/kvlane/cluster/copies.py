@@ -187,6 +187,8 @@ class RepairSchedule:
         files_id, was_keeper = new.member.files_id, old is not None and keeps_copies(old)
         was_here = old is not None and old.state < DEAD
         is_withholding = new.member.withholds
+        if was_keeper != keeps_copies(new) or (was_keeper and old and old.boot != new.boot):
+            self._retry_ns = _FIRST_RETRY_NS  # earlier failures say nothing about the new keepers
         if new.member.forgotten_files or (files_id and new.state == DEAD and was_here):
             self._restarting.pop(files_id or new.member.forgotten_files, None)
             self._wanted_at, self._is_urgent, self.is_patient = now, True, True
