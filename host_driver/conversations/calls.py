@@ -11,13 +11,22 @@ from kvlane.control.conversations import (
     ListedBlock,
     blocks_message,
     commit_id_for,
+    keeps_hold,
     require_name,
     scope_of,
     ttl_ms_of,
+    version_made_by,
 )
 from kvlane.control.v1 import conversations_pb2 as messages
-from kvlane.errors import AgentUnreachableError, CapacityError, SessionError
+from kvlane.errors import (
+    AgentUnreachableError,
+    CapacityError,
+    ConversationUnavailableError,
+    SessionError,
+)
 from kvlane.limits import MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS
+
+_HOLD_TRIES = 3
 
 
 class ConversationCalls:
@@ -71,17 +80,16 @@ class ConversationCalls:
         ).conversations
         return changed
 
-    def hold(self, ttl_s: float, lease: str = "") -> None:
-        """Set the end of a lease."""
-        self.change(hold=messages.ConversationHold(ttl_ms=ttl_ms_of(ttl_s), lease=lease))
+    def hold(self, ttl_s: float, lease: str = "") -> Sequence[messages.Conversation]:
+        """Set the end of a lease, and return the conversation if it exists."""
+        return self.change(hold=messages.ConversationHold(ttl_ms=ttl_ms_of(ttl_s), lease=lease))
 
-    def overwrite(self, blocks: Sequence[ListedBlock], lease: str | None = None) -> int:
+    def overwrite(self, blocks: Sequence[ListedBlock], commit_id: int = 0) -> int:
         """Commit blocks that an engine has stored as a whole version, and return its number.
 
-        A ``lease`` keeps this version from now on, whenever it runs.
+        With an id from ``commit_id_for``, that lease keeps the version whenever it runs.
         """
         draft = secrets.randbits(64)
-        commit_id = 0 if lease is None else commit_id_for(lease)
         with self.tie.held():
             for piece in pieces_of(blocks):
                 is_last = piece.stop == len(blocks)
@@ -89,12 +97,27 @@ class ConversationCalls:
                 answer = self.write(blocks[piece], overwrites=True, commit_id=commit_id, **fields)
         return answer.conversation.versions[-1].number
 
+    def hold_commit(self, blocks: Sequence[ListedBlock], commit_id: int, ttl_s: float) -> None:
+        """Hold the version that ``overwrite`` has made, and commit it again if it is gone."""
+        if not any(version_made_by(facts, commit_id) for facts in self.hold(ttl_s)):
+            self.overwrite_and_hold(blocks, ttl_s, "")
+
     def overwrite_and_hold(self, blocks: Sequence[ListedBlock], ttl_s: float, lease: str) -> None:
         """Commit blocks as ``overwrite`` does, and have a lease keep that very version.
 
-        The hold comes between draft and commit, so the version never exists without its lease.
+        The hold comes between draft and commit, so no other writer can push the version out.
         If the agent refuses the version or the hold, the other still takes effect.
         """
+        for _ in range(_HOLD_TRIES):
+            if self._try_held_commit(blocks, ttl_s, lease):
+                return
+        raise ConversationUnavailableError(
+            f"the hold of conversation {self.name!r} was released or forked before each commit; "
+            f"see `kvlane status`, and call again"
+        )
+
+    def _try_held_commit(self, blocks: Sequence[ListedBlock], ttl_s: float, lease: str) -> bool:
+        """Return False if the committed version lacks the hold."""
         fields = {"draft": secrets.randbits(64), "overwrites": True}
         with self.tie.held():
             try:
@@ -104,10 +127,11 @@ class ConversationCalls:
                 self.hold(ttl_s, lease)
                 raise
             try:
-                self.hold(ttl_s, lease)
+                held = self.hold(ttl_s, lease)
             finally:
-                commit_id = commit_id_for(lease)
-                self.write([], offset=len(blocks), commits=True, commit_id=commit_id, **fields)
+                fields["commit_id"] = commit_id_for(lease)
+                answer = self.write([], offset=len(blocks), commits=True, **fields)
+        return all(keeps_hold(answer.conversation, each, lease) for each in held)
 
 
 def pieces_of(blocks: Sequence[ListedBlock]) -> Iterator[slice]:

@@ -33,7 +33,13 @@ from host_driver.integrations.transformers_tensors import (
 )
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
-from kvlane.control.conversations import ListedBlock, blocks_of, require_name, ttl_ms_of
+from kvlane.control.conversations import (
+    ListedBlock,
+    blocks_of,
+    commit_id_for,
+    require_name,
+    ttl_ms_of,
+)
 from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
 from kvlane.keys import block_chain, block_key, token_array
 from kvlane.text import listed_values
@@ -166,9 +172,14 @@ class PromptCache:
         if conversation is None:
             return saved
         blocks = self._listed(ids, saved, snapshot)
-        commit = partial(ConversationCalls.overwrite, blocks=blocks, lease="" if ttl_s else None)
+        commit_id = commit_id_for("") if ttl_s else 0
+        commit = partial(ConversationCalls.overwrite, blocks=blocks, commit_id=commit_id)
         version = self.link.converse(conversation, commit, 0)
-        if ttl_s is not None:
+        if ttl_s and version:
+            self.link.converse(
+                conversation, lambda calls: calls.hold_commit(blocks, commit_id, ttl_s), None
+            )
+        elif ttl_s is not None:
             self.link.converse(conversation, partial(ConversationCalls.hold, ttl_s=ttl_s), None)
         return saved if version else 0
 

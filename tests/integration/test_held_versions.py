@@ -7,7 +7,7 @@ import pytest
 
 from dpu_agent.base.environment import THIS_MACHINE
 from host_driver import ConversationClient, errors
-from kvlane.control.conversations import ListedBlock
+from kvlane.control.conversations import ListedBlock, blocks_of, commit_id_for
 from kvlane.limits import MAX_LEASES
 from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks, run, running, target_in
@@ -95,13 +95,53 @@ def test_the_held_version_is_the_requests_own_whatever_others_commit(agent, engi
 
         def hold_among_others(*told):
             Engine(dpu).side_turns(3 * (others_come == "before the hold"))
-            hold(*told)
+            held = hold(*told)
             Engine(dpu).side_turns(3 * (others_come == "after the hold"))
+            return held
 
         with patch.object(engine.calls, "hold", hold_among_others):
             keys = engine.turn(0, "")
     engine.side_turns()
     assert list(engine.calls.read(engine.numbers[0]).blocks.keys) == keys
+
+
+def undoing_holds(calls, count, left_s):
+    """Shorten the next holds at once, as if the side that has them had become a fork."""
+    hold, undone = calls.hold, [left_s] * count
+
+    def hold_and_undo(*told):
+        held = hold(*told)
+        if undone:
+            hold(undone.pop())
+        return held
+
+    return patch.object(calls, "hold", hold_and_undo)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("left_s", [0, 100], ids=["new lease", "renewal"])
+def test_a_commit_that_misses_its_hold_is_repeated_or_fails(engine, left_s):
+    with undoing_holds(engine.calls, 1, left_s):
+        engine.turn(0, "")
+    engine.side_turns()
+    assert engine.numbers == [2, 4, 5]
+    assert engine.calls.read().conversation.leases[""] > THIS_MACHINE.wall_ms() + 100_000
+    with undoing_holds(engine.calls, 3, left_s), pytest.raises(errors.ConversationUnavailableError):
+        engine.turn(1, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_a_hold_that_misses_its_version_commits_it_again(engine, is_gone):
+    keys, calls = engine.turn(0), engine.calls
+    blocks = blocks_of(calls.read().blocks)
+    calls.change(fork={"name": "keeps the blocks"})
+    calls.overwrite(blocks, commit_id := commit_id_for(""))
+    engine.side_turns(3 * is_gone)
+    calls.hold_commit(blocks, commit_id, 600)
+    engine.side_turns()
+    assert engine.numbers[0] == (6 if is_gone else 2)
+    assert list(calls.read(engine.numbers[0]).blocks.keys) == keys
 
 
 @pytest.mark.slow

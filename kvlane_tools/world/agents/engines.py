@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvlane.control.conversations import blocks_message, commit_id_for, version_kept_by
+from kvlane.control.conversations import blocks_message, commit_id_for, keeps_hold, version_kept_by
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
@@ -96,12 +96,14 @@ async def _overwrite(agent: SimulatedAgent, version: _Version) -> bool:
     if lease:
         await calls.write(request)
         hold = messages.ConversationHold(lease=lease, ttl_ms=_HOLD_MS)
-        await calls.change(
+        held = await calls.change(
             messages.ChangeConversationRequest(conversation=SESSION.named, hold=hold)
         )
         request.commit_id = commit_id_for(lease) & ~_RANDOM_ID_BITS | token
         request.ClearField("blocks")
         request.offset = len(blocks)
     request.commits = True
-    await calls.write(request)
+    committed = (await calls.write(request)).conversation
+    if lease and not keeps_hold(committed, held.conversations[0], lease):
+        return await _overwrite(agent, version)
     return bool(lease)

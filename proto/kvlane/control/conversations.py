@@ -99,6 +99,15 @@ def version_kept_by(facts: Conversation, lease: str) -> ConversationVersion | No
     return next(asking, None)
 
 
+def keeps_hold(committed: Conversation, held: Conversation, lease: str) -> bool:
+    """Return whether a commit's answer has the lease of an earlier hold's, or its time is up.
+
+    If a partition heals between the two calls, the side with the lease may become a fork.
+    """
+    end_ms = held.leases.get(lease, 0)
+    return end_ms <= max(committed.leases.get(lease, 0), committed.versions[-1].committed_ms)
+
+
 def _hash_of(lease: str) -> int:
     """Never 0, which stands for a commit without an id."""
     digest = blake2b(lease.encode(), digest_size=_HALF_ID_BITS // 8, person=b"kvlane-lease-v1")
