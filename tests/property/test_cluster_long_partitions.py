@@ -215,3 +215,44 @@ def test_a_run_is_fenced_once_for_each_time_that_it_is_forgotten(is_twice, clust
     cluster.wait(120)
     cluster.restart(forgotten)
     assert fenced_after_healing(cluster) == [forgotten] * is_twice
+
+
+def restart_all(cluster, machines):
+    for machine in machines:
+        machine.agent.kill()
+    for machine in machines:
+        cluster.restart(machine)
+    cluster.wait()
+
+
+def test_a_member_that_was_forgotten_twice_is_not_awaited_after_a_restart(new_cluster):
+    *others, lost = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    for _ in range(2):
+        cluster.site.network.cuts.clear()
+        cluster.wait(45)
+        part(cluster, lost)
+        forget(others[0], lost)
+        cluster.wait(2)
+    restart_all(cluster, others)
+    assert all(each.agent.serves for each in others)
+
+
+def test_a_late_rumor_of_a_member_that_has_left_does_not_make_it_awaited(new_cluster):
+    *others, leaver = (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    late = leaver.agent.member.node.roster.me
+    assert leaver.agent.loop.wait_for(leaver.agent.leave())
+    stop(leaver)
+    cluster.wait()
+    (new,) = cluster.start(1)
+    node, now = new.agent.member.node, new.agent.member.edge.now_ns()
+
+    async def hear(rumor):
+        node.roster.apply(rumor, now)
+        node._take_changes(now)
+        node.follow_journal(now)
+
+    for rumor in late, leaver.agent.member.node.roster.me:
+        new.agent.loop.wait_for(hear(rumor))
+    cluster.wait()
+    restart_all(cluster, [*others, new])
+    assert all(each.agent.serves for each in (*others, new))

@@ -183,10 +183,13 @@ class DeletionJournal:
         self.record(deletion)
         return self.is_current and self.custody.issuperset(deletion.away)
 
-    def note_farewell(self, member: Rumor) -> None:
+    def note_farewell(self, member: Rumor, former: Rumor | None = None) -> None:
         """Record that no more deletions are noted for a member's files, if its rumor says so."""
         if files_id := member.member.forgotten_files:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
+            # The journal takes one farewell for each run, which may have been listed again since.
+            if former and (former.boot, former.member.files_id) == (member.boot, files_id):
+                self.awaited.discard(files_id)
         if member.may_run_forgotten and self.is_current and self._knows_clock:
             run = ForgottenRun(boot=member.boot, clock_ms=self.clock_ms)
             run.identity = files_id or member.boot

@@ -468,7 +468,7 @@ class Node:
             elif old.member.withholds != new.member.withholds:
                 self._around = None
                 self.on_placement()
-            self.journal.note_farewell(new)
+            self.journal.note_farewell(new, old)
             self.inquiries.note_member(old, new)
             if not self._is_clone(new):  # repairs would wait for its restart
                 self.repairs.note_member(old, new, now)
