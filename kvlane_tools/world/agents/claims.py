@@ -57,6 +57,7 @@ class Claims:
             return
         self._check_copies()
         self._check_advice()
+        self._check_awaited()
         await self._check_reads()
         await self._check_races()
         if not hosts.faults and len(self._cluster.machines) > hosts.copies:
@@ -146,6 +147,14 @@ class Claims:
 
     def _destroyed_ids(self) -> frozenset[bytes]:
         return KeyDirectory(self._cluster.site.config.offload).destroyed_ids()
+
+    def _check_awaited(self) -> None:
+        """After a restart of all members, each would wait for the journals that it awaits."""
+        nodes = [each.member.node for each in self._cluster.running()]
+        present = {each.roster.me.member.files_id for each in nodes}
+        for node in nodes:
+            if not node.journal.awaited <= present:
+                self._hosts.complain("a member awaits files that are gone", node.mail.address)
 
     def _check_advice(self) -> None:
         copies = self._hosts.copies
