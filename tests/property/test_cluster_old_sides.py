@@ -2,7 +2,11 @@
 
 import pytest
 
+from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.features.conversations.ledger import new_record
+from kvlane.control.v1.conversations_pb2 import ConversationHold
+from kvlane.errors import StaleVersionError
 from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part, records
 
 pytestmark = pytest.mark.slow
@@ -56,3 +60,21 @@ def test_a_replica_with_a_commit_that_a_snapshot_lacks_becomes_a_fork(is_rolled_
     cluster.restart(keeper)
     cluster.wait(40)
     assert len(forks(cluster)) == is_rolled_back
+
+
+@pytest.mark.parametrize("writer", ["move", "hold", "fork"])
+def test_a_replica_that_has_just_taken_over_is_not_overwritten(writer, new_cluster):
+    first, keeper, _ = committed(new_cluster(ADDRESSES, 2), 3)
+    ledger, (record,) = keeper.agent.keeper.ledger, records(first)
+    parcels.promote(ledger, record.facts.id, False, 0)
+    (promoted,) = records(keeper)
+    new = new_record(record.facts.namespace, record.scope, record.facts.name, 0)
+    if writer == "move":
+        assert not parcels.unpack(ledger, parcels.pack(first.agent.keeper.ledger, record))
+    elif writer == "hold":
+        with pytest.raises(StaleVersionError):
+            ledger.hold(new, ConversationHold(ttl_ms=1), 0)
+    else:
+        with pytest.raises(StaleVersionError):
+            ledger.branch(new, promoted.tips[-1], b"stamp", 0)
+    assert records(keeper) == [promoted]

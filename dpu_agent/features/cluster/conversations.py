@@ -330,7 +330,9 @@ class ConversationMembers(Members):
             if self.copies.are_wanted:  # the holder keeps one
                 answer.parcel.record.keepers.insert(0, holder.member.files_id)
             async with self.copies.blocks_of(answer.parcel, holder):
-                await keeper.run(parcels.unpack, keeper.ledger, answer.parcel)
+                if not await keeper.run(parcels.unpack, keeper.ledger, answer.parcel):
+                    self.uncompared.update(self._roster.peers)
+                    return False
             try:
                 send(channel, ConversationAnswer())
                 await asyncio.wait_for(receive(channel, ConversationAnswer), TCP_TIMEOUT_S)

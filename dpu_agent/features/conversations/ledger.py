@@ -139,7 +139,11 @@ class Ledger:
         """A copy keeps the stamps of its conversation, or it would outlast that one's expiry."""
         if self.order is None or record.copy_of:
             return
-        is_new = not (record.written or record.tips or self.catalogue.load(record.facts.id))
+        is_new = not (record.written or record.tips)
+        if is_new and (saved := self.catalogue.load(record.facts.id)) is not None:
+            if saved.written:
+                raise StaleVersionError("a replica with this name has just taken over; call again")
+            is_new = False  # an earlier release has saved it
         if not is_new:
             self.require_admitted(record)
         # Without copies, a member that is cut off acknowledges commits. No earlier drop ends them.

@@ -61,9 +61,11 @@ def blocks_in(parcel: ConversationParcel) -> list[StoredBlock]:
     return [StoredBlock(key, length, *block) for key, length, block in rows]
 
 
-def unpack(ledger: Ledger, parcel: ConversationParcel) -> None:
-    """Add a conversation that is not here, in the place of its copy."""
+def unpack(ledger: Ledger, parcel: ConversationParcel) -> bool:
+    """Add a conversation in the place of its copy; return False if that has taken over."""
     record = _arrived(parcel.record)
+    if ledger.catalogue.load(record.facts.id) is not None:
+        return False
     ledger.require_room()
     _fork_diverged_copy(ledger, record)
     inherit_holds(ledger, record, ledger.catalogue.load(copy_id(record.facts.id)))
@@ -72,6 +74,7 @@ def unpack(ledger: Ledger, parcel: ConversationParcel) -> None:
         _remove_within(ledger, copy_id(record.facts.id))
     ledger.counts["taken_total"] += 1
     ledger.list_rivals()
+    return True
 
 
 def inherit_holds(
@@ -159,7 +162,7 @@ def demote(ledger: Ledger, record: ConversationRecord) -> None:
 
 
 def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int) -> None:
-    """Make a copy the conversation, unless that is here."""
+    """Make a copy the conversation, unless that is here. It may run without the lock."""
     kept = ledger.catalogue.load(copy_id(conversation))
     if kept is None or not ledger.admits(kept) or ledger.catalogue.load(conversation) is not None:
         return
