@@ -225,14 +225,24 @@ def restart_all(cluster, machines):
     cluster.wait()
 
 
-def test_a_member_that_was_forgotten_twice_is_not_awaited_after_a_restart(new_cluster):
+@pytest.mark.parametrize("is_missed", [False, True])
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_member_that_was_forgotten_twice_is_not_awaited(stops, is_missed, new_cluster):
     *others, lost = (cluster := new_cluster(ADDRESSES, 2)).start(3)
-    for _ in range(2):
-        cluster.site.network.cuts.clear()
-        cluster.wait(45)
+    part(cluster, lost)
+    forget(others[0], lost)
+    cluster.site.network.cuts.clear()
+    cluster.wait(45)
+    if stops:
+        lost.agent.kill()
+        cluster.wait()
+    else:
         part(cluster, lost)
-        forget(others[0], lost)
-        cluster.wait(2)
+    if is_missed:
+        others[1].agent.kill()
+    forget(others[0], lost)
+    cluster.wait()
+    restart_all(cluster, others[1:])
     restart_all(cluster, others)
     assert all(each.agent.serves for each in others)
 

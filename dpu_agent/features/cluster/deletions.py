@@ -192,7 +192,8 @@ class Deletions:
         if (asker := await self._edge.meet(packet)) is None:
             channel.close()
             return
-        if packet.journal.asks_back and not await self.learn_from(asker):
+        has_learnt = not packet.journal.asks_back or await self.learn_from(asker)
+        if not has_learnt or asker.boot not in self._node.roster.by_boot:  # it may have left since
             channel.close()
             return
         self._node.follow_journal(self._edge.now_ns())

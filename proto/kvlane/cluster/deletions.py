@@ -188,7 +188,7 @@ class DeletionJournal:
         if files_id := member.member.forgotten_files:
             self.note(Deletion(id=member.boot, away=[files_id], is_farewell=True))
             # The journal takes one farewell for each run, which may have been listed again since.
-            if former and (former.boot, former.member.files_id) == (member.boot, files_id):
+            if former is not None and former.boot == member.boot:
                 self.awaited.discard(files_id)
         if member.may_run_forgotten and self.is_current and self._knows_clock:
             run = ForgottenRun(boot=member.boot, clock_ms=self.clock_ms)
