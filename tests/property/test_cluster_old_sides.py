@@ -1,7 +1,10 @@
 """A side that returns from a snapshot or a long stop neither ends nor hides newer commits."""
 
+from itertools import count
+
 import pytest
 
+from dpu_agent.features.backup.restored_conversations import BackupContents, RestoredConversations
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.catalogue import OWN
 from dpu_agent.features.conversations.ledger import new_record
@@ -62,7 +65,7 @@ def test_a_replica_with_a_commit_that_a_snapshot_lacks_becomes_a_fork(is_rolled_
     assert len(forks(cluster)) == is_rolled_back
 
 
-@pytest.mark.parametrize("writer", ["move", "hold", "fork"])
+@pytest.mark.parametrize("writer", ["move", "restore", "hold", "fork"])
 def test_a_replica_that_has_just_taken_over_is_not_overwritten(writer, new_cluster):
     first, keeper, _ = committed(new_cluster(ADDRESSES, 2), 3)
     ledger, (record,) = keeper.agent.keeper.ledger, records(first)
@@ -71,6 +74,9 @@ def test_a_replica_that_has_just_taken_over_is_not_overwritten(writer, new_clust
     new = new_record(record.facts.namespace, record.scope, record.facts.name, 0)
     if writer == "move":
         assert not parcels.unpack(ledger, parcels.pack(first.agent.keeper.ledger, record))
+    elif writer == "restore":
+        restored = RestoredConversations(BackupContents(), "", keeper.agent.keeper, ())
+        assert not restored._add(new)
     elif writer == "hold":
         with pytest.raises(StaleVersionError):
             ledger.hold(new, ConversationHold(ttl_ms=1), 0)
@@ -78,3 +84,20 @@ def test_a_replica_that_has_just_taken_over_is_not_overwritten(writer, new_clust
         with pytest.raises(StaleVersionError):
             ledger.branch(new, promoted.tips[-1], b"stamp", 0)
     assert records(keeper) == [promoted]
+
+
+@pytest.mark.parametrize("step", range(1, 5))
+@pytest.mark.parametrize("reader", [1, 2], ids=["at the replica", "elsewhere"])
+def test_a_read_finds_a_replica_that_takes_over_at_any_step(reader, step, new_cluster):
+    first, second, _ = machines = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    (record,), keeper = records(first), second.agent.keeper
+    first.agent.keeper.ledger.remove([record])
+    run, steps = keeper.run, count(1)
+
+    async def run_after_takeover(*work):
+        if next(steps) == step:
+            parcels.promote(keeper.ledger, record.facts.id, False, keeper.now_ms())
+        return await run(*work)
+
+    keeper.run = run_after_takeover
+    assert cluster.count_tokens(machines[reader]) == 2

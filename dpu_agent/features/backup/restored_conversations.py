@@ -110,13 +110,14 @@ class RestoredConversations:
                 return
             keeper.is_used = True
             try:
-                await keeper.run(self._add, record)
+                is_added = await keeper.run(self._add, record)
             except OverQuotaError:
-                await keeper.run(partial(self._add, record, ends_holds=True))
-                self.counts["ended_holds"] += 1
-            self.counts["conversations"] += 1
+                is_added = await keeper.run(partial(self._add, record, ends_holds=True))
+                self.counts["ended_holds"] += is_added
+            self.counts["conversations" if is_added else "present_conversations"] += 1
 
-    def _add(self, saved: ConversationRecord, *, ends_holds: bool = False) -> None:
+    def _add(self, saved: ConversationRecord, *, ends_holds: bool = False) -> bool:
+        """Return False if a replica that is no older has taken over since the caller's check."""
         ledger, record = self._keeper.ledger, ConversationRecord()
         record.CopyFrom(saved)
         record.is_restored, record.facts.used_ms = True, self._keeper.now_ms()
@@ -126,6 +127,8 @@ class RestoredConversations:
             del record.facts.leases[name]
         former = ledger.catalogue.load(record.facts.id)
         if former is not None:
+            if not _is_newer(saved, former):
+                return False
             record.born, record.keepers[:] = former.born, former.keepers
             record.dropped = former.dropped
             inherit_holds(ledger, record, former)
@@ -151,6 +154,7 @@ class RestoredConversations:
         self._placed, self._collected = placed, ledger.tree.collected
         if record.facts.is_rival:
             ledger.list_rivals()
+        return True
 
 
 def keys_of(nodes: Iterable[BackupNode]) -> KeyArray:

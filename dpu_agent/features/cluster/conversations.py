@@ -118,7 +118,11 @@ class ConversationMembers(Members):
         answered, and none has the conversation or is about to serve it.
         """
         found = await self._survey(conversation)
-        if found.holder is not None or found.is_busy or not found.copies:
+        if found.holder is not None or found.is_busy:
+            return found
+        if await self._keeper.load(conversation) is not None:  # the copy here has taken over
+            return found._replace(is_busy=True)
+        if not found.copies:
             return found
         if not found.have_all_answered:
             if address := next(filter(self._edge.is_unreachable, found.unheard), None):
@@ -222,8 +226,7 @@ class ConversationMembers(Members):
     async def _answer_withholding(self, call: ConversationCall) -> ConversationAnswer:
         if not call.ask:
             raise ConversationUnavailableError(f"{self.address} withholds its conversations")
-        kept = await self._keeper.load(call.id) or await self._keeper.load(parcels.copy_id(call.id))
-        is_busy = kept is not None and self._deletions.serves_soon()
+        is_busy = any(await self._load_with_copy(call.id)) and self._deletions.serves_soon()
         return ConversationAnswer(withholds=True, is_busy=is_busy)
 
     async def _answer(self, call: ConversationCall, sender: str, boot: int) -> ConversationAnswer:
@@ -231,8 +234,9 @@ class ConversationMembers(Members):
         match call.WhichOneof("call"):
             case "ask":
                 answer.is_busy = call.id in self.turns
-                answer.has = await keeper.load(call.id) is not None
-                answer.records.extend(filter(None, [await keeper.load(parcels.copy_id(call.id))]))
+                own, copy = await self._load_with_copy(call.id)
+                answer.has = own is not None
+                answer.records.extend(filter(None, [copy]))
                 answer.is_busy |= call.id in self.turns
             case "read":
                 read = await keeper.read(call.id, call.read)
@@ -268,6 +272,13 @@ class ConversationMembers(Members):
                 await keeper.run(keeper.collection.free, key_names(rows_of(call.release)))
         answer.learnt.update(self._edge.node.journal.learnt())
         return answer
+
+    async def _load_with_copy(self, conversation: bytes) -> list[ConversationRecord | None]:
+        """Load a conversation and its copy in one step, since either may become the other."""
+        load = self._keeper.ledger.catalogue.load
+        return await self._keeper.run(
+            lambda: [load(conversation), load(parcels.copy_id(conversation))]
+        )
 
     async def _compared(self, call: ConversationCall, asker: int) -> list[ConversationRecord]:
         ids, load = map(bytes, rows_of(call.compare, ID_BYTES)), self._keeper.ledger.catalogue.load
