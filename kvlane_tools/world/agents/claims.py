@@ -98,7 +98,8 @@ class Claims:
             if "cluster_settings_stale" in (causes := agent.causes()):
                 cluster.site.etcd.put(SETTINGS_KEY, None)
             if is_impatient and "blocks_withheld" in causes and not roster.away():
-                if agent.log_id not in cluster.cloned:  # or else its clone has taken its place
+                is_replaced = agent.log_id in cluster.cloned
+                if not (is_replaced or roster.me.identity in cluster.forgotten):
                     self._hosts.complain("a member withholds in vain", repr(causes))
                 await cluster.drop_blocks(agent)
 

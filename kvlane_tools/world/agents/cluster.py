@@ -46,6 +46,8 @@ class Cluster:
         """Every agent that was ever started."""
         self.former_disks: list[Disk] = []
         """Those that were destroyed or dropped, or that a snapshot has replaced."""
+        self.forgotten: set[int] = set()
+        """The files that the operator has written off. A snapshot of them must withhold."""
         self.cloned: set[bytes] = set()
         """The log ids of the disks that two machines have had at once."""
         self._hosts_made, self._folders_made = itertools.count(), itertools.count()

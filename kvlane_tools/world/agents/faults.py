@@ -170,6 +170,8 @@ class Faults:
         """Have an agent write a member off."""
         with suppress(KvlaneError):
             await self._hosts.operate(agent, agent.forget(address))
+            farewell = agent.member.node.roster.members[address].member
+            self._cluster.forgotten.add(farewell.forgotten_files)
             self._tell(f"{agent.loop.host} has forgotten {address}")
 
     async def _damage_disk(self, machine: Machine) -> None:
