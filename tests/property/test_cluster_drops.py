@@ -1,10 +1,10 @@
-"""A drop leaves a tombstone in etcd for the members that have not heard of it."""
+"""A drop is confirmed only if the members that have not heard of it cannot undo it."""
 
 import pytest
 
 from dpu_agent.features.cluster.heads import Head
 from kvlane.errors import ConversationUnavailableError
-from tests.support.operated_cluster import ADDRESSES, ETCD, committed, part, records
+from tests.support.operated_cluster import ADDRESSES, ETCD, committed, heal, part, records, stop
 
 pytestmark = pytest.mark.slow
 
@@ -27,3 +27,29 @@ def test_a_drop_fails_for_a_racing_commit_but_not_for_a_clean_up(rival, new_clus
     else:
         cluster.change(first, drop=True)
     assert bool(first.agent.loop.wait_for(heads.get(record.facts.id)).dropped_at) == (not rival)
+
+
+@pytest.mark.parametrize("goes_on", [False, True], ids=["idle", "written"])
+def test_with_one_copy_a_drop_in_a_partition_is_applied_but_not_confirmed(goes_on, new_cluster):
+    first, _, third = committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    part(cluster, third)
+    assert cluster.commit(third, skipped_tokens=1)
+    cluster.wait(1)
+    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
+        cluster.change(first, drop=True)
+    assert not records(first)
+    cluster.wait(1)
+    if goes_on:
+        assert cluster.commit(third, skipped_tokens=2)
+    heal(cluster)
+    assert cluster.count_tokens(first) == (3 if goes_on else 0)
+
+
+@pytest.mark.parametrize("etcd", [(), ETCD], ids=["stopped", "cut off with etcd"])
+def test_with_one_copy_a_drop_is_confirmed_if_the_absent_member_cannot_go_on(etcd, new_cluster):
+    first, _, third = committed(cluster := new_cluster(ADDRESSES, 1, etcd), 3)
+    if not etcd:
+        stop(third)
+    part(cluster, third)
+    cluster.change(first, drop=True)
+    assert not records(first)

@@ -233,8 +233,14 @@ class Agreement:
         deletion.ended_heads.extend(sorted(heads_of(record)) if self._heads else ())
         spread = await self._deletions.spread(deletion)
         unheard = self._unheard(spread.unheard)
-        if self._heads is not None and not all(each.has_stopped for each in unheard):
+        running = [each.address for each in unheard if not each.has_stopped]
+        if running and self._heads is not None:
             await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
+        elif running and not self._copies.are_wanted:  # its commits outrank the drop
+            raise ConversationUnavailableError(
+                f"{running[0]} does not answer, and its hosts may go on under this name, so the "
+                f"drop is applied but not confirmed; start or forget it, and call again"
+            )
         self._require_final(record, unheard, spread.custodians, "may or may not last")
         if not await self._deletions.bind(deletion, spread):
             raise ConversationUnavailableError(
