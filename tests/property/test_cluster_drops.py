@@ -3,8 +3,21 @@
 import pytest
 
 from dpu_agent.features.cluster.heads import Head
+from kvlane.cluster.node import Node
+from kvlane.control.conversations import ID_BYTES
+from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from tests.support.operated_cluster import ADDRESSES, ETCD, committed, heal, part, records, stop
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    CHAT,
+    ETCD,
+    committed,
+    heal,
+    part,
+    records,
+    stop,
+    with_and_without_etcd,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +51,7 @@ def test_with_one_copy_a_drop_in_a_partition_is_applied_but_not_confirmed(goes_o
     with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
         cluster.change(first, drop=True)
     assert not records(first)
+    assert first.agent.keeper.ledger.counts["dropped_total"] == 1
     cluster.wait(1)
     if goes_on:
         assert cluster.commit(third, skipped_tokens=2)
@@ -53,3 +67,38 @@ def test_with_one_copy_a_drop_is_confirmed_if_the_absent_member_cannot_go_on(etc
     part(cluster, third)
     cluster.change(first, drop=True)
     assert not records(first)
+
+
+def test_a_member_that_has_not_found_its_cluster_confirms_no_drop(new_cluster, monkeypatch):
+    committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    monkeypatch.setattr(Node, "lacks_cluster_clock", False)  # as for a member without files
+    cluster.cut_off(3)
+    (new,) = cluster.start(1)
+    assert cluster.commit(new, skipped_tokens=1)
+    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
+        cluster.change(new, drop=True)
+
+
+@with_and_without_etcd
+@pytest.mark.parametrize("has_stopped", [False, True], ids=["cut off", "stopped"])
+def test_a_drop_by_name_is_confirmed_only_for_all_namespaces(etcd, has_stopped, new_cluster):
+    def change(**fields):
+        changing = second.agent.conversations.change(ChangeConversationRequest(**fields))
+        second.agent.loop.wait_for(changing)
+
+    first, second, _ = committed(cluster := new_cluster(ADDRESSES, 1, etcd), 3)
+    for letter in b"a", b"b":
+        named = CHAT.named
+        named.scope = letter * ID_BYTES
+        change(conversation=named, hold={"ttl_ms": 600_000})
+    if has_stopped:
+        stop(first)
+    part(cluster, first)
+    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
+        change(conversation={"name": CHAT.name}, drop=True)
+    assert not records(second)
+    if has_stopped:
+        cluster.restart(first)
+    heal(cluster)
+    change(conversation={"name": CHAT.name}, drop=True)
+    assert not any(map(records, cluster.machines))

@@ -18,6 +18,8 @@ from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
 
+UNMET = "another member"
+"""The name of the unheard members while this one has not found its cluster."""
 _MOST_DEAD_HEADS = 1 << 16
 
 
@@ -217,8 +219,11 @@ class Agreement:
 
     # Drops and expiries
 
-    async def drop(self, record: ConversationRecord) -> None:
-        """End a locked conversation on all members, or raise if one may go on with it."""
+    async def drop(self, record: ConversationRecord) -> list[str]:
+        """End a locked conversation on all members, or raise if a replica may outlast that.
+
+        Return the silent members that commit alone, because such a commit outranks the drop.
+        """
         node, conversation = self._edge.node, record.facts.id
         if node.awaits_seed and self._copies.are_wanted:
             raise _without_cluster("the drop is refused")
@@ -236,17 +241,15 @@ class Agreement:
         running = [each.address for each in unheard if not each.has_stopped]
         if running and self._heads is not None:
             await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
-        elif running and not self._copies.are_wanted:  # its commits outrank the drop
-            raise ConversationUnavailableError(
-                f"{running[0]} does not answer, and its hosts may go on under this name, so the "
-                f"drop is applied but not confirmed; start or forget it, and call again"
-            )
         self._require_final(record, unheard, spread.custodians, "may or may not last")
         if not await self._deletions.bind(deletion, spread):
             raise ConversationUnavailableError(
                 "too few members have synced the drop, so it may or may not last; see "
                 "`kvlane cluster status`, and call again"
             )
+        if self._heads is not None or self._copies.are_wanted:
+            return []
+        return [UNMET] if node.awaits_seed else running
 
     def _unheard(self, silent_boots: Container[int]) -> list[Rumor]:
         away = self._roster.away()

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from dpu_agent.features.cluster.agreement import Agreement, Survey
+from dpu_agent.features.cluster.agreement import UNMET, Agreement, Survey
 from dpu_agent.features.cluster.conversation_calls import (
     LONG_CALL_S,
     ask,
@@ -57,8 +57,6 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.25
 _SEEKING_S = 60.0
 _UPKEEP_EVERY_S = 1.0
 _HEIRS_TRIED = 3
-_UNMET = "another member"
-"""The name of the unheard members while this one has not found its cluster."""
 
 
 class ConversationMembers(Members):
@@ -93,7 +91,7 @@ class ConversationMembers(Members):
         await self._edge.learn_members()
         members = others(self._edge, withholding=True)  # that rumor may be outdated
         away = self._roster.away()  # some may return before the answers have come
-        unmet = [_UNMET] if self._edge.node.awaits_seed else []
+        unmet = [UNMET] if self._edge.node.awaits_seed else []
         answers, silent = await ask_each(self._edge, members, call, limit_s)
         return answers, sorted({*away, *self._roster.away(), *silent, *unmet})
 
@@ -103,7 +101,7 @@ class ConversationMembers(Members):
         holders = [member for member, answer in answers if answer.has]
         holder, rivals = next(iter(holders), None), [each.address for each in holders[1:]]
         is_busy = any(each.is_busy and not (each.withholds and holder) for _, each in answers)
-        have_all_answered = {*unheard} - {_UNMET} == {*self._roster.away()}
+        have_all_answered = {*unheard} - {UNMET} == {*self._roster.away()}
         unheard += [member.address for member, answer in answers if answer.withholds]
         copies = [(member, record) for member, answer in answers for record in answer.records]
         if (own := await self._keeper.load(parcels.copy_id(conversation))) is not None:
@@ -447,10 +445,11 @@ class ConversationMembers(Members):
         """Have the copies learn soon that a conversation is in use. Any thread may call."""
         self.copies.note_use(conversation)
 
-    async def drop_everywhere(self, record: ConversationRecord) -> None:
-        """End a locked conversation on all members for good, or raise."""
-        await self.agreement.drop(record)
+    async def drop_everywhere(self, record: ConversationRecord) -> list[str]:
+        """End a locked conversation on all members; return the silent ones that may undo that."""
+        silent = await self.agreement.drop(record)
         await self._tell_earlier_releases(ConversationCall(discard=record.facts.id))
+        return silent
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""

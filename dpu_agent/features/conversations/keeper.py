@@ -31,7 +31,7 @@ from dpu_agent.features.conversations.ledger import (
     require_base,
     tip_of,
 )
-from dpu_agent.features.conversations.members import Members, out_of_reach
+from dpu_agent.features.conversations.members import Members, out_of_reach, unconfirmed_drop
 from dpu_agent.features.conversations.opening import open_catalogue
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.features.conversations.windows import Windows, split_by_window
@@ -462,7 +462,7 @@ class Keeper:
     async def drop(self, record: ConversationRecord) -> None:
         """Remove a locked conversation, and wait until its blocks are free. A record with only an
         id stands for one that has nothing but drafts."""
-        await self.members.drop_everywhere(record)
+        silent = await self.members.drop_everywhere(record)
         if record.facts.name:
             await self.run(self.ledger.remove, [record])
             self.ledger.counts["dropped_total"] += 1
@@ -472,6 +472,8 @@ class Keeper:
             keys += step.keys
         await self.run(self.ledger.catalogue.wipe_journal)
         await self.members.release(keys, [record])
+        if silent:
+            raise unconfirmed_drop(silent)
 
     # Upkeep
 

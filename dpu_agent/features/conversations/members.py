@@ -37,6 +37,14 @@ def out_of_reach(name: str, unheard: Sequence[str]) -> ConversationUnavailableEr
     )
 
 
+def unconfirmed_drop(unheard: Sequence[str]) -> ConversationUnavailableError:
+    """Return the error for a drop that has reached only the members that answer."""
+    return ConversationUnavailableError(
+        f"{unheard[0]} does not answer, and may have a conversation of this name too, so the drop "
+        f"is applied but not confirmed; start or forget that member, and call again"
+    )
+
+
 class Members:
     """A conversation is with one member at a time, which makes all its changes in turn."""
 
@@ -109,8 +117,9 @@ class Members:
     def note_use(self, conversation: bytes) -> None:
         """Have the copies learn soon that a conversation is in use. Any thread may call."""
 
-    async def drop_everywhere(self, record: ConversationRecord) -> None:
-        """End a locked conversation on all members for good, or raise."""
+    async def drop_everywhere(self, record: ConversationRecord) -> list[str]:
+        """End a locked conversation on all members; return the silent ones that may undo that."""
+        return []
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and etcd of removed conversations."""

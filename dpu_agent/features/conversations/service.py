@@ -20,7 +20,7 @@ from dpu_agent.data.lane_terms import isolation_of
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import new_record
-from dpu_agent.features.conversations.members import out_of_reach
+from dpu_agent.features.conversations.members import out_of_reach, unconfirmed_drop
 from dpu_agent.security.policy import DELETE, READ, WRITE
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane import errors, limits
@@ -211,28 +211,46 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         ttl_ms_of(request.hold.ttl_ms / 1000)
         require_name(request.hold.lease or "-", "a lease's name")
         require_name(request.fork.name if kind == "fork" else named.name)
-        caller, ids = None, []
         if named.session:
             caller, conversation = self._caller(named, _NEEDS[kind])
-            ids.append(conversation)
+            changed = [await self._change_one(conversation, request, caller)]
         else:
-            ids += await self._ids_of(named, identity, _NEEDS[kind])
-        changed = [await self._change_one(each, request, caller) for each in ids]
+            changed = await self._change_by_name(request, identity, _NEEDS[kind])
         return messages.ChangeConversationResponse(conversations=filter(None, changed))
+
+    async def _change_by_name(
+        self, request: messages.ChangeConversationRequest, identity: str, operation: str
+    ) -> list[messages.Conversation | None]:
+        """Change a name in all namespaces of its tenant, also if one of them is unavailable."""
+        ids, unheard = await self._ids_of(request.conversation, identity, operation)
+        changed, failures = [], []
+        for conversation in ids:
+            try:
+                changed.append(await self._change_one(conversation, request, None))
+            except errors.ConversationUnavailableError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+        if request.drop and unheard:
+            raise unconfirmed_drop(unheard)
+        return changed
 
     async def _ids_of(
         self, named: messages.ConversationName, identity: str, operation: str
-    ) -> list[bytes]:
+    ) -> tuple[list[bytes], list[str]]:
+        """Return the conversations with a name, and the unheard members, which may have more."""
         require_name(named.name)
         request = messages.FindConversationsRequest(conversation=named)
         found: list[messages.Conversation] = []
+        unheard: list[str] = []
         while True:
             found += (page := await self._find(request, identity)).conversations
+            unheard = unheard or list(page.unheard)
             if not page.next:
                 break
             request.after = page.next
         if not found:
-            raise _not_found(named.name, page.unheard)
+            raise _not_found(named.name, unheard)
         tenants = sorted({names_of(each.namespace)[-1] for each in found})
         if len(tenants) > 1:
             raise errors.ConfigError(
@@ -241,7 +259,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         for each in found:
             if not self._may(identity, operation, each.namespace):
                 raise _denied(identity, operation, each.namespace)
-        return list(dict.fromkeys(each.id for each in found))
+        return list(dict.fromkeys(each.id for each in found)), unheard
 
     async def _change_one(
         self,

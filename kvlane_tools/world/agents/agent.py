@@ -118,6 +118,9 @@ class _Calls(ConversationService):
         caller = SessionCaller(1, *self._session(named.session), _SHARED_KEYS)
         return caller, conversation_id(named.session, named.scope, named.name)
 
+    def _may(self, _identity: str, _operation: str, _namespace: str) -> bool:
+        return True
+
 
 class SimulatedAgent:
     """Runs on its own loop from ``open`` until it is killed."""
