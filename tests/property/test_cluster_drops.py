@@ -12,7 +12,9 @@ from tests.support.operated_cluster import (
     CHAT,
     ETCD,
     committed,
+    forget,
     heal,
+    hold,
     part,
     records,
     stop,
@@ -102,3 +104,43 @@ def test_a_drop_by_name_is_confirmed_only_for_all_namespaces(etcd, has_stopped, 
     heal(cluster)
     change(conversation={"name": CHAT.name}, drop=True)
     assert not any(map(records, cluster.machines))
+
+
+@pytest.mark.parametrize("was_paused", [False, True], ids=["cut off", "paused"])
+def test_a_lower_number_of_copies_undoes_no_drop(was_paused, new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    if was_paused:
+        first.agent.loop.pause()
+    part(cluster, first)
+    cluster.change(keeper, drop=True)
+    cluster.share(copies=1)
+    first.agent.loop.resume()
+    with pytest.raises(ConversationUnavailableError, match="copies was lowered"):
+        hold(cluster, first)
+    assert not cluster.commit(first, skipped_tokens=1)
+    heal(cluster)
+    assert cluster.count_tokens(keeper) == 0
+    assert cluster.commit(first, skipped_tokens=2)
+
+
+@pytest.mark.parametrize("other", ["serves", "stopped", "forgotten", "silent later"])
+def test_a_lower_number_of_copies_stops_no_commit_if_all_drops_are_known(other, new_cluster):
+    first, keeper = committed(cluster := new_cluster(ADDRESSES, 2), 2)
+    if other == "stopped":
+        stop(keeper)
+    if other == "forgotten":
+        part(cluster, keeper)
+        forget(first, keeper)
+    cluster.share(first, copies=1)
+    if other == "silent later":
+        cluster.wait(2)
+        part(cluster, keeper)
+    assert cluster.commit(first, skipped_tokens=1)
+
+
+def test_a_drop_is_refused_while_a_silent_member_has_fewer_copies(new_cluster):
+    first, second, third = committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    part(cluster, third)
+    cluster.share(first, second, copies=2)
+    with pytest.raises(ConversationUnavailableError, match="the drop is refused"):
+        cluster.change(first, drop=True)

@@ -62,12 +62,12 @@ class Operated(Cluster):
         reading = machine.agent.conversations.read(ReadConversationRequest(conversation=chat.named))
         return len(machine.agent.loop.wait_for(reading).blocks.tokens)
 
-    def share(self, **settings):
-        """Change shared settings in the files of all members."""
+    def share(self, *machines, **settings):
+        """Change shared settings in all files, and have some members or all reload them."""
         section = self.site.config.cluster
         section = replace(section, shared=replace(section.shared, **settings))
         self.site.config = replace(self.site.config, cluster=section)
-        for agent in self.running():
+        for agent in [each.agent for each in machines] or self.running():
             agent.loop.call_soon(agent.member.reconfigure, self.site.config)
         self.wait(1)
 

@@ -10,10 +10,12 @@ from dpu_agent.features.cluster.conversation_copies import ConversationCopies, F
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
+from dpu_agent.features.cluster.lowered_copies import LoweredCopies
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor
+from kvlane.cluster.settings import differing_names
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
@@ -58,6 +60,7 @@ class Agreement:
         self._edge, self._keeper, self._copies, self._survey = edge, keeper, copies, survey
         self._deletions, self._heads = deletions, copies.heads
         self._roster, self._address = edge.node.roster, edge.node.mail.address
+        self._lowered = LoweredCopies(edge, deletions)
         self.is_etcd_up: Callable[[], bool] = lambda: True
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
@@ -69,10 +72,15 @@ class Agreement:
 
     # Commits
 
-    def require_clock(self) -> None:
-        """Raise while this member lacks its cluster's clock."""
+    async def require_order(self) -> None:
+        """Raise while this member cannot order a commit or a hold behind all confirmed drops."""
         if self._edge.node.lacks_cluster_clock:
             raise _without_cluster("nothing is committed or held")
+        if self._heads is None and (unheard := await self._lowered.unheard()):
+            raise ConversationUnavailableError(
+                f"{unheard[0]} has not answered since cluster.shared.copies was lowered, and may "
+                f"know of drops, so nothing is committed or held; start or forget it"
+            )
 
     @contextlib.asynccontextmanager
     async def committing(
@@ -83,8 +91,8 @@ class Agreement:
         So etcd never names a version that the loss of this member would take away.
         """
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
+        await self.require_order()
         copies = self._copies.are_wanted and self._copies.require_members()
-        self.require_clock()
         if self._heads is not None:
             await self._heads.require_room()
             head = await self._head_of(self._heads, conversation)
@@ -266,13 +274,21 @@ class Agreement:
         """A drop must outlast as many losses as a commit, and the unheard must not commit alone."""
         if not unheard or not (self._copies.are_wanted or record.keepers):
             return
-        copies = self._edge.node.settings.copies
-        running = sum(not each.has_stopped for each in unheard)
-        if journals < copies or (self._heads is None and running >= copies):
+        if journals < self._edge.node.settings.copies or self._may_commit(unheard):
             raise ConversationUnavailableError(
                 f"{unheard[0].address} may have a copy of the conversation, and does not answer, "
                 f"so the drop {effect}; start or forget it, and call again"
             )
+
+    def _may_commit(self, unheard: Sequence[Rumor]) -> bool:
+        """Return whether unheard members could acknowledge a commit among themselves."""
+        if self._heads is not None:
+            return False
+        settings = self._edge.node.settings
+        running = [each.member for each in unheard if not each.has_stopped]
+        return len(running) >= settings.copies or any(
+            "copies" in differing_names(settings.sums(), each.shared_sums) for each in running
+        )
 
     async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:
         """A member that is cut off finds this head at its next read or commit."""
@@ -311,6 +327,7 @@ class Agreement:
     async def clean_up(self) -> None:
         """Delete the heads that nothing needs, and look whether a full etcd has room again."""
         if self._heads is None:
+            await self._lowered.unheard()  # by the next commit, a member may be silent
             return
         if len(self._dead_heads) < _MOST_DEAD_HEADS:
             self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}

@@ -425,9 +425,9 @@ class ConversationMembers(Members):
         """Return whether it is sure that even the unheard members have no commit of it."""
         return await self.agreement.is_uncommitted(conversation)
 
-    def require_clock(self) -> None:
-        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
-        self.agreement.require_clock()
+    async def require_order(self) -> None:
+        """Raise while a commit or a hold cannot be ordered behind all confirmed deletions."""
+        await self.agreement.require_order()
 
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now."""

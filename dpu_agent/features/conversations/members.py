@@ -96,8 +96,8 @@ class Members:
         """Return whether it is sure that even the unheard members have no commit of it."""
         return False
 
-    def require_clock(self) -> None:
-        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
+    async def require_order(self) -> None:
+        """Raise while a commit or a hold cannot be ordered behind all confirmed deletions."""
 
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now, so that no earlier DELETE ends them."""
