@@ -263,7 +263,10 @@ class SyncConversation:
         self._calls.change(prefetch=True)
 
     def drop(self) -> None:
-        """Remove the conversation, and free the blocks that nothing else needs."""
+        """Remove the conversation, and free the blocks that nothing else needs.
+
+        A drop that fails may take effect all the same, so repeat it or ``read`` before an append.
+        """
         with self._lock:
             self._calls.change(drop=True)
             self._stand_on(messages.Conversation(), [])

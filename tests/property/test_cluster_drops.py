@@ -123,6 +123,22 @@ def test_a_lower_number_of_copies_undoes_no_drop(was_paused, new_cluster):
     assert cluster.commit(first, skipped_tokens=2)
 
 
+@pytest.mark.parametrize("copies", [2, 3])
+def test_a_restart_with_fewer_copies_undoes_no_drop(copies, new_cluster):
+    first, keeper, *_, last = committed(cluster := new_cluster(ADDRESSES, copies), copies + 2)
+    stop(first)
+    cluster.wait(2)
+    part(cluster, first, last)
+    cluster.change(keeper, drop=True)
+    cluster.share(copies=1)
+    cluster.restart(first)
+    cluster.wait()
+    assert "copies was lowered" in first.agent.causes()["member_away"]
+    assert not cluster.commit(first, skipped_tokens=1)
+    heal(cluster)
+    assert cluster.count_tokens(keeper) == 0
+
+
 @pytest.mark.parametrize("other", ["serves", "stopped", "forgotten", "silent later"])
 def test_a_lower_number_of_copies_stops_no_commit_if_all_drops_are_known(other, new_cluster):
     first, keeper = committed(cluster := new_cluster(ADDRESSES, 2), 2)

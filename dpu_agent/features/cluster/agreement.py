@@ -15,7 +15,7 @@ from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor
-from kvlane.cluster.settings import differing_names
+from kvlane.cluster.settings import copies_in
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
@@ -70,17 +70,22 @@ class Agreement:
         """Dead heads that the deleting member removes, unless it fails first."""
         copies.on_ended = self._note_ended
 
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        if cause := self._lowered.cause():
+            return {"member_away": cause}
+        return self._heads.causes() if self._heads else {}
+
     # Commits
 
     async def require_order(self) -> None:
         """Raise while this member cannot order a commit or a hold behind all confirmed drops."""
         if self._edge.node.lacks_cluster_clock:
             raise _without_cluster("nothing is committed or held")
-        if self._heads is None and (unheard := await self._lowered.unheard()):
-            raise ConversationUnavailableError(
-                f"{unheard[0]} has not answered since cluster.shared.copies was lowered, and may "
-                f"know of drops, so nothing is committed or held; start or forget it"
-            )
+        if self._heads is None:
+            await self._lowered.follow()
+        if cause := self._lowered.cause():
+            raise ConversationUnavailableError(f"{cause}; start or forget it")
 
     @contextlib.asynccontextmanager
     async def committing(
@@ -284,11 +289,9 @@ class Agreement:
         """Return whether unheard members could acknowledge a commit among themselves."""
         if self._heads is not None:
             return False
-        settings = self._edge.node.settings
         running = [each.member for each in unheard if not each.has_stopped]
-        return len(running) >= settings.copies or any(
-            "copies" in differing_names(settings.sums(), each.shared_sums) for each in running
-        )
+        theirs = filter(None, (copies_in(each.shared_sums) for each in running))
+        return len(running) >= min([self._edge.node.settings.copies, *theirs])
 
     async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:
         """A member that is cut off finds this head at its next read or commit."""
@@ -327,7 +330,7 @@ class Agreement:
     async def clean_up(self) -> None:
         """Delete the heads that nothing needs, and look whether a full etcd has room again."""
         if self._heads is None:
-            await self._lowered.unheard()  # by the next commit, a member may be silent
+            await self._lowered.follow()  # by the next commit, a member may be silent
             return
         if len(self._dead_heads) < _MOST_DEAD_HEADS:
             self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}

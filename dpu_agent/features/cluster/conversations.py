@@ -80,7 +80,7 @@ class ConversationMembers(Members):
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        return self.copies.heads.causes() if self.copies.heads else {}
+        return self.agreement.causes()
 
     # Finding a conversation
 

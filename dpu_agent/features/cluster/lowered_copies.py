@@ -11,10 +11,11 @@ import asyncio
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from kvlane.cluster.roster import Rumor
+from kvlane.cluster.settings import copies_in
 
 
 class LoweredCopies:
-    """Lives on the agent's loop. It saves nothing, because a start learns all drops anyway."""
+    """Lives on the agent's loop. After a start, the highest number of any member is its former."""
 
     def __init__(self, edge: Edge, deletions: Deletions) -> None:
         self._edge, self._deletions, self._roster = edge, deletions, edge.node.roster
@@ -22,20 +23,41 @@ class LoweredCopies:
         self._heard: dict[int, int] = {}
         """The boots that have answered, each with this member's number at the question."""
         self._asking: dict[int, asyncio.Task[None]] = {}
+        self._knows_members = False
+        self._awaited: list[str] = []
 
-    async def unheard(self) -> list[str]:
-        """Return the members that have not told their drops since ``copies`` was lowered."""
+    async def follow(self) -> None:
+        """Ask the members that have not told their drops since ``copies`` was lowered."""
+        if not self._knows_members:
+            self._knows_members = self._edge.node.has_exchanged
+            for address in *self._roster.peers, *self._roster.away():
+                sums = self._roster.members[address].member.shared_sums
+                self._former = max(self._former, copies_in(sums))
         if self._copies < self._former:
             await self._ask_present()
-        if self._copies < self._former:  # another call may have heard all meanwhile
-            away = [self._roster.members[address] for address in self._roster.away()]
-            unheard = [each for each in away if not self._is_heard(each)] + self._unasked()
-            # A confirmed drop is in as many journals as there were copies.
-            if len(unheard) >= self._former or not all(each.has_stopped for each in unheard):
-                return [each.address for each in unheard]
-        self._former = self._copies
-        self._heard.clear()
-        return []
+        self._awaited = self._find_awaited()
+        if not self._awaited:
+            self._former = self._copies
+            self._heard.clear()
+
+    def cause(self) -> str:
+        """Return the reason for refusing commits and holds, as of the last ``follow``."""
+        if not self._awaited:
+            return ""
+        return (
+            f"{self._awaited[0]} has not answered since cluster.shared.copies was lowered, and "
+            f"may know of drops, so nothing is committed or held"
+        )
+
+    def _find_awaited(self) -> list[str]:
+        if self._copies >= self._former:
+            return []
+        away = [self._roster.members[address] for address in self._roster.away()]
+        unheard = [each for each in away if not self._is_heard(each)] + self._unasked()
+        # A confirmed drop is in as many journals as there were copies.
+        if len(unheard) < self._former and all(each.has_stopped for each in unheard):
+            return []
+        return [each.address for each in unheard]
 
     @property
     def _copies(self) -> int:
