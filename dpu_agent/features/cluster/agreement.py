@@ -328,9 +328,12 @@ class Agreement:
                 self._ended_heads[record.copy_of or record.facts.id] = stamps
 
     async def clean_up(self) -> None:
-        """Delete the heads that nothing needs, and look whether a full etcd has room again."""
+        """Delete the heads that nothing needs, and look whether a full etcd has room again.
+
+        Without etcd, follow a lowered ``copies`` now: by the next commit a member may be silent.
+        """
         if self._heads is None:
-            await self._lowered.follow()  # by the next commit, a member may be silent
+            await self._lowered.follow()
             return
         if len(self._dead_heads) < _MOST_DEAD_HEADS:
             self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}

@@ -15,11 +15,12 @@ from kvlane.cluster.settings import copies_in
 
 
 class LoweredCopies:
-    """Lives on the agent's loop. After a start, the highest number of any member is its former."""
+    """Lives on the agent's loop."""
 
     def __init__(self, edge: Edge, deletions: Deletions) -> None:
         self._edge, self._deletions, self._roster = edge, deletions, edge.node.roster
         self._former = self._copies
+        """The number on which drops may rely. After a start it is the highest of any member."""
         self._heard: dict[int, int] = {}
         """The boots that have answered, each with this member's number at the question."""
         self._asking: dict[int, asyncio.Task[None]] = {}
