@@ -12,9 +12,9 @@ from tests.support.operated_cluster import (
     CHAT,
     ETCD,
     committed,
+    drop_unconfirmed,
     forget,
     heal,
-    hold,
     part,
     records,
     stop,
@@ -50,8 +50,7 @@ def test_with_one_copy_a_drop_in_a_partition_is_applied_but_not_confirmed(goes_o
     part(cluster, third)
     assert cluster.commit(third, skipped_tokens=1)
     cluster.wait(1)
-    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
-        cluster.change(first, drop=True)
+    drop_unconfirmed(cluster, first)
     assert not records(first)
     assert first.agent.keeper.ledger.counts["dropped_total"] == 1
     cluster.wait(1)
@@ -77,8 +76,7 @@ def test_a_member_that_has_not_found_its_cluster_confirms_no_drop(new_cluster, m
     cluster.cut_off(3)
     (new,) = cluster.start(1)
     assert cluster.commit(new, skipped_tokens=1)
-    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
-        cluster.change(new, drop=True)
+    drop_unconfirmed(cluster, new)
 
 
 @with_and_without_etcd
@@ -106,57 +104,48 @@ def test_a_drop_by_name_is_confirmed_only_for_all_namespaces(etcd, has_stopped, 
     assert not any(map(records, cluster.machines))
 
 
-@pytest.mark.parametrize("was_paused", [False, True], ids=["cut off", "paused"])
-def test_a_lower_number_of_copies_undoes_no_drop(was_paused, new_cluster):
-    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
-    if was_paused:
-        first.agent.loop.pause()
-    part(cluster, first)
-    cluster.change(keeper, drop=True)
-    cluster.share(copies=1)
-    first.agent.loop.resume()
-    with pytest.raises(ConversationUnavailableError, match="copies was lowered"):
-        hold(cluster, first)
-    assert not cluster.commit(first, skipped_tokens=1)
-    heal(cluster)
-    assert cluster.count_tokens(keeper) == 0
-    assert cluster.commit(first, skipped_tokens=2)
-
-
-@pytest.mark.parametrize("copies", [2, 3])
-def test_a_restart_with_fewer_copies_undoes_no_drop(copies, new_cluster):
-    first, keeper, *_, last = committed(cluster := new_cluster(ADDRESSES, copies), copies + 2)
-    stop(first)
+@with_and_without_etcd
+@pytest.mark.parametrize("event", ["join", "restart", "fewer copies"])
+def test_a_drop_is_confirmed_only_if_it_ends_no_later_commit(event, etcd, new_cluster):
+    first, keeper, _, last = committed(cluster := new_cluster(ADDRESSES, 2, etcd), 4)
+    stop(last)
     cluster.wait(2)
-    part(cluster, first, last)
-    cluster.change(keeper, drop=True)
-    cluster.share(copies=1)
-    cluster.restart(first)
+    cluster.cut_off(0, cluster.machines.index(last), 4)
     cluster.wait()
-    assert "copies was lowered" in first.agent.causes()["member_away"]
-    assert not cluster.commit(first, skipped_tokens=1)
-    heal(cluster)
-    assert cluster.count_tokens(keeper) == 0
-
-
-@pytest.mark.parametrize("other", ["serves", "stopped", "forgotten", "silent later"])
-def test_a_lower_number_of_copies_stops_no_commit_if_all_drops_are_known(other, new_cluster):
-    first, keeper = committed(cluster := new_cluster(ADDRESSES, 2), 2)
-    if other == "stopped":
-        stop(keeper)
-    if other == "forgotten":
-        part(cluster, keeper)
-        forget(first, keeper)
-    cluster.share(first, copies=1)
-    if other == "silent later":
-        cluster.wait(2)
-        part(cluster, keeper)
+    if etcd:
+        cluster.change(keeper, drop=True)
+    else:
+        drop_unconfirmed(cluster, keeper)
+        with pytest.raises(ConversationUnavailableError):
+            cluster.change(keeper, drop=True)
+    if event == "join":
+        cluster.add()
+    elif event == "restart":
+        cluster.restart(last)
+    else:
+        cluster.share(copies=1)
+    cluster.wait()
+    assert first.agent.serves
     assert cluster.commit(first, skipped_tokens=1)
+    if event != "restart":
+        cluster.restart(last)
+    heal(cluster)
+    if etcd:
+        assert cluster.count_tokens(keeper) == 2  # the prompt, and the later commit
+    cluster.change(keeper, drop=True)
+    assert not any(map(records, cluster.machines))
 
 
-def test_a_drop_is_refused_while_a_silent_member_has_fewer_copies(new_cluster):
-    first, second, third = committed(cluster := new_cluster(ADDRESSES, 1), 3)
-    part(cluster, third)
-    cluster.share(first, second, copies=2)
-    with pytest.raises(ConversationUnavailableError, match="the drop is refused"):
-        cluster.change(first, drop=True)
+@pytest.mark.parametrize("fate", ["stopped", "killed", "forgotten"])
+def test_a_drop_is_confirmed_without_a_member_that_cannot_commit(fate, new_cluster):
+    first, keeper, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    if fate == "stopped":
+        stop(first)
+    elif fate == "killed":
+        first.agent.kill()
+    else:
+        part(cluster, first)
+        forget(keeper, first)
+    cluster.wait()
+    cluster.change(keeper, drop=True)
+    assert not records(keeper) + records(third)

@@ -5,7 +5,16 @@ from contextlib import suppress
 import pytest
 
 from kvlane.errors import ConversationUnavailableError
-from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, hold, part, records
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    CHAT,
+    committed,
+    drop_unconfirmed,
+    heal,
+    hold,
+    part,
+    records,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +62,7 @@ def test_the_end_of_a_lease_undoes_no_drop(new_cluster):
     first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
     hold(cluster, first, ttl_ms=50_000)
     part(cluster, first)
-    cluster.change(keeper, drop=True)
+    drop_unconfirmed(cluster, keeper)
     cluster.share(copies=1)
     cluster.wait(40)
     heal(cluster)

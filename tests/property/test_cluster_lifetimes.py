@@ -13,6 +13,7 @@ from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane.cluster import roster
 from kvlane.cluster.limits import SECOND
+from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from tests.support.operated_cluster import ADDRESSES, CHAT, ETCD, records
 
@@ -39,11 +40,19 @@ class Lifetime:
             assert status in (KeyStatus.OK, KeyStatus.EXISTS)
             self.blocks[key] = key
         if self.tokens.get(chat) and rng.random() < 0.3:
-            cluster.change(machine, chat, drop=True)
+            self.drop(machine, chat, absent)
             self.tokens[chat] = 0
         else:
             assert cluster.commit(machine, chat)
             self.tokens[chat] = (self.tokens.get(chat) or 1) + 1
+
+    def drop(self, machine, chat, absent):
+        try:
+            self.cluster.change(machine, chat, drop=True)
+        except ConversationUnavailableError as error:
+            may_be_unconfirmed = absent and not self.cluster.site.config.cluster.etcd
+            if not (may_be_unconfirmed and "applied but not confirmed" in str(error)):
+                raise
 
     def check(self):
         cluster = self.cluster

@@ -15,6 +15,7 @@ from tests.support.operated_cluster import (
     CHAT,
     committed,
     drop_blocks,
+    drop_unconfirmed,
     forget,
     heal,
     part,
@@ -52,7 +53,7 @@ def test_refused_deletes_and_expiries_do_not_fence_the_larger_side(cluster):
 def test_a_member_whose_own_journal_has_overflowed_applies_a_missed_drop(cluster):
     first, keeper, _ = committed(cluster, 3)
     part(cluster, first)
-    cluster.change(keeper, drop=True)
+    drop_unconfirmed(cluster, keeper)
     cluster.wait(2)
     assert {cluster.delete(first) for _ in range(10)} == {KeyStatus.ABORTED}
     assert fenced_after_healing(cluster) in ([], [first])
@@ -65,7 +66,7 @@ def test_a_call_before_a_death_is_noticed_fences_only_a_late_member(call, away_s
     first, keeper, _ = committed(cluster, 3)
     cluster.cut_off(cluster.machines.index(keeper))
     if call == "drop":
-        cluster.change(first, drop=True)
+        drop_unconfirmed(cluster, first)
     else:
         store_value(first)
     cluster.wait(away_s)
@@ -135,7 +136,9 @@ def test_newcomers_are_fenced_only_if_they_are_cut_off_with_their_seed(
         part(cluster, first)
     if forgets:
         forget(keeper, first)
-    cluster.change(keeper, drop=True)
+        cluster.change(keeper, drop=True)
+    else:
+        drop_unconfirmed(cluster, keeper)
     cluster.wait(130)
     assert fenced_after_healing(cluster) == [first, *newcomers * is_cut_off]
     assert cluster.count_tokens(keeper) == 0
@@ -158,7 +161,7 @@ def test_a_forgotten_machine_that_boots_again_fences_no_other(cluster):
 def test_a_late_member_spreads_no_dropped_conversation_before_it_is_fenced(side, cluster):
     *sides, third = committed(cluster, 3)
     part(cluster, late := sides[side])
-    cluster.change(third, drop=True)
+    drop_unconfirmed(cluster, third)
     cluster.wait(120)
     with (
         patch.object(deletions.Inquiries, "take", return_value=[]),
@@ -190,7 +193,7 @@ def test_newcomers_are_fenced_although_their_seed_is_gone(leaves, cluster):
     cluster.cut_off(0, 3, 4)
     cluster.wait()
     newcomers = cluster.start(2)
-    cluster.change(keeper, drop=True)
+    drop_unconfirmed(cluster, keeper)
     cluster.wait(130)
     assert not leaves or first.agent.loop.wait_for(first.agent.leave())
     stop(first)

@@ -8,6 +8,7 @@ import pytest
 from dpu_agent.features.conversations.catalogue import COPIES
 from kvlane.cluster.limits import SECOND
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest, ReadConversationRequest
+from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.cluster import Cluster, host_of
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
@@ -62,12 +63,12 @@ class Operated(Cluster):
         reading = machine.agent.conversations.read(ReadConversationRequest(conversation=chat.named))
         return len(machine.agent.loop.wait_for(reading).blocks.tokens)
 
-    def share(self, *machines, **settings):
-        """Change shared settings in all files, and have some members or all reload them."""
+    def share(self, **settings):
+        """Change shared settings in the files of all members."""
         section = self.site.config.cluster
         section = replace(section, shared=replace(section.shared, **settings))
         self.site.config = replace(self.site.config, cluster=section)
-        for agent in [each.agent for each in machines] or self.running():
+        for agent in self.running():
             agent.loop.call_soon(agent.member.reconfigure, self.site.config)
         self.wait(1)
 
@@ -80,6 +81,11 @@ class Operated(Cluster):
 
 def hold(cluster, machine, lease="", ttl_ms=3_600_000):
     cluster.change(machine, hold={"lease": lease, "ttl_ms": ttl_ms})
+
+
+def drop_unconfirmed(cluster, machine):
+    with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
+        cluster.change(machine, drop=True)
 
 
 def records(machine, where="1"):

@@ -10,12 +10,10 @@ from dpu_agent.features.cluster.conversation_copies import ConversationCopies, F
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, heads_of, tombstone
-from dpu_agent.features.cluster.lowered_copies import LoweredCopies
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
 from kvlane.cluster.roster import Rumor
-from kvlane.cluster.settings import copies_in
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
@@ -60,7 +58,6 @@ class Agreement:
         self._edge, self._keeper, self._copies, self._survey = edge, keeper, copies, survey
         self._deletions, self._heads = deletions, copies.heads
         self._roster, self._address = edge.node.roster, edge.node.mail.address
-        self._lowered = LoweredCopies(edge, deletions)
         self.is_etcd_up: Callable[[], bool] = lambda: True
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
@@ -70,22 +67,12 @@ class Agreement:
         """Dead heads that the deleting member removes, unless it fails first."""
         copies.on_ended = self._note_ended
 
-    def causes(self) -> dict[str, str]:
-        """Return the present conditions."""
-        if cause := self._lowered.cause():
-            return {"member_away": cause}
-        return self._heads.causes() if self._heads else {}
-
     # Commits
 
-    async def require_order(self) -> None:
-        """Raise while this member cannot order a commit or a hold behind all confirmed drops."""
+    def require_clock(self) -> None:
+        """Raise while this member lacks its cluster's clock."""
         if self._edge.node.lacks_cluster_clock:
             raise _without_cluster("nothing is committed or held")
-        if self._heads is None:
-            await self._lowered.follow()
-        if cause := self._lowered.cause():
-            raise ConversationUnavailableError(f"{cause}; start or forget it")
 
     @contextlib.asynccontextmanager
     async def committing(
@@ -96,8 +83,8 @@ class Agreement:
         So etcd never names a version that the loss of this member would take away.
         """
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
-        await self.require_order()
         copies = self._copies.are_wanted and self._copies.require_members()
+        self.require_clock()
         if self._heads is not None:
             await self._heads.require_room()
             head = await self._head_of(self._heads, conversation)
@@ -235,7 +222,8 @@ class Agreement:
     async def drop(self, record: ConversationRecord) -> list[str]:
         """End a locked conversation on all members, or raise if a replica may outlast that.
 
-        Return the silent members that commit alone, because such a commit outranks the drop.
+        Return the silent members that may still commit to it. Only etcd stops them: however few
+        they are, others may join them, or their ``copies`` may be lowered.
         """
         node, conversation = self._edge.node, record.facts.id
         if node.awaits_seed and self._copies.are_wanted:
@@ -260,7 +248,7 @@ class Agreement:
                 "too few members have synced the drop, so it may or may not last; see "
                 "`kvlane cluster status`, and call again"
             )
-        if self._heads is not None or self._copies.are_wanted:
+        if self._heads is not None:
             return []
         return [UNMET] if node.awaits_seed else running
 
@@ -276,22 +264,16 @@ class Agreement:
         journals: int,
         effect: str = "is refused",
     ) -> None:
-        """A drop must outlast as many losses as a commit, and the unheard must not commit alone."""
+        """A drop must outlast as many losses as a commit, and spare a side that can commit."""
         if not unheard or not (self._copies.are_wanted or record.keepers):
             return
-        if journals < self._edge.node.settings.copies or self._may_commit(unheard):
+        copies = self._edge.node.settings.copies
+        running = sum(not each.has_stopped for each in unheard)
+        if journals < copies or (self._heads is None and running >= copies):
             raise ConversationUnavailableError(
                 f"{unheard[0].address} may have a copy of the conversation, and does not answer, "
                 f"so the drop {effect}; start or forget it, and call again"
             )
-
-    def _may_commit(self, unheard: Sequence[Rumor]) -> bool:
-        """Return whether unheard members could acknowledge a commit among themselves."""
-        if self._heads is not None:
-            return False
-        running = [each.member for each in unheard if not each.has_stopped]
-        theirs = filter(None, (copies_in(each.shared_sums) for each in running))
-        return len(running) >= min([self._edge.node.settings.copies, *theirs])
 
     async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:
         """A member that is cut off finds this head at its next read or commit."""
@@ -328,12 +310,8 @@ class Agreement:
                 self._ended_heads[record.copy_of or record.facts.id] = stamps
 
     async def clean_up(self) -> None:
-        """Delete the heads that nothing needs, and look whether a full etcd has room again.
-
-        Without etcd, follow a lowered ``copies`` now: by the next commit a member may be silent.
-        """
+        """Delete the heads that nothing needs, and look whether a full etcd has room again."""
         if self._heads is None:
-            await self._lowered.follow()
             return
         if len(self._dead_heads) < _MOST_DEAD_HEADS:
             self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}

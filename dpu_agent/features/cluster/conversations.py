@@ -80,7 +80,7 @@ class ConversationMembers(Members):
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        return self.agreement.causes()
+        return self.copies.heads.causes() if self.copies.heads else {}
 
     # Finding a conversation
 
@@ -425,9 +425,9 @@ class ConversationMembers(Members):
         """Return whether it is sure that even the unheard members have no commit of it."""
         return await self.agreement.is_uncommitted(conversation)
 
-    async def require_order(self) -> None:
-        """Raise while a commit or a hold cannot be ordered behind all confirmed deletions."""
-        await self.agreement.require_order()
+    def require_clock(self) -> None:
+        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
+        self.agreement.require_clock()
 
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now."""
@@ -446,7 +446,7 @@ class ConversationMembers(Members):
         self.copies.note_use(conversation)
 
     async def drop_everywhere(self, record: ConversationRecord) -> list[str]:
-        """End a locked conversation on all members; return the silent ones that may undo that."""
+        """End a locked conversation on all members; return the silent ones that may commit."""
         silent = await self.agreement.drop(record)
         await self._tell_earlier_releases(ConversationCall(discard=record.facts.id))
         return silent

@@ -268,7 +268,7 @@ class Keeper:
     async def _commit(
         self, draft: Draft, request: messages.WriteConversationRequest
     ) -> ConversationRecord:
-        await self.members.require_order()  # before the rows get their stamps
+        self.members.require_clock()  # before the rows get their stamps
         keys = keys_of(draft.blocks)
         is_whole = await self.secure(keys, draft.namespace, is_held=draft.is_held)
         if draft.is_held and request.row_bytes and not is_whole:
@@ -392,7 +392,7 @@ class Keeper:
     async def hold(self, record: ConversationRecord, asked: messages.ConversationHold) -> None:
         """Change a lease of a locked conversation, which may be new."""
         if asked.ttl_ms:
-            await self.members.require_order()
+            self.members.require_clock()
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         if asked.ttl_ms:

@@ -96,8 +96,8 @@ class Members:
         """Return whether it is sure that even the unheard members have no commit of it."""
         return False
 
-    async def require_order(self) -> None:
-        """Raise while a commit or a hold cannot be ordered behind all confirmed deletions."""
+    def require_clock(self) -> None:
+        """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
 
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now, so that no earlier DELETE ends them."""
@@ -118,7 +118,7 @@ class Members:
         """Have the copies learn soon that a conversation is in use. Any thread may call."""
 
     async def drop_everywhere(self, record: ConversationRecord) -> list[str]:
-        """End a locked conversation on all members; return the silent ones that may undo that."""
+        """End a locked conversation on all members; return the silent ones that may commit."""
         return []
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:

@@ -105,17 +105,7 @@ class SharedSettings:
         """A CRC-32 of each setting, for other members to compare. So add settings at the end."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         values["quotas"] = sorted((name, quota.share) for name, quota in self.quotas.items())
-        return [_sum_of(value) for value in values.values()]
-
-
-def _sum_of(value: object) -> int:
-    return zlib.crc32(json.dumps(value).encode())
-
-
-def copies_in(sums: Sequence[int]) -> int:
-    """The number of copies that a member's ``sums`` stand for, or 0 if they do not tell."""
-    by_name = dict(zip((each.name for each in fields(SharedSettings)), sums, strict=False))
-    return next((n for n in range(1, MAX_COPIES + 1) if _sum_of(n) == by_name.get("copies")), 0)
+        return [zlib.crc32(json.dumps(value).encode()) for value in values.values()]
 
 
 def differing_names(ours: Sequence[int], theirs: Sequence[int]) -> list[str]:
