@@ -136,16 +136,92 @@ def test_a_drop_is_confirmed_only_if_it_ends_no_later_commit(event, etcd, new_cl
     assert not any(map(records, cluster.machines))
 
 
-@pytest.mark.parametrize("fate", ["stopped", "killed", "forgotten"])
+@pytest.mark.parametrize("fate", ["stopped", "forgotten"])
 def test_a_drop_is_confirmed_without_a_member_that_cannot_commit(fate, new_cluster):
     first, keeper, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
     if fate == "stopped":
         stop(first)
-    elif fate == "killed":
-        first.agent.kill()
     else:
         part(cluster, first)
         forget(keeper, first)
     cluster.wait()
     cluster.change(keeper, drop=True)
     assert not records(keeper) + records(third)
+    if fate == "stopped":
+        cluster.restart(first)
+        heal(cluster)
+        assert not records(first)
+
+
+def test_a_drop_is_refused_while_the_silent_side_can_commit(new_cluster):
+    first, keeper, *_ = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first, keeper)
+    with pytest.raises(ConversationUnavailableError, match="the drop is refused"):
+        cluster.change(first, drop=True)
+    assert cluster.count_tokens(first) == 2
+
+
+@with_and_without_etcd
+@pytest.mark.parametrize(
+    ("hidden", "sponsor"),
+    [("new", "stops"), ("new", "returns"), ("restarted", "returns"), ("restarted", "is forgotten")],
+)
+def test_a_drop_allows_for_members_that_a_cut_off_one_has_admitted(
+    hidden, sponsor, etcd, new_cluster
+):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2, etcd), 3)
+    stopped = cluster.start(2) if hidden == "restarted" else []
+    for machine in stopped:
+        stop(machine)
+    cluster.wait(2)
+    cluster.cut_off(0, 3, 4)
+    cluster.wait()
+    for machine in stopped:
+        cluster.restart(machine)
+    writer, _ = stopped + cluster.start(2 - len(stopped))
+    assert cluster.commit(writer, skipped_tokens=1)
+    stop(first)
+    cluster.wait(2)
+    cluster.site.network.cuts.clear()
+    cluster.cut_off(3, 4)
+    cluster.wait(60)
+    if sponsor == "returns":
+        cluster.restart(first)
+    if sponsor == "is forgotten":
+        forget(keeper, first)
+    cluster.wait()
+    if not etcd:
+        with pytest.raises(ConversationUnavailableError):
+            cluster.change(keeper, drop=True)
+        return
+    cluster.change(keeper, drop=True)
+    cluster.wait(90)
+    assert cluster.count_tokens(writer) == 0
+
+
+def test_a_drop_reaches_a_member_that_only_others_have_met(new_cluster, monkeypatch):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    stop(keeper)
+    cluster.wait(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(first.agent.member.node.roster, "apply", lambda *_: None)
+        cluster.restart(keeper)
+        cluster.wait(5)
+    assert keeper.agent.serves
+    assert records(keeper)
+    assert first.agent.member.node.roster.away()
+    cluster.change(first, drop=True)
+    assert not records(keeper)
+
+
+def test_the_head_of_a_drop_goes_after_a_killed_member_has_returned(new_cluster):
+    first, _, third = committed(cluster := new_cluster(ADDRESSES, 2, ETCD), 3)
+    heads, (record,) = first.agent.keeper.members.copies.heads, records(first)
+    third.agent.kill()
+    cluster.wait()
+    cluster.change(first, drop=True)
+    cluster.wait(90)
+    assert first.agent.loop.wait_for(heads.get(record.facts.id)).dropped_at
+    cluster.restart(third)
+    cluster.wait(90)
+    assert not first.agent.loop.wait_for(heads.get(record.facts.id)).revision

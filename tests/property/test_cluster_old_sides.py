@@ -10,7 +10,15 @@ from dpu_agent.features.conversations.catalogue import OWN
 from dpu_agent.features.conversations.ledger import new_record
 from kvlane.control.v1.conversations_pb2 import ConversationHold
 from kvlane.errors import StaleVersionError
-from tests.support.operated_cluster import ADDRESSES, CHAT, committed, heal, part, records
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    CHAT,
+    committed,
+    drop_unconfirmed,
+    heal,
+    part,
+    records,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +36,7 @@ def test_a_dropped_fork_does_not_return_with_its_old_replica(new_cluster):
     cluster.site.network.cuts.clear()
     cluster.wait(60)
     (name,) = forks(cluster)
-    cluster.change(first, CHAT._replace(name=name), drop=True)
+    drop_unconfirmed(cluster, first, CHAT._replace(name=name))
     cluster.restart(keeper)
     heal(cluster)
     assert set(map(cluster.count_tokens, cluster.machines)) == {4}

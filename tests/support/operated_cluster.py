@@ -83,9 +83,9 @@ def hold(cluster, machine, lease="", ttl_ms=3_600_000):
     cluster.change(machine, hold={"lease": lease, "ttl_ms": ttl_ms})
 
 
-def drop_unconfirmed(cluster, machine):
+def drop_unconfirmed(cluster, machine, chat=CHAT):
     with pytest.raises(ConversationUnavailableError, match="applied but not confirmed"):
-        cluster.change(machine, drop=True)
+        cluster.change(machine, chat, drop=True)
 
 
 def records(machine, where="1"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from typing import NamedTuple
 
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies, Found
@@ -21,6 +21,9 @@ from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersio
 UNMET = "another member"
 """The name of the unheard members while this one has not found its cluster."""
 _MOST_DEAD_HEADS = 1 << 16
+_DROP_ROUNDS = 3
+_LEARNT_AFTER_S = 60.0
+"""In this time after the last member's return, those that it has admitted learn the drops."""
 
 
 class Survey(NamedTuple):
@@ -63,6 +66,7 @@ class Agreement:
         """The stamps of removed conversations, whose heads etcd may still have."""
         self._tombstones: dict[bytes, bytes] = {}
         """The heads that tell of drops, until all members have learnt those."""
+        self._tombstones_until_s = 0.0
         self._ended_heads: dict[bytes, set[bytes]] = {}
         """Dead heads that the deleting member removes, unless it fails first."""
         copies.on_ended = self._note_ended
@@ -222,7 +226,7 @@ class Agreement:
     async def drop(self, record: ConversationRecord) -> list[str]:
         """End a locked conversation on all members, or raise if a replica may outlast that.
 
-        Return the silent members that may still commit to it. Only etcd stops them: however few
+        Return the absent members that may still commit to it. Only etcd stops them: however few
         they are, others may join them, or their ``copies`` may be lowered.
         """
         node, conversation = self._edge.node, record.facts.id
@@ -233,13 +237,13 @@ class Agreement:
             with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side
                 head = await self._heads.get(conversation)
                 record.heads.extend([head.stamp] if head.revision and not head.dropped_at else [])
-        deletion = node.new_deletion()
-        deletion.conversations = conversation
-        deletion.stamp = max(deletion.stamp, record.born + 1)
-        deletion.ended_heads.extend(sorted(heads_of(record)) if self._heads else ())
-        spread = await self._deletions.spread(deletion)
+        for _ in range(_DROP_ROUNDS):
+            deletion, asked = self._new_drop(record), set(self._roster.by_boot)
+            spread = await self._deletions.spread(deletion)
+            if not (unasked := await self._find_unasked(asked, spread.views)):
+                break
         unheard = self._unheard(spread.unheard)
-        running = [each.address for each in unheard if not each.has_stopped]
+        running = [UNMET] if node.awaits_seed else unasked + self._may_run(unheard)
         if running and self._heads is not None:
             await self._bury(self._heads, conversation, tombstone(deletion.stamp, self._address))
         self._require_final(record, unheard, spread.custodians, "may or may not last")
@@ -248,9 +252,26 @@ class Agreement:
                 "too few members have synced the drop, so it may or may not last; see "
                 "`kvlane cluster status`, and call again"
             )
-        if self._heads is not None:
-            return []
-        return [UNMET] if node.awaits_seed else running
+        return running if self._heads is None else []
+
+    def _new_drop(self, record: ConversationRecord) -> Deletion:
+        deletion = self._edge.node.new_deletion()
+        deletion.conversations = record.facts.id
+        deletion.stamp = max(deletion.stamp, record.born + 1)
+        deletion.ended_heads.extend(sorted(heads_of(record)) if self._heads else ())
+        return deletion
+
+    async def _find_unasked(self, asked: Container[int], views: Mapping[int, str]) -> list[str]:
+        """Return the members that have come during a drop, also if only others have met them."""
+        for digest, address in views.items():
+            differs = digest != self._edge.node.around().members_digest
+            if differs and address != self._address and not await self._edge.exchange(address):
+                return [address]
+        return [each.address for each in self._roster.by_boot.values() if each.boot not in asked]
+
+    def _may_run(self, unheard: Sequence[Rumor]) -> list[str]:
+        """Return those that may still run, or may have admitted members that do."""
+        return [each.address for each in unheard if each not in self._edge.node.stops]
 
     def _unheard(self, silent_boots: Container[int]) -> list[Rumor]:
         away = self._roster.away()
@@ -285,6 +306,7 @@ class Agreement:
             raise ConversationUnavailableError("another member commits meanwhile; call again")
         if len(self._tombstones) < _MOST_DEAD_HEADS:
             self._tombstones[conversation] = new.stamp
+            self._tombstones_until_s = self._edge.now_s() + _LEARNT_AFTER_S
 
     async def note_removed(self, removed: Sequence[ConversationRecord]) -> None:
         """End the copies of the conversations that have expired, and delete all their heads."""
@@ -315,7 +337,9 @@ class Agreement:
             return
         if len(self._dead_heads) < _MOST_DEAD_HEADS:
             self._dead_heads, self._ended_heads = self._ended_heads | self._dead_heads, {}
-        if self._deletions.have_all_learnt:
+        if self._tombstones and (self._edge.node.awaits_seed or self._may_run(self._unheard(()))):
+            self._tombstones_until_s = self._edge.now_s() + _LEARNT_AFTER_S
+        if self._deletions.have_all_learnt and self._edge.now_s() > self._tombstones_until_s:
             self._dead_heads |= {each: {stamp} for each, stamp in self._tombstones.items()}
             self._tombstones = {}
         await self._delete_heads(self._heads)

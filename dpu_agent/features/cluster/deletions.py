@@ -149,6 +149,8 @@ class Deletions:
             has_custody = self._journal.note(deletion)
             answer.is_synced = await self.save()
             answer.has_custody = answer.is_synced and has_custody
+        if deletion.conversations:
+            answer.asked_members = self._node.around().members_digest
         return answer
 
     def _stamped(self, deletion: Deletion) -> Deletion:

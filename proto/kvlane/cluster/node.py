@@ -40,6 +40,7 @@ from kvlane.cluster.search import Search
 from kvlane.cluster.seeds import Seeds
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.stamps import StampClock, Versions
+from kvlane.cluster.stops import WitnessedStops
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import ConfigError
@@ -91,6 +92,7 @@ class Node:
         me.withholds = not self.journal.is_current
         self.roster = Roster(me, timing)
         self.roster.forgotten_runs = self.journal.forgotten_runs
+        self.stops = WitnessedStops()
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)
@@ -457,6 +459,7 @@ class Node:
             self.journal.is_founding = False
         changes, self.roster.changes = self.roster.changes, []
         for old, new in changes:
+            self.stops.note_member(old, new)
             if old is None or _role_of(old) != _role_of(new):
                 self._note_placement(now)
                 self.directory.note_member(old, new, now)

@@ -58,6 +58,8 @@ class Search:
         """After ``spread``: the members that have synced the deletion."""
         self.custodians = 0
         """After ``spread``: the journals that the members which are away will ask."""
+        self.views: dict[int, str] = {}
+        """After ``spread`` of a drop: a member's address for each digest of present members."""
         self._removed = np.full_like(self.statuses, _NOT_FOUND)
         self.unmoved = 0
         """The number of found blocks that this member had, or was writing, when they were sent."""
@@ -217,6 +219,8 @@ class Search:
             self.unheard.discard(request.peer.boot)
             self.journals += request.answer.is_synced
             self.custodians += request.answer.has_custody
+            if request.answer.HasField("asked_members"):
+                self.views[request.answer.asked_members] = request.peer.address
         for position, status in _answers(request):
             if status != _NOT_FOUND and self._removed[position] != _ABORTED:
                 self._removed[position] = status

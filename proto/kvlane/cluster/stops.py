@@ -1,0 +1,38 @@
+"""The stopped members behind which no other member can be serving.
+
+A member that is cut off admits newcomers and restarted members, and these go on after its end.
+So a stop is **witnessed** only if its member has announced it, and no member has failed since.
+"""
+
+from __future__ import annotations
+
+from kvlane.cluster.roster import ALIVE, DEAD, LEFT, Rumor
+
+_MOST_STOPS = 4096
+
+
+class WitnessedStops:
+    """Follows one member's roster. It knows no stop from before that member's start."""
+
+    def __init__(self) -> None:
+        self._boots: dict[str, int] = {}
+
+    def __contains__(self, member: Rumor) -> bool:
+        return self._boots.get(member.address) == member.boot
+
+    def note_member(self, old: Rumor | None, new: Rumor) -> None:
+        """Follow a change of the membership."""
+        if old is None or old.state >= DEAD:
+            if new.state != LEFT or not new.is_away:
+                self._boots.pop(new.address, None)
+        elif _is_announced_stop(old, new):
+            self._boots[new.address] = new.boot
+            if len(self._boots) > _MOST_STOPS:
+                del self._boots[next(iter(self._boots))]
+        elif new.state >= DEAD or new.boot != old.boot:
+            self._boots.clear()
+
+
+def _is_announced_stop(old: Rumor, new: Rumor) -> bool:
+    has_left = (old.boot, old.state, new.state) == (new.boot, ALIVE, LEFT)
+    return has_left and not new.may_run_forgotten
