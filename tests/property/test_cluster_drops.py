@@ -3,6 +3,7 @@
 import pytest
 
 from dpu_agent.features.cluster.heads import Head
+from dpu_agent.features.conversations.members import Members
 from kvlane.cluster.node import Node
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
@@ -225,3 +226,29 @@ def test_the_head_of_a_drop_goes_after_a_killed_member_has_returned(new_cluster)
     cluster.restart(third)
     cluster.wait(90)
     assert not first.agent.loop.wait_for(heads.get(record.facts.id)).revision
+
+
+def test_with_etcd_newcomers_of_a_forgotten_member_serve_no_dropped_conversation(new_cluster):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2, ETCD), 3)
+    cluster.cut_off(0, 3, 4)
+    cluster.wait()
+    writer, _ = cluster.start(2)
+    assert cluster.commit(writer, skipped_tokens=1)
+    first.agent.kill(loses_power=True)
+    forget(keeper, first)
+    cluster.wait()
+    cluster.change(keeper, drop=True)
+    with pytest.raises(ConversationUnavailableError, match="may have been dropped"):
+        cluster.count_tokens(writer)
+    writer.agent.keeper.members.require_fresh = Members().require_fresh  # it has read earlier
+    assert not cluster.commit(writer, skipped_tokens=2)
+
+
+def test_a_drop_trusts_no_stop_from_the_time_of_a_partition(new_cluster):
+    first, keeper, _, last = committed(cluster := new_cluster(ADDRESSES, 2), 4)
+    part(cluster, first)
+    stop(last)
+    cluster.wait(2)
+    forget(keeper, first)
+    cluster.wait()
+    drop_unconfirmed(cluster, keeper)

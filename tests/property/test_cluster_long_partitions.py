@@ -20,6 +20,7 @@ from tests.support.operated_cluster import (
     heal,
     part,
     records,
+    retrieve_value,
     stop,
     store_value,
 )
@@ -269,3 +270,33 @@ def test_a_late_rumor_of_a_member_that_has_left_does_not_make_it_awaited(new_clu
     cluster.wait()
     restart_all(cluster, [*others, new])
     assert all(each.agent.serves for each in (*others, new))
+
+
+@pytest.mark.parametrize("call", ["DELETE", "NVMe Delete", "drop"])
+@pytest.mark.parametrize("is_late", [False, True], ids=["in time", "late"])
+def test_newcomers_of_a_stopped_member_bring_nothing_deleted_back(call, is_late, cluster):
+    first, keeper, _ = committed(cluster, 3)
+    assert cluster.store(first) == KeyStatus.OK
+    store_value(first)
+    cluster.cut_off(0, 3, 4)
+    cluster.wait()
+    newcomers = cluster.start(2)
+    stop(first)
+    cluster.wait(2)
+    cluster.site.network.cuts.clear()
+    cluster.cut_off(3, 4)
+    cluster.wait(15)
+    if call == "DELETE":
+        assert cluster.delete(keeper) == KeyStatus.OK
+    elif call == "NVMe Delete":
+        keeper.agent.loop.wait_for(keeper.agent.nvme.delete(b"key"))
+    else:
+        drop_unconfirmed(cluster, keeper)
+    cluster.wait(130 * is_late)
+    cluster.restart(first)
+    assert fenced_after_healing(cluster) == [first, *newcomers] * is_late
+    for machine in [first, *newcomers] * is_late:
+        drop_blocks(machine)
+    heal(cluster)
+    read = {"DELETE": cluster.retrieve, "NVMe Delete": retrieve_value, "drop": cluster.count_tokens}
+    assert not any(map(read[call], cluster.machines))

@@ -94,6 +94,8 @@ class Agreement:
             head = await self._head_of(self._heads, conversation)
             if record.tips or record.written:
                 self._keeper.ledger.require_admitted(record)
+            if not head.revision:
+                self._require_undropped(record)
             if head.revision and not head.dropped_at and head.stamp not in heads_of(record):
                 await self._require_outdated(record, head)
         if not copies:
@@ -130,6 +132,17 @@ class Agreement:
             drop = Deletion(id=head.dropped_at, conversations=conversation, stamp=head.dropped_at)
             await self._deletions.enact(Packet(deletion=drop))
         return head
+
+    def _require_undropped(self, record: ConversationRecord) -> None:
+        """A drop leaves no head for a newcomer of which its members have never heard."""
+        node = self._edge.node
+        if not (record.tips and node.journal.has_sponsors):
+            return
+        if len(absent := self._may_run(self._unheard(()))) >= node.settings.copies:
+            raise ConversationUnavailableError(
+                f"etcd does not know the conversation, and {absent[0]} does not answer, so it may "
+                f"have been dropped; start or forget that member, and call again"
+            )
 
     async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
         """A head may be replaced if the record has passed it, or if no member has its version.
@@ -200,7 +213,9 @@ class Agreement:
         try:
             if head is None:
                 await self._require_newest_of_all(record)
-            elif head.revision and not (head.dropped_at or has_seen(record, head.stamp)):
+            elif not head.revision:
+                self._require_undropped(record)
+            elif not (head.dropped_at or has_seen(record, head.stamp)):
                 await self._require_outdated(record, head)
         except StaleVersionError:
             raise ConversationUnavailableError(

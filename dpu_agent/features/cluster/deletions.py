@@ -115,8 +115,7 @@ class Deletions:
         """
         members = self._node.roster.members.values() if spread.unheard else ()
         silent = [each for each in members if each.boot in spread.unheard]
-        # One that has stopped finds out at its start whether the journals reach back far enough.
-        silent = [e for e in silent if not (e.has_stopped and e.member.orders_writes)]
+        silent = [each for each in silent if not self._is_covered_stop(each, deletion)]
         missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
         if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
             binding = copy(deletion)
@@ -128,6 +127,16 @@ class Deletions:
         keepers = self._node.around().copies.members.values()
         able = sum(each.member.orders_writes and each.identity not in missed_by for each in keepers)
         return spread.journals >= min(able, self._node.settings.copies)
+
+    def _is_covered_stop(self, member: Rumor, deletion: Deletion) -> bool:
+        """A stopped member finds out at its start whether the journals reach back far enough.
+
+        The members that it has admitted find that out only if the deletion binds it.
+        """
+        if not (member.has_stopped and member.member.orders_writes):
+            return False
+        is_bound = deletion.is_binding and member.identity in deletion.away
+        return is_bound or member in self._node.stops
 
     def _note_behind(self, search: Search) -> None:
         self._behind |= dict.fromkeys(sorted(search.unheard), False)

@@ -100,6 +100,11 @@ class DeletionJournal:
         """True if the member has missed no confirmed deletion."""
         return self.standing is Standing.CURRENT
 
+    @property
+    def has_sponsors(self) -> bool:
+        """True for a newcomer that the members which are away may not know."""
+        return bool(self._sponsors.learnt)
+
     def state(self) -> Journal:
         """All but the deletions."""
         return Journal(

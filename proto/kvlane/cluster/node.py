@@ -285,9 +285,13 @@ class Node:
 
     def new_deletion(self) -> Deletion:
         """Return a deletion with a new stamp, and with the members that are away now."""
-        away = sorted({self.roster.members[address].identity for address in self.roster.away()})
+        absent = [self.roster.members[address] for address in self.roster.away()]
+        away = sorted({each.identity for each in absent})
         deletion = Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
         deletion.stamp = self.clock.new_stamp()
+        if all(each.has_stopped and each.member.learns_deletions for each in absent):
+            # It will be confirmed, although members that those have admitted may still run.
+            deletion.is_binding = any(each not in self.stops for each in absent)
         return deletion
 
     def follow_journal(self, now: int) -> None:

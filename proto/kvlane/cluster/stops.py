@@ -1,7 +1,8 @@
 """The stopped members behind which no other member can be serving.
 
 A member that is cut off admits newcomers and restarted members, and these go on after its end.
-So a stop is **witnessed** only if its member has announced it, and no member has failed since.
+So a stop is **witnessed** only if its member has announced it, and since then no member has been
+away in any other way.
 """
 
 from __future__ import annotations
@@ -22,8 +23,12 @@ class WitnessedStops:
 
     def note_member(self, old: Rumor | None, new: Rumor) -> None:
         """Follow a change of the membership."""
-        if old is None or old.state >= DEAD:
-            if new.state != LEFT or not new.is_away:
+        if old is None:
+            return
+        if old.state >= DEAD:
+            if old.is_away and old not in self:  # it may have admitted them until now
+                self._boots.clear()
+            elif new.state != LEFT or not new.is_away:
                 self._boots.pop(new.address, None)
         elif _is_announced_stop(old, new):
             self._boots[new.address] = new.boot
