@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import hold
+from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.cache.index import key_words
+from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.segments.cursor import LiveRecords
@@ -39,7 +40,7 @@ ENTRY = np.dtype(
         ("pack_bytes", "<u4"),
         ("offset", "<u4"),
         ("digest", "V16"),  # zeros until a backup has read the block
-        ("stamp", "<i8"),  # 0 until a backup has listed the block, and outside of a cluster
+        ("stamp", "<i8"),  # at first the record's, without its marks; 0 outside of a cluster
     ]
 )
 """One block, with its place in a backup."""
@@ -93,7 +94,7 @@ def _in_files(parts: Iterator[LiveRecords]) -> Iterator[Entries]:
         for first in range(0, len(records), BACKUP_PART_BLOCKS):
             rows = records[first : first + BACKUP_PART_BLOCKS]
             entries = np.zeros(len(rows), ENTRY)
-            for name in ("key", "tenant", "flags"):
+            for name in ("key", "tenant", "flags", "stamp"):
                 entries[name] = rows[name]
             entries["write"] = rows["sequence"]
             entries["length"], entries["checksum"] = plain_facts(rows)
@@ -161,16 +162,27 @@ class TierReader:
             entries["tenant"] = self._sources.ids_of(piece.owners)
             yield entries
 
-    def fill(self, entries: Entries, pack: Bytes) -> Mask:
-        """Copy blocks from memory, or else from the files. One that has gone is left out."""
-        is_read = np.zeros(len(entries), np.bool_)
+    def stamps_in_files(self, keys: KeyArray) -> Stamps:
+        """Return the stamps that blocks have in the files; 0 for none."""
+        if self._files is None or not len(keys):
+            return np.zeros(len(keys), np.int64)
+        slots = peek(self._files.store.arrays, key_words(keys))[:, 0]
+        return self._files.store.stamps.of(slots) * (slots >= 0)
+
+    def fill(self, entries: Entries, pack: Bytes, needs_stamp: Mask | bool = False) -> Mask:
+        """Copy blocks from memory, or else from the files. One that has gone is left out.
+
+        Where a successor may have the same checksum, a block also ``needs_stamp`` as in its entry.
+        """
+        is_read, is_other = np.zeros((2, len(entries)), np.bool_)
         for store, memory in self._memories:
             rows = np.flatnonzero(~is_read & (entries["stored_length"] == entries["length"]))
             rows = rows[present(store, key_array(entries[rows]))]
             for first in range(0, len(rows), _PINNED_AT_ONCE):
-                some = entries[rows[first : first + _PINNED_AT_ONCE]]
+                some = entries[at_once := rows[first : first + _PINNED_AT_ONCE]]
                 slots = hold(store.arrays, key_words(key_array(some)))
                 try:
+                    is_other[at_once] = (slots < 0) | (store.stamps.of(slots) != some["stamp"])
                     for entry, slot in zip(
                         some[slots >= 0], slots[slots >= 0].tolist(), strict=True
                     ):
@@ -178,9 +190,10 @@ class TierReader:
                         pack[entry["offset"] :][: len(block)] = block
                 finally:
                     store.unpin(pinned := slots[slots >= 0], store.generations(pinned))
-            is_read[rows] = are_right(entries[rows], pack)
+            is_read[rows] = are_right(entries[rows], pack) & ~(is_other & needs_stamp)[rows]
         if self._files is not None:
             rows, address = np.flatnonzero(~is_read), pack.ctypes.data
+            stamped = np.flatnonzero(~is_read & needs_stamp)
             places = entries[rows][["key", "offset", "stored_length", "stored_checksum"]].tolist()
             records = [Record(key, address + at, *described) for key, at, *described in places]
             for row, each, status in zip(
@@ -189,4 +202,6 @@ class TierReader:
                 is_read[row] = status is ItemStatus.OK
                 if status not in (ItemStatus.OK, ItemStatus.NOT_FOUND):
                     self.unreadable.add(each.key)
+            stamps = self.stamps_in_files(key_array(entries[stamped]))
+            is_read[stamped] &= stamps <= entries["stamp"][stamped]
         return is_read

@@ -1,8 +1,15 @@
 """NVMe values stay right after the journal has forgotten their Stores."""
 
+import zlib
+from contextlib import AsyncExitStack
+
+import numpy as np
 import pytest
 
+from dpu_agent.core.block_entries import TierReader
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError
+from kvlane_tools.world.agents.hosts import PLAIN
 from tests.support.operated_cluster import (
     ADDRESSES,
     drop_blocks,
@@ -160,3 +167,47 @@ def test_a_restart_does_not_count_a_repaired_loss_again(cluster):
     first.agent.kill()
     cluster.wait()
     assert retrieve_value(restarted) is None
+
+
+def with_crc(value):
+    """All such values have the same checksum."""
+    return value + zlib.crc32(value).to_bytes(4, "little")
+
+
+async def supersede(agent, key, value, unfinished):
+    """Take a newer value into memory, as a read of another member's does."""
+    blocks, keys = agent.parts.blocks, key_rows([key])
+    await unfinished.enter_async_context(blocks.superseding(keys))
+    await agent.lane.store(agent.session(PLAIN), {key: value}, persistent=False)
+    blocks.stamp(keys, agent.member.node.clock.new_stamp())
+
+
+@pytest.mark.parametrize("has_base", [False, True], ids=["first", "incremental"])
+@pytest.mark.parametrize("successor", ["in memory", "in files"])
+def test_a_backup_pairs_no_value_with_the_stamp_of_another(
+    successor, has_base, cluster, monkeypatch
+):
+    first, *_ = cluster.start(3)
+    agent, wait_for = first.agent, first.agent.loop.wait_for
+    store_value(first, old := with_crc(b"old"))
+    (key,), blocks = first.disk.blocks, agent.parts.blocks
+    keys, listed = key_rows([key]), list(blocks.reader().walk())
+    values = {blocks.versions(keys)["stamp"][0]: old}
+    unfinished = AsyncExitStack()
+    if has_base:
+        wait_for(agent.back_up(first.backups))
+    if successor == "in files":
+        store_value(first, with_crc(b"two"))
+        store_value(first, with_crc(b"new"))
+        monkeypatch.setattr(TierReader, "walk", lambda _: (each.copy() for each in listed))
+    else:
+        wait_for(supersede(agent, key, with_crc(b"new"), unfinished))
+    values[blocks.versions(keys)["stamp"][0]] = with_crc(b"new")
+    assert len(values) == 2
+    wait_for(agent.back_up(first.backups))
+    wait_for(unfinished.aclose())
+    repository = agent._repository(first.backups)
+    name = repository.ids()[-1]
+    (entry,) = np.concatenate([load() for load in repository.loaders(name, repository.read(name))])
+    (pack,) = first.backups.rglob(f"*{bytes(entry['pack']).hex()}*")
+    assert pack.read_bytes()[entry["offset"] :][: entry["length"]] == values[entry["stamp"]]
