@@ -26,6 +26,11 @@ _GUESS = 1 << 20
 _ROW_BYTES, _TRIES, _DAY_MS = 32, 3, 86_400_000
 
 
+def commit_of(token: int) -> int:
+    """Return the token that names the commit of a token or a guess."""
+    return token & ~_GUESS
+
+
 class Chat(NamedTuple):
     """A conversation's name, and how its hosts keep it."""
 

@@ -16,7 +16,7 @@ from kvlane.cluster.roster import ALIVE
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chat_changes import ChatChanges
-from kvlane_tools.world.agents.chats import Chat, Chats
+from kvlane_tools.world.agents.chats import Chat, Chats, commit_of
 from kvlane_tools.world.agents.cluster import Cluster
 from kvlane_tools.world.agents.engines import Engines
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
@@ -132,12 +132,22 @@ class Claims:
             held = {token for token in said.owed(hosts.now) if said.turns[token].is_held}
             for _, tokens in self._chats.sides_of(chat) if chat not in self._chats.void else ():
                 if held.intersection(tokens):
-                    owed += [[block.key] for block in chat.blocks(tokens)]
+                    owed += [[key] for key in self._held_blocks(chat, tokens)]
         for keys in owed:
             if (count := max(map(self._count_readable, keys))) < hosts.copies:
                 hosts.complain(
                     "a copy is missing without a condition", f"{keys[0].hex()[:8]}: {count}"
                 )
+
+    def _held_blocks(self, chat: Chat, tokens: list[int]) -> Iterator[bytes]:
+        """A failed commit at the end may have lost its block before that had a second copy."""
+        turns = self._chats.histories[chat].turns
+        acknowledged = {token for token, turn in turns.items() if turn.is_acknowledged}
+        for at, block in enumerate(chat.blocks(tokens)):
+            is_owed = not acknowledged.isdisjoint(map(commit_of, tokens[at:]))
+            was_alone = block.key in self._cluster.damaged_alone
+            if is_owed or not was_alone or self._count_readable(block.key):
+                yield block.key
 
     def _count_readable(self, key: bytes) -> int:
         destroyed = self._destroyed_ids()

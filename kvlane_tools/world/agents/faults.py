@@ -182,6 +182,8 @@ class Faults:
         for key, saved in machine.disk.blocks.items():
             if self._rng.random() < 0.5:
                 machine.disk.blocks[key] = saved._replace(content=bytes(len(saved.content)))
+                if sum(key in each.disk.blocks for each in self._cluster.machines) == 1:
+                    self._cluster.damaged_alone.add(key)
         if machine.agent.serves:  # or else memory would hide the damage
             own, keys = machine.agent.parts.blocks, key_rows(list(machine.disk.blocks))
             machine.agent.loop.call_soon(own.demote, keys)
