@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.cache.index import key_words
-from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.segments.cursor import LiveRecords
@@ -110,6 +111,16 @@ def _once_each(found: list[Entries]) -> Entries:
     return entries[np.sort(best_first[firsts])]
 
 
+def _have_stamps(store: BlockStore, entries: Entries, slots: SlotArray | None = None) -> Mask:
+    """Return which blocks of a store have their entries' stamps; an entry with 0 asks for none."""
+    found: Mask = entries["stamp"] == 0
+    if not found.all():
+        if slots is None:
+            slots = peek(store.arrays, key_words(key_array(entries)))[:, 0]
+        found |= (slots >= 0) & (store.stamps.of(slots) == entries["stamp"])
+    return found
+
+
 class TierReader:
     """Lists and reads the blocks of all tiers, without counting a use or moving any."""
 
@@ -156,25 +167,37 @@ class TierReader:
 
     def _in_memory(self) -> Iterator[Entries]:
         for piece in pieces(self._stores, once=not self.unlisted, tiers=len(self._memories)):
-            entries = plain_entries(piece)
-            entries["write"] = piece.slots << _SLOT_SHIFT | piece.generations
-            entries["write"] |= np.uint64(IN_MEMORY | piece.tier << _TIER_SHIFT)
-            entries["tenant"] = self._sources.ids_of(piece.owners)
-            yield entries
+            yield self._entries_of(piece)
 
-    def stamps_in_files(self, keys: KeyArray) -> Stamps:
-        """Return the stamps that blocks have in the files; 0 for none."""
-        if self._files is None or not len(keys):
-            return np.zeros(len(keys), np.int64)
-        slots = peek(self._files.store.arrays, key_words(keys))[:, 0]
-        return self._files.store.stamps.of(slots) * (slots >= 0)
+    def _entries_of(self, piece: Piece) -> Entries:
+        entries = plain_entries(piece)
+        entries["write"] = piece.slots << _SLOT_SHIFT | piece.generations
+        entries["write"] |= np.uint64(IN_MEMORY | piece.tier << _TIER_SHIFT)
+        entries["tenant"] = self._sources.ids_of(piece.owners)
+        return entries
 
-    def fill(self, entries: Entries, pack: Bytes, needs_stamp: Mask | bool = False) -> Mask:
+    def describe_pinned(self, slots: SlotArray) -> Entries:
+        """Return the entries of pinned blocks of the top tier, which may be deleted by now."""
+        store = self._stores[0]
+        piece = Piece(
+            tier=0,
+            slots=slots,
+            keys=store.arrays.by_key.keys[slots].view(np.uint8),
+            generations=store.generations(slots).astype(np.int64),
+            lengths=store.lengths(slots),
+            checksums=store.checksums(slots).astype(np.int64),
+            owners=store.owners(slots),
+        )
+        entries = self._entries_of(piece)
+        entries["stamp"] = store.stamps.of(slots)
+        return entries
+
+    def fill(self, entries: Entries, pack: Bytes) -> Mask:
         """Copy blocks from memory, or else from the files. One that has gone is left out.
 
-        Where a successor may have the same checksum, a block also ``needs_stamp`` as in its entry.
+        So is one that lacks its entry's stamp, because a successor may have the same checksum.
         """
-        is_read, is_other = np.zeros((2, len(entries)), np.bool_)
+        is_read, is_same = np.zeros((2, len(entries)), np.bool_)
         for store, memory in self._memories:
             rows = np.flatnonzero(~is_read & (entries["stored_length"] == entries["length"]))
             rows = rows[present(store, key_array(entries[rows]))]
@@ -182,7 +205,7 @@ class TierReader:
                 some = entries[at_once := rows[first : first + _PINNED_AT_ONCE]]
                 slots = hold(store.arrays, key_words(key_array(some)))
                 try:
-                    is_other[at_once] = (slots < 0) | (store.stamps.of(slots) != some["stamp"])
+                    is_same[at_once] = (slots >= 0) & _have_stamps(store, some, slots)
                     for entry, slot in zip(
                         some[slots >= 0], slots[slots >= 0].tolist(), strict=True
                     ):
@@ -190,10 +213,10 @@ class TierReader:
                         pack[entry["offset"] :][: len(block)] = block
                 finally:
                     store.unpin(pinned := slots[slots >= 0], store.generations(pinned))
-            is_read[rows] = are_right(entries[rows], pack) & ~(is_other & needs_stamp)[rows]
+            is_read[rows] = are_right(entries[rows], pack) & is_same[rows]
         if self._files is not None:
             rows, address = np.flatnonzero(~is_read), pack.ctypes.data
-            stamped = np.flatnonzero(~is_read & needs_stamp)
+            had_stamps = _have_stamps(self._files.store, entries[rows])
             places = entries[rows][["key", "offset", "stored_length", "stored_checksum"]].tolist()
             records = [Record(key, address + at, *described) for key, at, *described in places]
             for row, each, status in zip(
@@ -202,6 +225,6 @@ class TierReader:
                 is_read[row] = status is ItemStatus.OK
                 if status not in (ItemStatus.OK, ItemStatus.NOT_FOUND):
                     self.unreadable.add(each.key)
-            stamps = self.stamps_in_files(key_array(entries[stamped]))
-            is_read[stamped] &= stamps <= entries["stamp"][stamped]
+            # The index lacks a key while its successor is written, so both looks frame one record.
+            is_read[rows] &= had_stamps & _have_stamps(self._files.store, entries[rows])
         return is_read

@@ -4,6 +4,7 @@ import itertools
 import json
 import shutil
 import struct
+import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -25,7 +26,7 @@ from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
-from tests.support.backups import disks, run
+from tests.support.backups import disks, run, target_in
 from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
@@ -83,6 +84,47 @@ def test_a_restore_leaves_present_values_and_brings_deleted_ones_back(tmp_path):
             host.store(key, value)
         run(agent, "backup restore")
         assert {key: host.retrieve(key)[0] for key in wanted} == wanted
+
+
+@pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "member"])
+def test_a_backup_has_the_keys_that_a_host_keeps_overwriting(kind, tmp_path):
+    def value_of(key, turn):
+        return (key + turn.to_bytes(7, "big")) * 512
+
+    def overwrite():
+        while not done.is_set():
+            for key in keys:
+                host.store(key, value_of(key, turns[-1] + 1))
+            turns.append(turns[-1] + 1)
+
+    key_file = tmp_path / "cluster.key"
+    assert CliRunner().invoke(main, ["cluster", "keygen", str(key_file)]).exit_code == 0
+    options = {
+        "compressed": ["--set=nvme.compression=zstd"],
+        "encrypted": [
+            *KeyPlace(tmp_path).agent_options,
+            f"--set=tenants.nvme={{pipeline: '{AES}'}}",
+        ],
+        "member": ["--set=cluster.listen=127.0.0.1:0", f"--set=cluster.key_file={key_file}"],
+    }.get(kind, [])
+    options = *options, *disks(tmp_path / "files", capacity="256MiB"), target_in(tmp_path / "to")
+    keys, turns, done = [b"a"], [0], threading.Event()
+    with target(PERSISTENT, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        with ThreadPoolExecutor(1) as pool, ExitStack() as undo:
+            undo.callback(done.set)
+            writing = pool.submit(overwrite)
+            wait_until(lambda: turns[-1] or writing.done())
+            backups = [(turns[-1], run(agent, "backup create")["backup"]) for _ in range(10)]
+        writing.result()
+        for first_turn, name in backups:
+            for key in keys:
+                host.delete(key)
+            run(agent, f"backup restore {name}")
+            for key in keys:
+                value, _ = host.retrieve(key)
+                turn = int.from_bytes(value[1:8], "big")
+                assert value == value_of(key, turn)
+                assert turn >= first_turn
 
 
 def test_a_store_may_demand_presence_or_absence(host):

@@ -2,11 +2,15 @@
 
 import zlib
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.block_entries import TierReader
+from dpu_agent.features.backup import checkpoint
+from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.hosts import PLAIN
@@ -206,8 +210,36 @@ def test_a_backup_pairs_no_value_with_the_stamp_of_another(
     assert len(values) == 2
     wait_for(agent.back_up(first.backups))
     wait_for(unfinished.aclose())
-    repository = agent._repository(first.backups)
+    ((stamp, value),) = backed_up(first)
+    assert value == values[stamp]
+
+
+def backed_up(machine):
+    """Yield the stamp and the bytes of each block of the newest backup."""
+    repository = machine.agent._repository(machine.backups)
     name = repository.ids()[-1]
-    (entry,) = np.concatenate([load() for load in repository.loaders(name, repository.read(name))])
-    (pack,) = first.backups.rglob(f"*{bytes(entry['pack']).hex()}*")
-    assert pack.read_bytes()[entry["offset"] :][: entry["length"]] == values[entry["stamp"]]
+    for entry in np.concatenate(list(repository.blocks_of(name, repository.read(name)))):
+        (pack,) = machine.backups.rglob(f"*{bytes(entry['pack']).hex()}*")
+        yield entry["stamp"], pack.read_bytes()[entry["offset"] :][: entry["length"]]
+
+
+@pytest.mark.parametrize("tier", ["memory", "files"])
+@pytest.mark.parametrize("stores", [0, 1, 2], ids=["restamped", "other place", "same place"])
+def test_a_backup_follows_a_value_that_changes_after_its_listing(
+    stores, tier, cluster, monkeypatch
+):
+    first, *_ = cluster.start(3)
+    agent, blocks = first.agent, first.agent.parts.blocks
+    store_value(first, value := with_crc(b"-"))
+    origin = Origin(bytes(16), bytes(16))
+    parts = SimpleNamespace(blocks=blocks, once_persistent=KeySet())
+    (listed,) = checkpoint._wanted(parts, origin, blocks.reader(), None)
+    monkeypatch.setattr(checkpoint, "_wanted", lambda *_: [listed.copy()])
+    for turn in range(stores):
+        store_value(first, value := with_crc(b"%d" % turn))
+    keys = key_rows(list(first.disk.blocks))
+    blocks.stamp(keys, stamp := agent.member.node.clock.new_stamp())
+    if tier == "files":
+        blocks.evict_from_upper_tiers(keys)
+    agent.loop.wait_for(agent.back_up(first.backups))
+    assert list(backed_up(first)) == [(stamp, value)]

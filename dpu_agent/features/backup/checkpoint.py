@@ -15,15 +15,8 @@ import numpy as np
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.core.block_entries import (
-    ENTRY,
-    IN_MEMORY,
-    Bytes,
-    Entries,
-    TierReader,
-    are_persistent,
-    key_array,
-)
+from dpu_agent.core.block_entries import ENTRY, Entries, TierReader, are_persistent, key_array
+from dpu_agent.features.backup.changed_blocks import ChangedBlocks
 from dpu_agent.features.backup.kept_tables import send_tables
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.manifests import Backup, listing
@@ -33,11 +26,9 @@ from dpu_agent.features.backup.repository import BACKUPS, Repository
 from dpu_agent.features.backup.restored_conversations import keys_of
 from dpu_agent.features.backup.saved_conversations import conversation_parts
 from dpu_agent.features.backup.sparing_duty import SparingDuty
-from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
-from dpu_agent.tiers.lower_tier import Mask
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import StorageFormatError
@@ -80,10 +71,8 @@ def create(
             renew(False)
             advance(done, total)
 
-        def fill(entries: Entries, pack: Bytes) -> Mask:
-            return reader.fill(entries, pack, _are_values(parts, entries) & (entries["stamp"] > 0))
-
         packer, reader = Packer(repository, workers, told), parts.blocks.reader()
+        changed = ChangedBlocks(parts, origin, reader, packer, told)
         repository.next_id()
         former_key_ids = _learn(parts, packer, repository, bases, told)
         listed = None if parts.config().backup.ordinary_blocks else KeySet()
@@ -93,7 +82,7 @@ def create(
         packer.coming_bytes = parts.blocks.stores[-1].stats().bytes
         for entries in _wanted(parts, origin, reader, listed):
             packer.coming_bytes = max(packer.coming_bytes - int(entries["length"].sum()), 0)
-            packer.send(entries, fill)
+            packer.send(entries, reader.fill)
             told(0, 0)
         packer.coming_bytes = 0
         reader.unreadable.clear()
@@ -107,7 +96,10 @@ def create(
                 writer.add_conversations(chats, is_last=is_last)
                 told(0, 0)
             for entries in _wanted(parts, origin, reader, listed):
-                writer.add_blocks(entries[packer.send(entries, fill)])
+                is_sent = packer.send(entries, reader.fill)
+                writer.add_blocks(entries[is_sent])
+                for successors in changed.send(entries[~is_sent]):
+                    writer.add_blocks(successors)
                 told(0, 0)
             (contents := writer.contents).MergeFrom(_settings(parts))
         contents.tables.update(send_tables(repository, parts.offload.tables))
@@ -127,11 +119,18 @@ def create(
         part.size_bytes for part in (*contents.block_parts, *contents.conversation_parts)
     )
     outcome = TaskOutcome(backup=name, figures=figures)
+    _add_notes(outcome, parts, contents, former_key_ids)
+    return outcome
+
+
+def _add_notes(
+    outcome: TaskOutcome, parts: BackupParts, contents: BackupContents, former_key_ids: set[bytes]
+) -> None:
     unsent = {each.hex() for each in parts.offload.tables.ids(missed=True)} - {*contents.tables}
     if faults := [*(f"the tables {e} are missing" for e in unsent), *parts.offload.tables.faults()]:
         outcome.is_flawed = True
         outcome.notes.append(f"Blocks may be unreadable: {faults[0]}; see `kvlane status`.")
-    if unreadable := summary.unreadable_blocks:
+    if unreadable := outcome.figures["unreadable_blocks"]:
         outcome.is_flawed = True
         outcome.notes.append(
             f"{unreadable} blocks are unreadable and left out; check the agent's disks."
@@ -140,7 +139,6 @@ def create(
         outcome.notes.append(
             f"{new_keys} data keys are in use that no earlier backup needs; save the key directory."
         )
-    return outcome
 
 
 class _ManifestWriter:
@@ -212,38 +210,25 @@ def _wanted(
 ) -> Iterator[Entries]:
     """Yield all blocks with their stamps, or only the persistent and the ``listed`` ones."""
     for entries in reader.walk():
-        is_from_files = entries["write"] < IN_MEMORY
         origin.stamp(entries)
         keys = key_array(entries)
         if parts.blocks.highest_stamp:
-            _update_stamps(parts, reader, entries, is_from_files)
+            _update_stamps(parts, entries)
         entries["flags"][parts.once_persistent.has(keys)] = EntryFlags.PERSISTENT
         yield entries if listed is None else entries[(entries["flags"] != 0) | listed.has(keys)]
 
 
-def _update_stamps(
-    parts: BackupParts, reader: TierReader, entries: Entries, is_from_files: Mask
-) -> None:
+def _update_stamps(parts: BackupParts, entries: Entries) -> None:
     """Give entries their blocks' present stamps.
 
-    An NVMe value may have a successor with the same checksum. So a stamp that is not its record's
+    A block may have a successor with the same checksum. So a stamp that is not its record's
     counts as another write, whose bytes are read again.
     """
-    keys, is_value = key_array(entries), _are_values(parts, entries)
-    versions, in_files = parts.blocks.versions(keys), reader.stamps_in_files(keys)
-    is_outdated = is_value & is_from_files & ~parts.blocks.is_in_files(keys)
+    versions = parts.blocks.versions(key_array(entries))
     is_same = versions["checksum"] == entries["checksum"]
-    present = np.where(is_outdated, in_files, versions["stamp"]) * is_same
-    stamps = np.maximum(entries["stamp"], present)
-    entries["write"][is_value] ^= (stamps ^ entries["stamp"])[is_value].view(np.uint64)
+    stamps = np.maximum(entries["stamp"], versions["stamp"] * is_same)
+    entries["write"] ^= (stamps ^ entries["stamp"]).view(np.uint64)
     entries["stamp"] = stamps
-
-
-def _are_values(parts: BackupParts, entries: Entries) -> Mask:
-    found = np.zeros(len(entries), np.bool_)
-    for namespace in parts.config().nvmeof.served():
-        found |= KeyMap(namespace).are_places(key_array(entries))
-    return found
 
 
 def _settings(parts: BackupParts) -> BackupContents:
