@@ -192,8 +192,7 @@ def test_a_drop_allows_for_members_that_a_cut_off_one_has_admitted(
         forget(keeper, first)
     cluster.wait()
     if not etcd:
-        with pytest.raises(ConversationUnavailableError):
-            cluster.change(keeper, drop=True)
+        drop_unconfirmed(cluster, keeper)
         return
     cluster.change(keeper, drop=True)
     cluster.wait(90)
@@ -242,6 +241,51 @@ def test_with_etcd_newcomers_of_a_forgotten_member_serve_no_dropped_conversation
         cluster.count_tokens(writer)
     writer.agent.keeper.members.require_fresh = Members().require_fresh  # it has read earlier
     assert not cluster.commit(writer, skipped_tokens=2)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "joins_after_s", "then"), [(0, 30, "at once"), (0, 0, "later"), (90, 0, "restarted")]
+)
+def test_without_etcd_newcomers_of_a_forgotten_member_commit_nothing(
+    age_s, joins_after_s, then, new_cluster
+):
+    first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    cluster.wait(age_s)
+    cluster.cut_off(0, 3, 4)
+    cluster.wait(joins_after_s)
+    writer, _ = cluster.start(2)
+    cluster.wait(30)
+    assert cluster.commit(writer, skipped_tokens=1)
+    first.agent.kill(loses_power=True)
+    forget(keeper, first)
+    cluster.wait(1 if then == "at once" else 150)
+    cluster.change(keeper, drop=True)
+    if then == "restarted":
+        stop(writer)
+        cluster.restart(writer)
+        cluster.wait(30)
+    assert writer.agent.serves
+    assert not cluster.commit(writer, skipped_tokens=2)
+    cluster.site.network.cuts.clear()
+    cluster.wait(60)
+    assert cluster.count_tokens(writer) == 0
+    assert cluster.commit(writer)
+
+
+def test_a_newcomer_commits_beside_any_member_that_the_lost_ones_know(new_cluster):
+    first, keeper, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
+    third.agent.kill(loses_power=True)
+    cluster.wait()
+    writer, _ = cluster.start(2)
+    assert cluster.commit(writer, skipped_tokens=1)
+    first.agent.kill(loses_power=True)
+    cluster.wait()
+    assert cluster.commit(writer, skipped_tokens=2)
+    keeper.agent.kill(loses_power=True)
+    cluster.wait()
+    assert not cluster.commit(writer, skipped_tokens=3)
+    forget(writer, third)
+    assert cluster.commit(writer, skipped_tokens=3)
 
 
 def test_a_drop_trusts_no_stop_from_the_time_of_a_partition(new_cluster):

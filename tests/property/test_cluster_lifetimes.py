@@ -26,7 +26,7 @@ class Lifetime:
         self.cluster, self.rng, self.serials = cluster, rng, count()
         self.values, self.blocks, self.tokens = {}, {}, {}
 
-    def write(self, absent=None):
+    def write(self, absent=None, has_stopped=False):
         cluster, rng = self.cluster, self.rng
         machine = rng.choice([each for each in cluster.machines if each is not absent])
         agent, number = machine.agent, rng.randrange(KEYS)
@@ -40,17 +40,17 @@ class Lifetime:
             assert status in (KeyStatus.OK, KeyStatus.EXISTS)
             self.blocks[key] = key
         if self.tokens.get(chat) and rng.random() < 0.3:
-            self.drop(machine, chat, absent)
+            self.drop(machine, chat, has_failed=absent and not has_stopped)
             self.tokens[chat] = 0
         else:
             assert cluster.commit(machine, chat)
             self.tokens[chat] = (self.tokens.get(chat) or 1) + 1
 
-    def drop(self, machine, chat, absent):
+    def drop(self, machine, chat, has_failed):
         try:
             self.cluster.change(machine, chat, drop=True)
         except ConversationUnavailableError as error:
-            may_be_unconfirmed = absent and not self.cluster.site.config.cluster.etcd
+            may_be_unconfirmed = has_failed and not self.cluster.site.config.cluster.etcd
             if not (may_be_unconfirmed and "applied but not confirmed" in str(error)):
                 raise
 
@@ -106,7 +106,7 @@ class Lifetime:
         for machine in self.cluster.machines:
             machine.agent.loop.wait_for(machine.agent.stop())
             machine.agent.kill()
-            self.write(machine)
+            self.write(machine, has_stopped=True)
             self.cluster.restart(machine)
             self.cluster.wait(4)
 

@@ -13,7 +13,7 @@ from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, h
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
-from kvlane.cluster.roster import Rumor
+from kvlane.cluster.roster import SUSPECT, Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
@@ -22,6 +22,7 @@ UNMET = "another member"
 """The name of the unheard members while this one has not found its cluster."""
 _MOST_DEAD_HEADS = 1 << 16
 _DROP_ROUNDS = 3
+_PINGED_PEERS, _PING_S = 3, 0.5
 _LEARNT_AFTER_S = 60.0
 """In this time after the last member's return, those that it has admitted learn the drops."""
 
@@ -98,6 +99,8 @@ class Agreement:
                 self._require_undropped(record)
             if head.revision and not head.dropped_at and head.stamp not in heads_of(record):
                 await self._require_outdated(record, head)
+        elif copies:
+            await self._require_known()
         if not copies:
             if self._heads is not None and record.tips:  # a crash may come between the two changes
                 record.heads[:] = head.stamp, new.stamp
@@ -114,6 +117,27 @@ class Agreement:
                 raise ConversationUnavailableError(
                     f"{cause}, so the commit may or may not last; {remedy}, then commit again"
                 ) from None
+
+    async def _require_known(self) -> None:
+        """Without etcd, absent members must know one that runs here, or they could confirm a drop.
+
+        They do so once they have forgotten the member through which a newcomer has joined.
+        """
+        stops, sponsors = self._edge.node.stops, self._edge.node.journal.sponsors
+        if not sponsors.learnt:
+            return
+        suspects = {boot for boot, each in self._roster.by_boot.items() if each.state == SUSPECT}
+        absent = (each for each in self._unheard(suspects) if each not in stops)
+        if not (unaware := [each for each in absent if each.identity not in sponsors.known_by]):
+            return
+        known = [each for each in self._roster.by_boot.values() if sponsors.is_known(each, unaware)]
+        for each in sorted(known, key=lambda peer: peer.state)[:_PINGED_PEERS]:
+            if await self._edge.ping(each.address, _PING_S):
+                return
+        raise ConversationUnavailableError(
+            f"{unaware[0].address} does not answer, and may know no member that does, so it may "
+            f"have dropped the conversation; start or forget that member, and commit again"
+        )
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
         if self._heads is not None and not await self._heads.replace(conversation, former, new):
@@ -136,7 +160,7 @@ class Agreement:
     def _require_undropped(self, record: ConversationRecord) -> None:
         """A drop leaves no head for a newcomer of which its members have never heard."""
         node = self._edge.node
-        if not (record.tips and node.journal.has_sponsors):
+        if not (record.tips and node.journal.sponsors.learnt):
             return
         if len(absent := self._may_run(self._unheard(()))) >= node.settings.copies:
             raise ConversationUnavailableError(

@@ -73,7 +73,7 @@ class DeletionJournal:
         self._is_upgrading = state.is_upgrading or bool(state.serial and not state.stamp)
         self._restored_stamp, self._learnt_stamp = state.restored_stamp, state.learnt_stamp
         self.forgotten_stamp, self._forgotten_for = state.forgotten_stamp, dict(state.forgotten_for)
-        self._sponsors = Sponsors(state)
+        self.sponsors = Sponsors(state, me.files_id or me.boot)
         self._knows_clock = bool(saved)
         self.forgotten_runs: dict[int, ForgottenRun] = {}
         self._note_forgotten_runs(state.forgotten_runs)
@@ -100,11 +100,6 @@ class DeletionJournal:
         """True if the member has missed no confirmed deletion."""
         return self.standing is Standing.CURRENT
 
-    @property
-    def has_sponsors(self) -> bool:
-        """True for a newcomer that the members which are away may not know."""
-        return bool(self._sponsors.learnt)
-
     def state(self) -> Journal:
         """All but the deletions."""
         return Journal(
@@ -124,7 +119,8 @@ class DeletionJournal:
             forgotten_stamp=self.forgotten_stamp,
             forgotten_for=self._forgotten_for,
             forgotten_runs=self.forgotten_runs.values(),
-            sponsors=self._sponsors.learnt,
+            sponsors=self.sponsors.learnt,
+            known_by=sorted(self.sponsors.known_by),
             learnt_stamp=self._learnt_stamp,
             restored_stamp=self._restored_stamp,
             is_upgrading=self._is_upgrading,
@@ -156,7 +152,7 @@ class DeletionJournal:
         self._add(own)
         if self._names.intersection(own.away):
             self._learnt_stamp = max(self._learnt_stamp, own.stamp)
-        self._sponsors.note(own)
+        self.sponsors.note(own)
         if own.is_farewell:
             self.awaited.difference_update(own.away)
             self.custody.difference_update(own.away)
@@ -211,7 +207,7 @@ class DeletionJournal:
                 own.clock_ms = min(own.clock_ms, run.clock_ms)
         while len(kept) > _KEPT_FORGOTTEN_RUNS:
             oldest = kept.pop(min(kept, key=lambda boot: kept[boot].clock_ms))
-            self._sponsors.learnt.pop(oldest.identity, None)
+            self.sponsors.learnt.pop(oldest.identity, None)
 
     def hear_farewell(self, rumor: Rumor) -> None:
         """Withhold if a rumor gives up this run of the member, or an earlier one on its files."""
@@ -274,7 +270,7 @@ class DeletionJournal:
         passed_ms = (now - self._advanced_at) // MS
         self._advanced_at += passed_ms * MS
         if self.is_current:
-            self._sponsors.advance(passed_ms)
+            self.sponsors.advance(passed_ms)
             self.clock_ms += passed_ms
             self._horizon_ms = max(self._horizon_ms, self.clock_ms - kept_ms)
         while oldest := next(iter(self._deletions.values()), None):
@@ -290,7 +286,7 @@ class DeletionJournal:
 
     def learnt(self) -> dict[int, int]:
         """Return the newest learnt deletion among those that name this member, or each sponsor."""
-        return self._sponsors.learnt | dict.fromkeys(self._names, self._learnt_stamp)
+        return self.sponsors.learnt | dict.fromkeys(self._names, self._learnt_stamp)
 
     def outdates(self, learnt: Mapping[int, int]) -> bool:
         """Return whether a member that has ``learnt`` so much lacks a deletion forgotten here."""
@@ -302,6 +298,7 @@ class DeletionJournal:
 
     def answer(self, asker: Rumor, question: Journal) -> Journal:
         """One page of the deletions that a member lacks; it may take custody of this one."""
+        self.sponsors.meet(asker.identity)
         asker_files_id = asker.member.files_id
         if self.is_current and self._files_id and asker_files_id and not question.declines_custody:
             self.awaited.add(asker_files_id)
@@ -338,9 +335,10 @@ class DeletionJournal:
         """Take in an answer whose ``missed`` deletions are applied."""
         has_missed = _lacks_forgotten(self.learnt(), answer.forgotten_for)
         has_missed &= not self._is_upgrading  # an earlier release has not noted what it has learnt
-        if has_missed or self._sponsors.are_given_up(answer, self.forgotten_runs):
+        if has_missed or self.sponsors.are_given_up(answer, self.forgotten_runs):
             self._outdate()  # it has run, but was cut off for longer than the journals reach
-        self._sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
+        self.sponsors.meet(peer.identity, answer)
+        self.sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
         self._note_forgotten_runs(answer.forgotten_runs)
         for boot, run in self.forgotten_runs.items():
@@ -389,7 +387,7 @@ class DeletionJournal:
         if roster.peers and not self._has_met_others:
             self._has_met_others = True
             self._runs = [*self._runs, self._boot][-_KEPT_RUNS:]
-        self._sponsors.follow(roster)
+        self.sponsors.follow(roster)
         self._is_draining = roster.me.member.draining
         if self._is_draining:
             self.custody = set()
@@ -443,7 +441,7 @@ class DeletionJournal:
         self._become_current()
         self.has_left, self._learnt_stamp = False, self._clock.read()
         self.custody, self.awaited = set(), set()
-        self._sponsors.end()
+        self.sponsors.end()
         self._runs = [each for each in self._runs if each == self._boot]
 
 
@@ -530,7 +528,7 @@ def _facts_of(state: Journal) -> tuple[object, ...]:
     lists = list(state.custody), list(state.awaited), list(state.runs), list(state.forgotten_runs)
     flags = state.has_left, state.is_founding, is_given_up
     numbers = state.base_stamp, state.restored_stamp, dict(state.returned_runs)
-    return *lists, set(state.sponsors), *flags, *numbers
+    return *lists, set(state.sponsors), list(state.known_by), *flags, *numbers
 
 
 def _files_of(members: Iterable[Rumor]) -> set[int]:

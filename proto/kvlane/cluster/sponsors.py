@@ -2,29 +2,55 @@
 
 It may have joined a side that is cut off, and have copies of that side's data. The other side names
 only its sponsors as away. So it has missed whatever they have missed, unless it has learnt that.
+Nor does the other side's drop wait for it, unless that side knows a member beside it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from kvlane.cluster.limits import NEVER
-from kvlane.cluster.roster import Roster
+from kvlane.cluster.roster import Roster, Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal
 
 _MOST_SPONSORS = 32
 _KNOWN_AFTER_MS = 60_000
 """In this time without an absent member, a partition is noticed or its deletions are learnt."""
+_LONGEST_STEP_MS = 5000
+"""A member that is paused notices no partition, so a longer step does not count."""
 
 
 class Sponsors:
     """A part of the journal of deletions."""
 
-    def __init__(self, saved: Journal) -> None:
+    def __init__(self, saved: Journal, identity: int) -> None:
         self.learnt = dict(saved.sponsors)
         """For each sponsor, the highest stamp among the learnt deletions that name it as away."""
         self._oldest_stamp = NEVER if self.learnt or not saved.custody else 0
         self._is_complete, self._complete_ms = False, 0
+        self.known_by = {identity, *saved.known_by} if self._oldest_stamp else set()
+        """The members that surely know this one; empty once all do."""
+        self._peers_known_by: dict[int, set[int]] = {}
+        """The same for the peers that have answered last."""
+        self._staying: set[int] = set()
+        self._stayed_ms = _KNOWN_AFTER_MS
+
+    def meet(self, identity: int, answer: Journal | None = None) -> None:
+        """Take in that a member has asked for this journal, or has answered with its own."""
+        if not self.known_by:
+            return
+        self.known_by.add(identity)
+        if answer is not None:
+            self._peers_known_by.pop(identity, None)
+            self._peers_known_by[identity] = set(answer.known_by)
+            if len(self._peers_known_by) > _MOST_SPONSORS:
+                del self._peers_known_by[next(iter(self._peers_known_by))]
+
+    def is_known(self, peer: Rumor, members: Sequence[Rumor]) -> bool:
+        """Return whether a peer has said that all these members know it."""
+        if (known_by := self._peers_known_by.get(peer.identity)) is None:
+            return False
+        return not known_by or all(each.identity in known_by for each in members)
 
     def add(
         self,
@@ -66,11 +92,22 @@ class Sponsors:
         return False
 
     def follow(self, roster: Roster) -> None:
-        """Take in whether all members are present."""
+        """Take in which members are present."""
         self._is_complete = bool(self.learnt) and not roster.away()
+        if not self.learnt:
+            return
+        present = {each.identity for each in roster.by_boot.values()}
+        self._staying &= present
+        if self._stayed_ms >= _KNOWN_AFTER_MS:
+            if self._staying:  # at the start, the roster may still lack members
+                listed = {each.identity for each in roster.members.values()}
+                self.known_by = (self.known_by | self._staying) & listed
+            self._staying, self._stayed_ms = present, 0
 
     def advance(self, passed_ms: int) -> None:
         """Let time pass."""
+        passed_ms = min(passed_ms, _LONGEST_STEP_MS)
+        self._stayed_ms += passed_ms
         self._complete_ms = self._complete_ms + passed_ms if self._is_complete else 0
         if self._complete_ms > _KNOWN_AFTER_MS:
             self.end()
@@ -78,3 +115,4 @@ class Sponsors:
     def end(self) -> None:
         """Go on without sponsors, since the others name this member itself."""
         self.learnt, self._oldest_stamp = {}, 0
+        self.known_by, self._peers_known_by = set(), {}
