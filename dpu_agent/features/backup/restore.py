@@ -33,7 +33,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.nvmeof.keys import PLACES, KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
@@ -48,6 +48,8 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
+_OFFSETS_PER_PLACE = 21_841
+"""A prime. All offsets are below 66 µs, and no write follows a confirmed deletion so soon."""
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -69,6 +71,19 @@ class NewerValues:
         )
         self._twins = saved[is_twin]
         """A backup from the middle of an overwrite has two values of one key."""
+
+    def stamp_offsets(self, entries: Entries) -> NDArray[np.int64]:
+        """Return numbers that order the values of one key, and 0 for other blocks.
+
+        The first place ranks highest, as it does among equal stamps.
+        """
+        offsets, keys = np.zeros(len(entries), np.int64), key_array(entries)
+        hashes = (entries["stamp"] ^ entries["checksum"]) % _OFFSETS_PER_PLACE
+        for each in self._maps:
+            rows, places = each.places_among(keys)
+            place = (places == keys[rows, np.newaxis]).all(axis=2).argmax(axis=1)
+            offsets[rows] = (len(PLACES) - place) * _OFFSETS_PER_PLACE - hashes[rows]
+        return offsets
 
     def supersede(self, entries: Entries) -> Mask:
         """Return which values have another in the agent, even one whose last read has failed."""
@@ -93,14 +108,16 @@ class NewerValues:
         return found
 
 
-def _stamped(parts: BackupParts, entries: Entries, began: int) -> Entries:
+def _stamped(parts: BackupParts, entries: Entries, began: int, newer: NewerValues) -> Entries:
     """Give entries the stamps with which they come back, for a restore that ``began`` at a stamp.
 
     A member that restores before it joins keeps the backup's, and so undoes nothing.
+    Two members may restore different values of a key at once, so each value gets its own stamp.
     """
     if parts.config().cluster.listen:
         stamps = np.maximum(entries["stamp"], OLDEST)
-        entries["stamp"] = parts.agent.replicas.restored_stamps(key_array(entries), stamps, began)
+        stamps = parts.agent.replicas.restored_stamps(key_array(entries), stamps, began)
+        entries["stamp"] = stamps + newer.stamp_offsets(entries) * (stamps > entries["stamp"])
     return entries
 
 
@@ -242,8 +259,10 @@ class _Restore:
                     self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
                 ]
             newer = NewerValues(self._parts, entries)
+            # The stamps come first, so that a Store which the survey misses has a higher one.
+            entries = _stamped(self._parts, entries.copy(), self._began, newer)
             entries = entries[~(newer.supersede(entries) | newer.are_elsewhere(entries))]
-            keys = key_array(_stamped(self._parts, entries, self._began))
+            keys = key_array(entries)
             yield Wanted(
                 entries, are_persistent(entries) | self._held.has(keys), self._listed.has(keys)
             )
