@@ -13,7 +13,7 @@ from dpu_agent.features.cluster.heads import Head, Heads, has_seen, head_text, h
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
-from kvlane.cluster.roster import SUSPECT, Rumor
+from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
@@ -126,8 +126,7 @@ class Agreement:
         stops, sponsors = self._edge.node.stops, self._edge.node.journal.sponsors
         if not sponsors.learnt:
             return
-        suspects = {boot for boot, each in self._roster.by_boot.items() if each.state == SUSPECT}
-        absent = (each for each in self._unheard(suspects) if each not in stops)
+        absent = (each for each in self._unheard(self._roster.suspects()) if each not in stops)
         if not (unaware := [each for each in absent if each.identity not in sponsors.known_by]):
             return
         known = [each for each in self._roster.by_boot.values() if sponsors.is_known(each, unaware)]

@@ -323,6 +323,8 @@ class Deletions:
         if self._files_refuse:
             return "its files take no deletion, so repair them first (see `kvlane storage status`)"
         if twin := self._journal.twin(self._node.roster):
+            if twin.is_away:
+                return f"it waits for {twin.address}, which may serve from a copy of its files"
             return f"{twin.address} serves from the same files, or from a copy of them"
         unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
         named = sorted(at for at, each in members.items() if each.member.files_id in unheard)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
+import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -193,6 +195,7 @@ class ClusterMember:
         )
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
+        me.machine = zlib.crc32(os.fsencode(self._environment.host_name())) or 1
         random = self._environment.random
         ring, timing = KeyRing(outside.secrets, random), TIMINGS[cluster.network]
         parts = ring, timing, cluster.seeds, self.own.exist, Random(random.getrandbits(128))

@@ -135,7 +135,7 @@ class SimulatedAgent:
     def __init__(self, site: Site, host: str, disk: Disk, clock: MachineClock, rng: Random) -> None:
         self._site, self._disk, self._rng, self.log_id = site, disk, rng, disk.log_id
         self.loop = ConnectedLoop(site.network, clock, rng, host, site.loops)
-        self._environment = VirtualEnvironment(clock, rng)
+        self._environment = VirtualEnvironment(clock, rng, host)
         nvme = replace(site.config.nvme, directories=str(disk.folder))
         self._config = replace(site.config, nvme=nvme)
         self._core = _Core(self._environment)

@@ -60,8 +60,8 @@ class _AtOnce(Executor):
 class VirtualEnvironment(Environment):
     """The surroundings of one run of an agent."""
 
-    def __init__(self, clock: MachineClock, random: Random) -> None:
-        self._clock, self.random = clock, random
+    def __init__(self, clock: MachineClock, random: Random, host: str) -> None:
+        self._clock, self.random, self._host = clock, random, host
 
     def now_ns(self) -> int:
         return self._clock.now_ns()
@@ -73,7 +73,7 @@ class VirtualEnvironment(Environment):
         return _AtOnce()
 
     def host_name(self) -> str:
-        return "simulated"
+        return self._host
 
 
 class _Handle:

@@ -423,10 +423,10 @@ class DeletionJournal:
         return self._has_heard_current or (have_all and not awaits_seed)
 
     def twin(self, roster: Roster) -> Rumor | None:
-        """Return a member that serves from the same files, or from a copy of them."""
-        peers = (roster.members[address] for address in roster.peers if self._files_id)
-        serving = (each for each in peers if not each.member.withholds)
-        return next((each for each in serving if each.member.files_id == self._files_id), None)
+        """Return a member that may serve from the same files, or from a copy of them."""
+        others = (each for each in roster.members.values() if each is not roster.me)
+        twins = (each for each in others if each.member.files_id == self._files_id != 0)
+        return next((each for each in twins if each.may_serve_beside(roster.me)), None)
 
     def _become_current(self) -> None:
         self.standing = Standing.CURRENT

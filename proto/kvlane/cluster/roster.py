@@ -70,6 +70,16 @@ class Rumor:
         """The number that stands for the member's blocks."""
         return self.member.files_id or self.boot
 
+    def may_serve_beside(self, other: Rumor) -> bool:
+        """Return whether this member may still serve, although another has started on its files.
+
+        If that one is on another machine, it may have a clone, and a dead one may be only cut off.
+        """
+        if self.has_stopped or self.member.withholds:
+            return False
+        machines = {self.member.machine, other.member.machine} - {0}
+        return self.state < DEAD or len(machines) > 1
+
     def but(self, **fields: Any) -> Rumor:
         """The same with other values; fields of a later version stay."""
         member = Member.FromString(self.raw)
@@ -249,8 +259,14 @@ class Roster:
     def away(self) -> list[str]:
         """The addresses of the members that are away, unless their files are back elsewhere."""
         rumors = [rumor for address in self.gone if (rumor := self.members[address]).is_away]
-        back = {each.member.files_id for each in self.by_boot.values()} - {0} if rumors else set()
-        return sorted(each.address for each in rumors if each.member.files_id not in back)
+        by_files = {each.member.files_id: each for each in self.by_boot.values()} if rumors else {}
+        by_files.pop(0, None)
+
+        def is_back(rumor: Rumor) -> bool:
+            successor = by_files.get(rumor.member.files_id)
+            return successor is not None and not rumor.may_serve_beside(successor)
+
+        return sorted(each.address for each in rumors if not is_back(each))
 
     def write_off(self, address: str, now: int, *, for_good: bool = False) -> None:
         """Tell the cluster that a member which is gone has no blocks any more.
