@@ -4,7 +4,6 @@ import itertools
 import json
 import shutil
 import struct
-import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -16,11 +15,13 @@ from click.testing import CliRunner
 import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
+from dpu_agent.features.backup.repository import PACKS
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
 from emulator.link.faults import FaultLink
 from emulator.nic import assembly
 from emulator.wire.opcode import Opcode
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
+from kvlane.limits import PACK_BYTES
 from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
@@ -88,14 +89,19 @@ def test_a_restore_leaves_present_values_and_brings_deleted_ones_back(tmp_path):
 
 @pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "member"])
 def test_a_backup_has_the_keys_that_a_host_keeps_overwriting(kind, tmp_path):
-    def value_of(key, turn):
-        return (key + turn.to_bytes(7, "big")) * 512
+    """The second pass lists more than a pack of new values, and the rate delays its last reads.
 
-    def overwrite():
-        while not done.is_set():
-            for key in keys:
-                host.store(key, value_of(key, turns[-1] + 1))
-            turns.append(turns[-1] + 1)
+    The small values are always among the newest, so they change between listing and reading.
+    """
+
+    def value_of(key, turn):
+        mark = key + turn.to_bytes(7, "big")
+        return mark + noise + bytes(len(noise) // 2) if key in large else mark * 512
+
+    def store(*keys):
+        for key in keys:
+            turns[key] += 1
+            host.store(key, value_of(key, turns[key]))
 
     key_file = tmp_path / "cluster.key"
     assert CliRunner().invoke(main, ["cluster", "keygen", str(key_file)]).exit_code == 0
@@ -107,24 +113,28 @@ def test_a_backup_has_the_keys_that_a_host_keeps_overwriting(kind, tmp_path):
         ],
         "member": ["--set=cluster.listen=127.0.0.1:0", f"--set=cluster.key_file={key_file}"],
     }.get(kind, [])
-    options = *options, *disks(tmp_path / "files", capacity="256MiB"), target_in(tmp_path / "to")
-    keys, turns, done = [b"a"], [0], threading.Event()
+    options += *disks(tmp_path / "files", capacity="1GiB"), target_in(tmp_path / "to")
+    options.append(f"--set=backup.bytes_per_s={PACK_BYTES}")
+    large, small = [b"A", b"B", b"C", b"D", b"E"], [b"a", b"b"]
+    noise, turns = Random(0).randbytes(PACK_BYTES // 4), dict.fromkeys(large + small, 0)
     with target(PERSISTENT, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
-        with ThreadPoolExecutor(1) as pool, ExitStack() as undo:
-            undo.callback(done.set)
-            writing = pool.submit(overwrite)
-            wait_until(lambda: turns[-1] or writing.done())
-            backups = [(turns[-1], run(agent, "backup create")["backup"]) for _ in range(10)]
-        writing.result()
-        for first_turn, name in backups:
-            for key in keys:
-                host.delete(key)
-            run(agent, f"backup restore {name}")
-            for key in keys:
-                value, _ = host.retrieve(key)
-                turn = int.from_bytes(value[1:8], "big")
-                assert value == value_of(key, turn)
-                assert turn >= first_turn
+        store(*large, *small)
+        with ThreadPoolExecutor(1) as pool:
+            backup = pool.submit(run, agent, "backup create")
+            wait_until(lambda: any((tmp_path / "to").glob(f"{PACKS}/*")) or backup.done())
+            store(*large)  # the first pass has listed their former values
+            while not backup.done():
+                store(*small)
+        assert backup.result()["unreadable_blocks"] == 0
+        for key in turns:
+            assert host.delete(key)
+        run(agent, "backup restore")
+        assert host.list_keys() == large + small
+        for key, last_turn in turns.items():
+            value, _ = host.retrieve(key)
+            turn = int.from_bytes(value[1:8], "big")
+            assert 1 <= turn <= last_turn
+            assert value == value_of(key, turn)
 
 
 def test_a_store_may_demand_presence_or_absence(host):
