@@ -36,6 +36,7 @@ from kvlane.errors import ConversationUnavailableError
 from kvlane.jit import JIT_ENABLED
 from kvlane.key_names import key_names
 from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.claims import Claims as Checker
 from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
@@ -84,19 +85,31 @@ def test_a_story_frees_its_agents(monkeypatch):
     assert {each() for each in agents} == {None}
 
 
-def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(monkeypatch):
-    commit_in_turn, lost = Keeper._commit_in_turn, set()
+@pytest.mark.parametrize("is_planted", [False, True], ids=["product", "planted"])
+def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(is_planted, monkeypatch):
+    commit_in_turn, check_copies, lost = Keeper._commit_in_turn, Checker._check_copies, {}
 
     async def lose_rows_once(self, draft, request):
-        if request.commit_id not in lost and not self.ledger.commits_alone():
-            lost.add(request.commit_id)
+        is_first_try = request.commit_id not in lost and not request.HasField("repeated_tokens")
+        if is_first_try and not self.ledger.commits_alone():  # so the host stores them again
+            lost[request.commit_id] = draft.blocks[-1].key
             await self.blocks.delete_older(key_rows([draft.blocks[-1].key]), np.array([NEVER]))
         return await commit_in_turn(self, draft, request)
 
+    def check_with_losses(self):
+        self._cluster.damaged_alone.update(lost.values())
+        check_copies(self)
+
+    async def overlook(*_):
+        return False
+
     monkeypatch.setattr(Keeper, "_commit_in_turn", lose_rows_once)
+    monkeypatch.setattr(Checker, "_check_copies", check_with_losses)
+    if is_planted:
+        monkeypatch.setattr(Keeper, "_has_lost_rows", overlook)
     verdict = run_seed(3)
-    assert [each for each in verdict.faults if "a copy is missing" in each] == []
-    assert any("rows were lost before they had their copies" in line for line in verdict.story)
+    assert any("a copy is missing" in each for each in verdict.faults) == is_planted
+    assert any("rows were lost before they had" in line for line in verdict.story) != is_planted
 
 
 def test_a_commit_whose_replaced_blocks_are_collected_is_acknowledged(monkeypatch):
