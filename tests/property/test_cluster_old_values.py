@@ -11,6 +11,7 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.block_entries import TierReader
 from dpu_agent.features.backup import checkpoint
 from dpu_agent.features.backup.known_blocks import Origin
+from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.hosts import PLAIN
@@ -219,6 +220,7 @@ def backed_up(machine):
     repository = machine.agent._repository(machine.backups)
     name = repository.ids()[-1]
     for entry in np.concatenate(list(repository.blocks_of(name, repository.read(name)))):
+        assert entry["flags"] == EntryFlags.PERSISTENT
         (pack,) = machine.backups.rglob(f"*{bytes(entry['pack']).hex()}*")
         yield entry["stamp"], pack.read_bytes()[entry["offset"] :][: entry["length"]]
 
@@ -234,6 +236,7 @@ def test_a_backup_follows_a_value_that_changes_after_its_listing(
     origin = Origin(bytes(16), bytes(16))
     parts = SimpleNamespace(blocks=blocks, once_persistent=KeySet())
     (listed,) = checkpoint._wanted(parts, origin, blocks.reader(), None)
+    listed["flags"] = 0  # as during its Store
     monkeypatch.setattr(checkpoint, "_wanted", lambda *_: [listed.copy()])
     for turn in range(stores):
         store_value(first, value := with_crc(b"%d" % turn))

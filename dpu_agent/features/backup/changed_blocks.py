@@ -12,15 +12,23 @@ from collections.abc import Iterator
 import numpy as np
 
 from dpu_agent.cache.policy.base import SlotArray
-from dpu_agent.core.block_entries import Bytes, Entries, TierReader, are_right, key_array
+from dpu_agent.core.block_entries import (
+    Bytes,
+    Entries,
+    TierReader,
+    are_persistent,
+    are_right,
+    key_array,
+)
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.packs import Packer
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.nvmeof.keys import PLACES, KeyMap
+from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.limits import PACK_BYTES
+from kvlane.limits import KEY_BYTES, PACK_BYTES
 
 _TRIES, _RETRY_S = 100, 0.02
 """A block that is being replaced cannot be read until its successor has arrived."""
@@ -35,6 +43,15 @@ class ChangedBlocks:
         self._parts, self._blocks, self._told = parts, parts.blocks, told
         self._origin, self._reader, self._packer = origin, reader, packer
         self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
+
+    def mark_persistent(self, entries: Entries) -> None:
+        """Mark the values of persistent keys. One listed during its Store lacks the mark."""
+        unmarked = np.flatnonzero(~are_persistent(entries))
+        for each in self._maps:
+            rows, places = each.places_among(key_array(entries[unmarked]))
+            by_place = self._blocks.is_persistent(places.reshape(-1, KEY_BYTES))
+            is_persistent = by_place.reshape(-1, len(PLACES)).any(axis=1)
+            entries["flags"][unmarked[rows[is_persistent]]] = EntryFlags.PERSISTENT
 
     def send(self, missed: Entries) -> Iterator[Entries]:
         """Send the present blocks for entries that could not be read, and yield their entries."""

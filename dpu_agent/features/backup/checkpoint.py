@@ -96,6 +96,7 @@ def create(
                 writer.add_conversations(chats, is_last=is_last)
                 told(0, 0)
             for entries in _wanted(parts, origin, reader, listed):
+                changed.mark_persistent(entries)
                 is_sent = packer.send(entries, reader.fill)
                 writer.add_blocks(entries[is_sent])
                 for successors in changed.send(entries[~is_sent]):
