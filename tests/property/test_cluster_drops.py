@@ -244,10 +244,11 @@ def test_with_etcd_newcomers_of_a_forgotten_member_serve_no_dropped_conversation
 
 
 @pytest.mark.parametrize(
-    ("age_s", "joins_after_s", "then"), [(0, 30, "at once"), (0, 0, "later"), (90, 0, "restarted")]
+    ("copies", "age_s", "joins_after_s", "then"),
+    [(2, 0, 30, "at once"), (2, 0, 0, "later"), (2, 90, 0, "restarted"), (1, 0, 30, "at once")],
 )
 def test_without_etcd_newcomers_of_a_forgotten_member_commit_nothing(
-    age_s, joins_after_s, then, new_cluster
+    copies, age_s, joins_after_s, then, new_cluster
 ):
     first, keeper, _ = committed(cluster := new_cluster(ADDRESSES, 2), 3)
     cluster.wait(age_s)
@@ -264,7 +265,11 @@ def test_without_etcd_newcomers_of_a_forgotten_member_commit_nothing(
         stop(writer)
         cluster.restart(writer)
         cluster.wait(30)
+    if copies == 1:
+        cluster.share(copies=1)
     assert writer.agent.serves
+    with pytest.raises(ConversationUnavailableError, match="without knowing the new members"):
+        cluster.change(writer, hold={"ttl_ms": 600_000})
     assert not cluster.commit(writer, skipped_tokens=2)
     cluster.site.network.cuts.clear()
     cluster.wait(60)

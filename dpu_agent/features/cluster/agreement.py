@@ -90,6 +90,7 @@ class Agreement:
         conversation, head, new = record.facts.id, Head(), Head(head_text(stamp), self._address)
         copies = self._copies.are_wanted and self._copies.require_members()
         self.require_clock()
+        await self.require_known(record)
         if self._heads is not None:
             await self._heads.require_room()
             head = await self._head_of(self._heads, conversation)
@@ -99,8 +100,6 @@ class Agreement:
                 self._require_undropped(record)
             if head.revision and not head.dropped_at and head.stamp not in heads_of(record):
                 await self._require_outdated(record, head)
-        elif copies:
-            await self._require_known()
         if not copies:
             if self._heads is not None and record.tips:  # a crash may come between the two changes
                 record.heads[:] = head.stamp, new.stamp
@@ -118,13 +117,15 @@ class Agreement:
                     f"{cause}, so the commit may or may not last; {remedy}, then commit again"
                 ) from None
 
-    async def _require_known(self) -> None:
+    async def require_known(self, record: ConversationRecord) -> None:
         """Without etcd, absent members must know one that runs here, or they could confirm a drop.
 
         They do so once they have forgotten the member through which a newcomer has joined.
+        With copies, the drop would end a commit. Without, the commit would undo the drop.
         """
         stops, sponsors = self._edge.node.stops, self._edge.node.journal.sponsors
-        if not sponsors.learnt:
+        is_shared = self._copies.are_wanted or record.moves or record.keepers
+        if self._heads is not None or not (sponsors.learnt and is_shared):
             return
         absent = (each for each in self._unheard(self._roster.suspects()) if each not in stops)
         if not (unaware := [each for each in absent if each.identity not in sponsors.known_by]):
@@ -134,8 +135,8 @@ class Agreement:
             if await self._edge.ping(each.address, _PING_S):
                 return
         raise ConversationUnavailableError(
-            f"{unaware[0].address} does not answer, and may know no member that does, so it may "
-            f"have dropped the conversation; start or forget that member, and commit again"
+            f"{unaware[0].address} does not answer, and may drop the conversation without knowing "
+            f"the new members here; bring it back, or forget it if it is gone for good"
         )
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:

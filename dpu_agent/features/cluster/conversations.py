@@ -429,6 +429,10 @@ class ConversationMembers(Members):
         """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
         self.agreement.require_clock()
 
+    async def require_known(self, record: ConversationRecord) -> None:
+        """Raise while absent members could confirm a conversation's drop without this one."""
+        await self.agreement.require_known(record)
+
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now."""
         self._keeper.blocks.stamp(keys, self._edge.node.clock.new_stamp())

@@ -393,6 +393,7 @@ class Keeper:
         """Change a lease of a locked conversation, which may be new."""
         if asked.ttl_ms:
             self.members.require_clock()
+            await self.members.require_known(record)
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         if asked.ttl_ms:

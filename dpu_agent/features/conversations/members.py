@@ -96,6 +96,9 @@ class Members:
         """Return whether it is sure that even the unheard members have no commit of it."""
         return False
 
+    async def require_known(self, record: ConversationRecord) -> None:
+        """Raise while absent members could confirm a conversation's drop without this one."""
+
     def require_clock(self) -> None:
         """Raise while an earlier deletion could outrank the stamps of a commit or a hold."""
 
