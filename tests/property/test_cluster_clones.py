@@ -4,7 +4,7 @@ import pytest
 
 from kvlane.capsule import KeyStatus
 from kvlane_tools.world.agents.loop import VirtualEnvironment
-from tests.support.operated_cluster import ADDRESSES, forget, heal, part, stop
+from tests.support.operated_cluster import ADDRESSES, committed, forget, heal, part, stop
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +15,8 @@ def cluster(new_cluster):
 
 
 @pytest.mark.parametrize("starts", ["before", "during"])
-def test_a_clone_does_not_replace_a_member_in_a_partition(starts, cluster):
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_a_clone_does_not_replace_a_member_in_a_partition(starts, restarts, cluster):
     first, second, _ = cluster.start(3)
     cluster.store(first)
     if starts == "during":
@@ -23,13 +24,34 @@ def test_a_clone_does_not_replace_a_member_in_a_partition(starts, cluster):
     clone = cluster.add(first.disk.copied_to(cluster.new_folder()))
     cluster.wait()
     part(cluster, first)
+    for _ in range(restarts):
+        for machine in cluster.machines[1:]:
+            cluster.restart(machine)
+        cluster.wait()
     assert cluster.delete(second) == KeyStatus.ABORTED
-    assert "may serve from a copy" in clone.agent.causes()["blocks_withheld"]
-    clone.agent.kill(loses_power=True)
+    cause = "may serve from a copy" if starts == "during" else "has a clone"
+    assert cause in clone.agent.causes()["blocks_withheld"]
+    stop(clone)
     cluster.machines.remove(clone)
+    cluster.wait()
+    forget(second, clone)
+    assert cluster.delete(second) == KeyStatus.ABORTED
     heal(cluster)
     assert first.agent.serves
     assert cluster.delete(second) != KeyStatus.ABORTED
+
+
+def test_a_clone_does_not_replace_a_member_that_restarts(new_cluster):
+    first, *_ = committed(cluster := new_cluster(ADDRESSES, 1), 3)
+    clone = cluster.add(first.disk.copied_to(cluster.new_folder()))
+    cluster.wait()
+    assert cluster.commit(first, skipped_tokens=1)
+    stop(first)
+    cluster.wait(2)
+    cluster.restart(first)
+    cluster.wait()
+    assert (first.agent.serves, clone.agent.serves) == (True, False)
+    assert cluster.count_tokens(first) == 3
 
 
 @pytest.mark.parametrize("proof", ["stop", "forget", "host name"])

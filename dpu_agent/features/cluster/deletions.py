@@ -314,18 +314,18 @@ class Deletions:
         return {} if self.serves_soon() else {"blocks_withheld": self._cause()}
 
     def _cause(self) -> str:
+        if (twin := self._journal.twin(self._node.roster)) and not twin.is_away:
+            return f"{twin.address} serves from the same files, or from a copy of them"
         if self._journal.standing is Standing.OUTDATED:
             return (
                 "it was away for longer than cluster.shared.deletions_kept_s, or for more than "
-                f"{MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, or has lost "
-                f"its {NAME}"
+                f"{MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, has a clone of a "
+                f"disk that served, or has lost its {NAME}"
             )
         if self._files_refuse:
             return "its files take no deletion, so repair them first (see `kvlane storage status`)"
-        if twin := self._journal.twin(self._node.roster):
-            if twin.is_away:
-                return f"it waits for {twin.address}, which may serve from a copy of its files"
-            return f"{twin.address} serves from the same files, or from a copy of them"
+        if twin:
+            return f"it waits for {twin.address}, which may serve from a copy of its files"
         unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
         named = sorted(at for at, each in members.items() if each.member.files_id in unheard)
         who = ", ".join(named[:_MOST_CALLED]) or "other members"

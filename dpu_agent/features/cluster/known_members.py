@@ -78,6 +78,7 @@ class KnownMembers:
             counted = sorted({each.address for each in others}.intersection(self.counted))
             content = {
                 "members": listed,
+                "silent": {e.address: e.silent_machine for e in others if e.silent_machine},
                 "etcd": self.etcd,
                 "counted": counted,
                 "journal_of": self.journal_of,
@@ -95,12 +96,11 @@ def _parse(saved: dict[str, Any]) -> _Saved:
     if not 0 <= copies <= MAX_COPIES:
         raise ValueError("the number of copies is out of range")
     # Without a files_id, a member that has left counts as away.
-    rumors = [
-        rumor_of(
-            Member(address=at, boot=boot, state=LEFT, files_id=files or None, least_copies=1)
-        ).raw
-        for at, boot, files in saved["members"]
-    ]
+    rumors, silent = [], dict(saved.get("silent", ()))
+    for at, boot, files in saved["members"]:
+        member = Member(address=at, boot=boot, state=LEFT, files_id=files or None, least_copies=1)
+        member.machine = silent.get(at, 0)
+        rumors.append(rumor_of(member).raw)
     etcd = EtcdSettings(int(revision), str(document), int(copies))
     counted = list(map(str, saved.get("counted", ())))
     serial, journal_of = int(saved.get("serial", 0)), int(saved.get("journal_of", 0))

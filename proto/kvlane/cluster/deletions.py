@@ -337,6 +337,8 @@ class DeletionJournal:
         has_missed &= not self._is_upgrading  # an earlier release has not noted what it has learnt
         if has_missed or self.sponsors.are_given_up(answer, self.forgotten_runs):
             self._outdate()  # it has run, but was cut off for longer than the journals reach
+        if answer.is_current and not self.is_current and peer.member.files_id in self._names:
+            self._outdate()  # it is a clone, and must not take over while the original restarts
         self.sponsors.meet(peer.identity, answer)
         self.sponsors.add(peer.identity, answer, self._deletions.values(), self._forgotten_for)
         self._note_forgotten(answer.forgotten_stamp, answer.forgotten_for)
@@ -494,6 +496,8 @@ class Inquiries:
             if self._journal.standing is Standing.WAITING:
                 unheard = self._journal.unheard(self._roster)
                 needed = [boot for boot, each in present.items() if each.member.files_id in unheard]
+                if twin := self._journal.twin(self._roster):
+                    self._due[twin.boot] = None
                 self._due |= dict.fromkeys(needed[:_MOST_AT_ONCE])
                 self.ask_some()
         due, self._due = [present[boot] for boot in self._due if boot in present], {}

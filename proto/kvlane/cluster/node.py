@@ -206,12 +206,16 @@ class Node:
             away = ", ".join(self.roster.away()) or "none"
             raise ConfigError(f"member {address!r} {known}; name one that is away ({away})")
         roster = self.roster
-        files_id = roster.members[address].member.files_id
-        present = {each.member.files_id for each in roster.by_boot.values()} - {0}
-        for each in list(roster.gone):  # its files may still be listed at an earlier address
-            if each == address or (files_id and roster.members[each].member.files_id == files_id):
-                roster.write_off(each, now, for_good=files_id not in present)
-        if files_id and files_id not in present:
+        named = roster.members[address]
+        files_id = named.member.files_id
+        # Its files may still be listed at an earlier address, or it may have been a clone.
+        same = [each for each in roster.members.values() if each.member.files_id == files_id != 0]
+        gone = [each for each in same if each.address in roster.gone]
+        ended = [each for each in gone if not each.may_serve_beside(named)]
+        for_good = len(ended) == len(same)
+        for each in ended or [named]:
+            roster.write_off(each.address, now, for_good=for_good)
+        if files_id and for_good:
             roster.lower_copies_of_away(now)
         self._take_changes(now)
 

@@ -70,15 +70,21 @@ class Rumor:
         """The number that stands for the member's blocks."""
         return self.member.files_id or self.boot
 
+    @property
+    def silent_machine(self) -> int:
+        """The machine of a member that is away and may still serve; or else 0."""
+        is_stop_told = self.has_stopped and self.member.learns_deletions  # not by the list on disk
+        may_serve = self.is_away and not (is_stop_told or self.member.withholds)
+        return self.member.machine if may_serve else 0
+
     def may_serve_beside(self, other: Rumor) -> bool:
         """Return whether this member may still serve, although another has started on its files.
 
         If that one is on another machine, it may have a clone, and a dead one may be only cut off.
         """
-        if self.has_stopped or self.member.withholds:
-            return False
-        machines = {self.member.machine, other.member.machine} - {0}
-        return self.state < DEAD or len(machines) > 1
+        if self.state < DEAD:
+            return not self.member.withholds
+        return len({self.silent_machine, other.member.machine} - {0}) > 1
 
     def but(self, **fields: Any) -> Rumor:
         """The same with other values; fields of a later version stay."""
