@@ -40,6 +40,7 @@ from kvlane_tools.world.agents.claims import Claims as Checker
 from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
+from tests.support.operated_cluster import ADDRESSES, ETCD, committed
 
 pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
@@ -193,7 +194,7 @@ def test_the_heads_that_drops_leave_in_etcd_stop_no_commit(monkeypatch):
 
 
 @pytest.mark.sampled(1)
-def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(monkeypatch):
+def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(new_cluster, monkeypatch):
     seek, hand_over_all, steps = ConversationMembers._seek, Handover.hand_over_all, []
 
     async def fail_in_a_drain(self, conversation):
@@ -208,8 +209,10 @@ def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(monkeypatch):
 
     monkeypatch.setattr(ConversationMembers, "_seek", fail_in_a_drain)
     monkeypatch.setattr(Handover, "hand_over_all", note_blocks)
-    assert run_seed(5501).faults == []
+    first, keeper, *_ = committed(cluster := new_cluster(ADDRESSES, 2, ETCD), 4)
+    keeper.agent.loop.wait_for(keeper.agent.leave())
     assert steps[-2:] == ["failure", "blocks"]
+    assert cluster.count_tokens(first) == 2
 
 
 @pytest.mark.long
