@@ -7,9 +7,8 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing
 from itertools import cycle, islice
-from typing import Any
 
 import numpy as np
 import pytest
@@ -18,7 +17,6 @@ from emulator.link.batching import MESSAGES, SEGMENTS
 from emulator.link.frames import IPV4_MAPPED_LOW, Burst
 from emulator.link.gid import gid_halves
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
-from emulator.wire.errors import WireError
 from emulator.wire.ip import parse_packet
 from kvlane.errors import ConfigError
 from tests.support.link_bursts import (
@@ -29,6 +27,7 @@ from tests.support.link_bursts import (
     receive_once,
     wait_readable,
 )
+from tests.support.network_namespaces import cable
 from tests.support.requirements import lacking
 
 Pair = tuple[UdpLink, UdpLink]
@@ -68,35 +67,26 @@ def test_one_frame_and_its_descriptor(pair: Pair) -> None:
     assert (frame.tos, frame.ip_id, frame.ip_frag, frame.flow_label) == (0, 0, 0x4000, 0)
 
 
-def captured(wire: socket.socket, port: int) -> tuple[Any, bytes]:
-    """Return the next datagram to that port; other processes use the interface too."""
-    while True:
-        with suppress(WireError):
-            frame, payload = parse_packet(wire.recv(MAX_PAYLOAD_BYTES))
-            if frame.dst_port == port:
-                return frame, payload
-
-
 def test_descriptors_tell_what_the_ip_header_says() -> None:
     """The ICRC covers the header, which a UDP socket does not show; a packet socket does."""
-    try:
-        wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
-    except PermissionError:
-        lacking("a packet socket needs CAP_NET_RAW; run the tests as root, or allow it")
-    sender, receiver = UdpLink("127.0.0.1"), UdpLink("127.0.0.1")
-    with wire:
-        wire.bind(("lo", 0x0800))
-        wire.settimeout(PATIENCE_MS / 1000)
-        for payload in numbered([64, 64]):
-            sender.send(burst_to(receiver, [payload], sender))
-            wait_readable(receiver)
-            burst = Burst(256, 1 << 20)
-            receiver.receive(burst, 0)
-            header, seen = captured(wire, receiver.udp_port)
-            assert seen == burst.payload(0)
-            assert header == burst.frames[0]
-    sender.close()
-    receiver.close()
+    # On a shared loopback interface, the traffic of other tests overflows the packet socket.
+    with cable() as (host, _), host.entered():
+        try:
+            wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, 0)
+        except PermissionError:
+            lacking("a packet socket needs CAP_NET_RAW; run the tests as root, or allow it")
+        sender, receiver = UdpLink("127.0.0.1"), UdpLink("127.0.0.1")
+        with wire, closing(sender), closing(receiver):
+            wire.bind(("lo", 0x0800))
+            wire.settimeout(PATIENCE_MS / 1000)
+            for payload in numbered([64, 64]):
+                sender.send(burst_to(receiver, [payload], sender))
+                wait_readable(receiver)
+                burst = Burst(256, 1 << 20)
+                receiver.receive(burst, 0)
+                header, seen = parse_packet(wire.recv(MAX_PAYLOAD_BYTES))
+                assert seen == burst.payload(0)
+                assert header == burst.frames[0]
 
 
 @pytest.mark.parametrize(
