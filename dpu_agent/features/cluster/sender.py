@@ -91,7 +91,8 @@ class Sender:
         record["cq"], record["completions"] = self._cq.handle, self._completions.ctypes.data
         record["send"], record["receive"] = self._send.ctypes.data, self._receive.ctypes.data
         record["peers"] = self._peers.ctypes.data
-        self._sending = Sending(blocks.store.arrays, device.calls, int(record.ctypes.data))
+        self._store = blocks.store  # its arrays have only the addresses of its lock and policy
+        self._sending = Sending(self._store.arrays, device.calls, int(record.ctypes.data))
         self._sessions: dict[int, _Session] = {}
         self.new_number = itertools.count(1).__next__
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import struct
+import weakref
 
 import numpy as np
 import pytest
@@ -18,14 +20,26 @@ from kvlane.verbs.records import WC, new_records
 from tests.support.udp_ends import UdpEnd, udp_ends
 from tests.support.waiting import wait_until
 
+STORE = StoreConfig(4 * 4096, 4096, "lru")
+
 
 def sender_of(holder: UdpEnd) -> Sender:
-    (blocks,) = open_blocks([holder.device], StoreConfig(4 * 4096, 4096, "lru"), 1)
+    (blocks,) = open_blocks([holder.device], STORE, 1)
     return Sender(holder.device, blocks)
 
 
 def want(row: int, count: int, keys: int) -> bytes:
     return struct.pack("<IHH", WANT_MAGIC, row, count) + bytes(32 * keys)
+
+
+def test_a_sender_keeps_its_store_alive() -> None:
+    with udp_ends() as (_, holder):
+        (blocks,) = open_blocks([holder.device], STORE, 1)
+        sender, store = Sender(holder.device, blocks), weakref.ref(blocks.store)
+        del blocks
+        gc.collect()
+        assert store() is not None
+        sender.open(1)  # takes the store's lock
 
 
 def test_a_read_key_ends_with_its_session() -> None:
