@@ -24,9 +24,9 @@ class HeldKeys(KernelState):
     def __len__(self) -> int:
         return int(self._state["used"][0])
 
-    def attach(self, arrays: StoreArrays) -> None:
-        """Name the store whose policy has this table."""
-        state, self._arrays = self._state, arrays
+    def attach(self, arrays: StoreArrays, gate: NDArray[np.int64] | None = None) -> None:
+        """Name the store whose policy has this table. ``gate``, its lock, is kept alive."""
+        state, self._arrays, self._gate = self._state, arrays, gate
         state["secrets"], state["keys"] = (
             arrays.by_key.secrets.ctypes.data,
             arrays.by_key.keys.ctypes.data,

@@ -166,7 +166,7 @@ class BlockStore:
         held, marks = HeldKeys(), np.zeros(shape.slots, bool) if persistent is None else persistent
         store = cls.of_shape(shape, persistent_last(policy, marks, held), seed, extents)
         store.held = held
-        held.attach(store.arrays)
+        held.attach(store.arrays, store._gate)
         return store
 
     def note_sources(self) -> None:

@@ -3,6 +3,8 @@
 The log is real. Its threads, compaction and the clock take turns, so each seed has one outcome.
 """
 
+import gc
+import weakref
 from contextlib import closing
 from itertools import count, product
 from random import Random
@@ -170,3 +172,12 @@ def test_a_hold_covers_its_keys_up_to_their_room():
     held.change(keys[:100], rooms[:100], 1, -1)
     assert np.flatnonzero(held.protects(keys, rooms)).tolist() == list(range(100, 400))
     assert not held.protects(keys, rooms + 1).any()
+
+
+def test_held_keys_keep_the_lock_of_their_store_alive():
+    store = lowest_store(8, None, has_shares=False)
+    held, lock = store.held, weakref.ref(store._gate)
+    del store
+    gc.collect()
+    assert lock() is not None
+    assert held.change(key_rows([key_of(0)]), np.full(1, BLOCK_BYTES), 1, 1) == BLOCK_BYTES
