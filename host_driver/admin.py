@@ -95,14 +95,18 @@ class AdminClient:
         backup: str = "",
         *,
         tenant: str | None = None,
+        overwritten_values: bool = False,
         bytes_per_s: int = 0,
         on_progress: OnProgress | None = None,
     ) -> TaskOutcome:
-        """Add a backup, by default the newest, to the agent. This undoes later deletions."""
+        """Add a backup, by default the newest, to the agent. This undoes later deletions.
+
+        In a cluster, ``overwritten_values`` also undoes the NVMe Stores whose values are lost.
+        """
         if tenant == "":
             raise ConfigError("tenant is empty; name one, or pass None for all")
         fields = {"backup": backup, "tenant": tenant, "bytes_per_s": bytes_per_s}
-        return self._run("restore", on_progress, **fields)
+        return self._run("restore", on_progress, overwritten_values=overwritten_values, **fields)
 
     def _call(self, method: str, request: object) -> Any:
         with closing(ControlClient(*self._reach)) as control:

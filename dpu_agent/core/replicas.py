@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -54,6 +55,18 @@ class SharedValues(Protocol):
         """Log why a command is refused, and return its error."""
 
 
+class Whereabouts(IntEnum):
+    """The result of a search for an NVMe key's value. Of two results, the higher one counts."""
+
+    ABSENT = 0
+    """It was not found, and its last known change is no Store."""
+    LOST = 1
+    """It was stored, and the other members lack it. A forgotten one or a backup may have it."""
+    UNHEARD = 2
+    """It was stored, and only members that do not answer can have it."""
+    PRESENT = 3
+
+
 class Replicas:
     """Its methods run on the agent's loop."""
 
@@ -67,9 +80,13 @@ class Replicas:
         """Return the stamps with which a restore brings blocks back. Any thread may call."""
         return stamps
 
-    async def are_absent(self, places: NDArray[np.uint8]) -> NDArray[np.bool_]:
-        """Return for each row of places whether no other member can have a value there."""
-        return np.ones(len(places), np.bool_)
+    async def position(self) -> tuple[int, int]:
+        """Return this member's index among all members, and their number."""
+        return 0, 1
+
+    async def whereabouts(self, places: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Return the ``Whereabouts`` of the value of each row of places."""
+        return np.full(len(places), Whereabouts.ABSENT, np.uint8)
 
     def admit(self, keys: KeyArray, stamps: Stamps) -> NDArray[np.bool_]:
         """Return which of these writes no deletion has ended. Any thread may call."""

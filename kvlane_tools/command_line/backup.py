@@ -128,6 +128,11 @@ def prune(target: str, tls_directory: str, **arguments: Any) -> None:
 @backup.command()
 @_which
 @click.option("--tenant", help="Restore only this tenant.")
+@click.option(
+    "--overwritten-values",
+    is_flag=True,
+    help="In a cluster, replace lost NVMe values by the backup's older ones, for good.",
+)
 @tasks.rate_option("0", "Bytes in a second; 0 means no limit.")
 @reaches_agent
 @options.as_json

@@ -246,22 +246,3 @@ def test_a_backup_follows_a_value_that_changes_after_its_listing(
         blocks.evict_from_upper_tiers(keys)
     agent.loop.wait_for(agent.back_up(first.backups))
     assert list(backed_up(first)) == [(stamp, value)]
-
-
-@pytest.mark.parametrize("stores", [1, 2], ids=["other place", "same place"])
-def test_members_agree_after_two_sides_have_restored_different_values(stores, cluster):
-    first, second, _ = cluster.start(3)
-    store_value(first, old := with_crc(b"old"))
-    first.agent.loop.wait_for(first.agent.back_up(first.backups))
-    for _ in range(stores):
-        store_value(second, new := with_crc(b"new"))
-    second.agent.loop.wait_for(second.agent.back_up(second.backups))
-    first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))
-    part(cluster, first)
-    for each in first, second:
-        each.agent.loop.wait_for(each.agent.restore(each.backups))
-    assert [retrieve_value(first), retrieve_value(second)] == [old, new]
-    heal(cluster)
-    assert {*map(retrieve_value, cluster.machines)} in ({old}, {new})
-    store_value(first, b"later")
-    assert {*map(retrieve_value, cluster.machines)} == {b"later"}

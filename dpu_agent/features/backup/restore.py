@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
@@ -23,9 +23,9 @@ from dpu_agent.core.block_entries import (
     are_persistent,
     are_right,
     key_array,
-    keys_in,
 )
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
+from dpu_agent.core.replicas import Whereabouts
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.kept_tables import restore_tables
 from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
@@ -33,23 +33,21 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
-from dpu_agent.features.nvmeof.keys import PLACES, KeyMap
+from dpu_agent.features.backup.restored_values import NewerValues
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, key_rows
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyArray
 from kvlane.cluster.stamps import OLDEST
 from kvlane.control.v1.backups_pb2 import BackupContents
-from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
 
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
-_OFFSETS_PER_PLACE = 21_841
-"""A prime. All offsets are below 66 µs, and no write follows a confirmed deletion so soon."""
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -57,55 +55,6 @@ _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 class _Holds(NamedTuple):
     keys: KeyArray
     rooms: NDArray[np.int64]
-
-
-class NewerValues:
-    """Finds the NVMe values of a backup that would hide present ones. Any thread may call."""
-
-    def __init__(self, parts: BackupParts, entries: Entries) -> None:
-        self._parts, self._tiers = parts, parts.blocks
-        self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
-        saved = keys_in(entries)
-        is_twin = self._in_other_place(
-            entries, lambda keys: np.isin(keys.view(saved.dtype).ravel(), saved)
-        )
-        self._twins = saved[is_twin]
-        """A backup from the middle of an overwrite has two values of one key."""
-
-    def stamp_offsets(self, entries: Entries) -> NDArray[np.int64]:
-        """Return numbers that order the values of one key, and 0 for other blocks.
-
-        The first place ranks highest, as it does among equal stamps.
-        """
-        offsets, keys = np.zeros(len(entries), np.int64), key_array(entries)
-        hashes = (entries["stamp"] ^ entries["checksum"]) % _OFFSETS_PER_PLACE
-        for each in self._maps:
-            rows, places = each.places_among(keys)
-            place = (places == keys[rows, np.newaxis]).all(axis=2).argmax(axis=1)
-            offsets[rows] = (len(PLACES) - place) * _OFFSETS_PER_PLACE - hashes[rows]
-        return offsets
-
-    def supersede(self, entries: Entries) -> Mask:
-        """Return which values have another in the agent, even one whose last read has failed."""
-        return self._in_other_place(entries, lambda keys: self._tiers.exist(keys) == KeyStatus.OK)
-
-    def are_elsewhere(self, entries: Entries) -> Mask:
-        """Return which values are of keys that have a value on other members, or may have one."""
-        found, parts = np.zeros(len(entries), np.bool_), self._parts
-        for each in self._maps:
-            rows, places = each.places_among(key_array(entries))
-            found[rows] = ~parts.on_loop(parts.agent.replicas.are_absent(places))
-        return found
-
-    def have_overtaken(self, entries: Entries) -> Mask:
-        """Return which values a host has superseded, while the restore itself adds others."""
-        return self.supersede(entries) & ~np.isin(keys_in(entries), self._twins)
-
-    def _in_other_place(self, entries: Entries, are_present: Callable[[KeyArray], Mask]) -> Mask:
-        found = np.zeros(len(entries), np.bool_)
-        for each in self._maps:
-            found |= each.are_superseded(key_array(entries), are_present)
-        return found
 
 
 def _stamped(parts: BackupParts, entries: Entries, began: int, newer: NewerValues) -> Entries:
@@ -164,20 +113,22 @@ async def _secure(blocks: LocalBlocks, entries: Entries) -> None:
 
 
 def restore(
-    parts: BackupParts, repository: Repository, asked: str, tenant: str, advance: Advance
+    parts: BackupParts, repository: Repository, request: RunTaskRequest, advance: Advance
 ) -> TaskOutcome:
     """Restore a backup, or one tenant of it. Before the first change, all that can is checked."""
-    return _Restore(parts, repository, repository.chosen(asked), tenant, advance).run()
+    return _Restore(parts, repository, request, advance).run()
 
 
 class _Restore:
     """Walks a backup twice, part by part: to check it and plan its room, and to copy it."""
 
     def __init__(
-        self, parts: BackupParts, repository: Repository, name: str, tenant: str, advance: Advance
+        self, parts: BackupParts, repository: Repository, request: RunTaskRequest, advance: Advance
     ) -> None:
         self._parts, self._repository, self._advance = parts, repository, advance
-        self._name, self._tenant, self._backup = name, tenant, repository.read(name)
+        self._name = repository.chosen(request.backup)
+        self._tenant, self._backup = request.tenant, repository.read(self._name)
+        self._undoes_stores = request.overwritten_values
         self._began = parts.agent.replicas.latest_stamp()
         directory = parts.offload.key_directory
         self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
@@ -186,6 +137,8 @@ class _Restore:
         self._counts = Counter(dict.fromkeys(_FIGURES, 0))
         self._lost = self._hidden = self._locked_chats = 0
         """The needed blocks without room, and the conversations that stay out."""
+        self._overwritten = 0
+        """The NVMe values that stay out, although their successors were not found."""
 
     def run(self) -> TaskOutcome:
         parts, contents, tenant = self._parts, self._backup.contents, self._tenant
@@ -205,7 +158,7 @@ class _Restore:
         if lost_tables:
             raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
         self._require_whole(copier)
-        if not tenant and not self._hidden:
+        if not (tenant or self._hidden or self._overwritten):
             with suppress(StorageError):  # the target may be read-only
                 self._repository.target.delete(SPARED, self._name)
         figures = dict(self._counts)
@@ -215,6 +168,14 @@ class _Restore:
             notes.append(
                 f"{self._hidden} of the existing conversations are older than the backup's, or "
                 f"were begun anew; a spared backup stays spared for them."
+            )
+        if self._overwritten:
+            figures["overwritten_values"] = self._overwritten
+            notes.append(
+                f"{self._overwritten} NVMe values are not restored: they were overwritten after "
+                f"this backup, and no member that answers has the newer ones. Start the other "
+                f"members, or restore a newer backup. If the newer values are lost, forget the "
+                f"lost members and restore with --overwritten-values."
             )
         return TaskOutcome(backup=self._name, figures=figures, notes=notes)
 
@@ -252,21 +213,33 @@ class _Restore:
 
     def _wanted(self) -> Iterator[Wanted]:
         tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
+        self._overwritten = 0
         for saved in self._repository.blocks_of(self._name, self._backup):
             entries = saved
             if tenants is not None:
                 entries = saved[
                     self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
                 ]
-            newer = NewerValues(self._parts, entries)
-            # The stamps come first, so that a Store which the survey misses has a higher one.
-            entries = _stamped(self._parts, entries.copy(), self._began, newer)
-            entries = entries[~(newer.supersede(entries) | newer.are_elsewhere(entries))]
+            entries = self._without_outdated(entries)
             keys = key_array(entries)
             yield Wanted(
                 entries, are_persistent(entries) | self._held.has(keys), self._listed.has(keys)
             )
             self._advance(0, 0)
+
+    def _without_outdated(self, saved: Entries) -> Entries:
+        """Stamp entries, and leave out the NVMe values that could erase newer ones."""
+        newer = NewerValues(self._parts, saved)
+        # The stamps come first, so that a Store which the survey misses has a higher one.
+        entries = _stamped(self._parts, saved.copy(), self._began, newer)
+        found = newer.whereabouts(entries)
+        may_return = found == Whereabouts.UNHEARD
+        if not self._undoes_stores:
+            may_return |= found == Whereabouts.LOST
+        is_overwritten = may_return & (entries["stamp"] > saved["stamp"])
+        is_here = self._parts.blocks.is_readable(key_array(entries[is_overwritten]))
+        self._overwritten += int(np.count_nonzero(~is_here))
+        return entries[~is_overwritten & (found != Whereabouts.PRESENT)]
 
     def _copy(self, wanted: Wanted, is_chosen: Mask, copier: _Copier) -> None:
         parts, blocks, chosen = self._parts, self._parts.blocks, wanted.entries[is_chosen]

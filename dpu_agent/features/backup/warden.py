@@ -110,7 +110,7 @@ class Warden:
         backup, keep = request.backup, request.keep or (0 if request.backup else config.keep)
 
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
-            outcome = restore(self.parts, at, request.backup, request.tenant, told)
+            outcome = restore(self.parts, at, request, told)
             if not request.tenant:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.core.replicas import Replicas, SharedValues
+from dpu_agent.core.replicas import Replicas, SharedValues, Whereabouts
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
 from dpu_agent.tiers.lower_tier import Mask
@@ -37,20 +37,26 @@ class MemberReplicas(Replicas):
         floors = self._floors.of(keys)
         return np.maximum(stamps, floors * (floors <= began))
 
-    async def are_absent(self, places: NDArray[np.uint8]) -> Mask:
-        """A member that does not answer may have the value of each key that was overwritten."""
-        is_absent, node = np.ones(len(places), np.bool_), self._node
+    async def position(self) -> tuple[int, int]:
+        """Those that are away count too, so that both sides of a partition have one list."""
+        roster = self._node.roster
+        addresses = sorted({roster.me.address, *roster.peers, *roster.away()})
+        return addresses.index(roster.me.address), len(addresses)
+
+    async def whereabouts(self, places: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Ask all members, and the journal."""
+        found, journal = np.full(len(places), Whereabouts.ABSENT, np.uint8), self._node.journal
         for first in range(0, len(places), _SURVEYED_AT_ONCE):
-            some = places[first : first + _SURVEYED_AT_ONCE]
-            survey = await self._edge.search(Search.survey, keys := some.reshape(-1, KEY_BYTES))
+            rows = np.arange(first, min(first + _SURVEYED_AT_ONCE, len(places)))
+            keys = places[rows].reshape(-1, KEY_BYTES)
+            survey = await self._edge.search(Search.survey, keys)
             floors, is_there = self._floors.of(keys), np.zeros(len(keys), np.bool_)
             for boot in survey.holders:
                 is_there |= surveyed_stamps(survey, boot, floors) >= floors
-            has_value = is_there.reshape(len(some), -1).any(axis=1)
-            if survey.unheard:
-                has_value |= np.array([node.journal.has_successor(e.tobytes()) for e in some])
-            is_absent[first : first + len(some)] = ~has_value
-        return is_absent
+            was_stored = [journal.has_successor(each.tobytes()) for each in places[rows]]
+            found[rows[was_stored]] = Whereabouts.UNHEARD if survey.unheard else Whereabouts.LOST
+            found[rows[is_there.reshape(len(rows), -1).any(axis=1)]] = Whereabouts.PRESENT
+        return found
 
     def admit(self, keys: KeyArray, stamps: Stamps) -> Mask:
         """Apply the journal's floors."""

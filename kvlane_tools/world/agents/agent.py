@@ -47,6 +47,7 @@ from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.control.conversations import blocks_message, conversation_id
 from kvlane.control.v1.conversations_pb2 import ConversationName, ConversationRecord
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.namespace import Namespace
 from kvlane.settings.key_file import read_keys
 from kvlane_tools.world.agents.disk import (
@@ -263,10 +264,12 @@ class SimulatedAgent:
         async with self._backup_task:
             await asyncio.to_thread(create, self.parts, origin, *rest)
 
-    async def restore(self, target: Path) -> None:
+    async def restore(self, target: Path, *, overwritten_values: bool = False) -> TaskOutcome:
         """Restore the newest backup."""
+        request = RunTaskRequest(overwritten_values=overwritten_values)
         async with self._backup_task:
-            await asyncio.to_thread(restore, self.parts, self._repository(target), "", "", _ignore)
+            repository = self._repository(target)
+            return await asyncio.to_thread(restore, self.parts, repository, request, _ignore)
 
     def _repository(self, target: Path) -> Repository:
         return Repository(FolderTarget(str(target)), "simulated", self._environment)

@@ -237,7 +237,9 @@ class Faults:
             self._hosts.restores.append(call := Call(self._hosts.now))
             self._tell(f"{agent.loop.host} restores the backup of {machine.host}")
             with suppress(KvlaneError):
-                await self._hosts.operate(agent, agent.restore(machine.backups))
+                is_odd = len(self._hosts.restores) % 2 == 1
+                restoring = agent.restore(machine.backups, overwritten_values=is_odd)
+                await self._hosts.operate(agent, restoring)
             call.end = self._hosts.now
 
     async def _scale(self, machine: Machine) -> None:

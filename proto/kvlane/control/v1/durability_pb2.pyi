@@ -60,20 +60,22 @@ class ListedBackup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ..., is_spared: bool = ...) -> None: ...
 
 class RunTaskRequest(_message.Message):
-    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant")
+    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values")
     TASK_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
     IS_QUICK_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
+    OVERWRITTEN_VALUES_FIELD_NUMBER: _ClassVar[int]
     task: str
     bytes_per_s: int
     backup: str
     is_quick: bool
     keep: int
     tenant: str
-    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ...) -> None: ...
+    overwritten_values: bool
+    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ...) -> None: ...
 
 class RunTaskResponse(_message.Message):
     __slots__ = ("progress", "outcome")

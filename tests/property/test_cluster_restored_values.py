@@ -1,0 +1,100 @@
+"""A restore erases no newer NVMe value, and leaves all members with the same one."""
+
+import zlib
+
+import pytest
+
+from dpu_agent.features.backup import restored_values
+from tests.support.operated_cluster import (
+    ADDRESSES,
+    forget,
+    heal,
+    part,
+    retrieve_value,
+    store_value,
+)
+
+pytestmark = pytest.mark.slow
+in_both_places = pytest.mark.parametrize("stores", [1, 2], ids=["other place", "same place"])
+OLD, NEW = (each + zlib.crc32(each).to_bytes(4, "little") for each in (b"old", b"new"))
+"""They have the same checksum."""
+
+
+def store_and_back_up(machine, value, stores=1):
+    for _ in range(stores):
+        store_value(machine, value)
+    machine.agent.loop.wait_for(machine.agent.back_up(machine.backups))
+
+
+def restore(machine, source, **options):
+    """Return the number of overwritten values that stay out."""
+    outcome = machine.agent.loop.wait_for(machine.agent.restore(source.backups, **options))
+    return outcome.figures.get("overwritten_values", 0)
+
+
+def values_of(machines):
+    return set(map(retrieve_value, machines))
+
+
+@pytest.fixture
+def lost_holder(new_cluster, stores):
+    """A cluster whose first member has backed up OLD, and whose last has died with NEW."""
+    cluster = new_cluster(ADDRESSES, 1)
+    first, _, holder = cluster.start(3)
+    store_and_back_up(first, OLD)
+    store_and_back_up(holder, NEW, stores)
+    holder.agent.kill()
+    cluster.wait(10)
+    return cluster
+
+
+@in_both_places
+def test_a_forgotten_member_brings_its_newer_value_back_after_a_restore(lost_holder):
+    first, second, holder = lost_holder.machines
+    forget(first, holder)
+    lost_holder.wait(2)
+    assert restore(first, first) == 1
+    assert values_of([first, second]) == {None}
+    lost_holder.restart(holder)
+    lost_holder.wait(5)
+    holder.agent.loop.wait_for(holder.agent.member.deletions.admit(drops=False))
+    lost_holder.wait(5)
+    assert restore(holder, first) == restore(first, first) == 0
+    assert values_of(lost_holder.machines) == {NEW}
+
+
+@in_both_places
+def test_a_newer_backup_restores_its_value_while_the_holder_is_silent(lost_holder):
+    first, second, holder = lost_holder.machines
+    assert [restore(first, first), restore(second, holder)] == [1, 0]
+    assert values_of([first, second]) == {NEW}
+
+
+@in_both_places
+def test_an_overwritten_value_returns_on_request_once_the_holder_is_forgotten(lost_holder):
+    first, second, holder = lost_holder.machines
+    assert restore(first, first, overwritten_values=True) == 1
+    forget(first, holder)
+    lost_holder.wait(2)
+    assert restore(first, first, overwritten_values=True) == 0
+    assert values_of([first, second]) == {OLD}
+
+
+@in_both_places
+def test_members_agree_after_two_sides_have_restored_different_values(
+    stores, new_cluster, monkeypatch
+):
+    cluster = new_cluster(ADDRESSES, 2)
+    first, second, _ = cluster.start(3)
+    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 3)  # no room for a hash
+    store_and_back_up(first, OLD)
+    store_and_back_up(second, NEW, stores)
+    first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))
+    part(cluster, first)
+    for each in first, second:
+        restore(each, each)
+    assert [retrieve_value(first), retrieve_value(second)] == [OLD, NEW]
+    heal(cluster)
+    assert values_of(cluster.machines) in ({OLD}, {NEW})
+    store_value(first, b"later")
+    assert values_of(cluster.machines) == {b"later"}
