@@ -119,10 +119,13 @@ class NvmeofConfig:
         """Return the parsed addresses."""
         return [parse_port(url) for url in self.listen]
 
+    def listed(self) -> Mapping[str, NvmeNamespaceConfig]:
+        """Return the namespaces, or the default one."""
+        return self.namespaces or {"nvme": NvmeNamespaceConfig(hosts=(ANY_HOST,))}
+
     def served(self) -> Mapping[str, NvmeNamespaceConfig]:
-        """Return the namespaces, or the default one; none while the target is off."""
-        default = {"nvme": NvmeNamespaceConfig(hosts=(ANY_HOST,))}
-        return (self.namespaces or default) if self.listen else {}
+        """Return the listed namespaces; none while the target is off."""
+        return self.listed() if self.listen else {}
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for too many addresses, a bad name, or an id in double use."""

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.stamps import Stamps
 from kvlane.capsule import KeyArray
+from kvlane.cluster.value_marks import ValueMarks
 
 
 class ValueKey(NamedTuple):
@@ -79,6 +80,10 @@ class Replicas:
     def restored_stamps(self, keys: KeyArray, stamps: Stamps, began: int) -> Stamps:
         """Return the stamps with which a restore brings blocks back. Any thread may call."""
         return stamps
+
+    def value_marks(self) -> ValueMarks:
+        """Return the marks of the cluster's NVMe namespaces. Any thread may call."""
+        return ValueMarks()
 
     async def position(self) -> tuple[int, int]:
         """Return this member's index among all members, and their number."""

@@ -131,7 +131,8 @@ def prune(target: str, tls_directory: str, **arguments: Any) -> None:
 @click.option(
     "--overwritten-values",
     is_flag=True,
-    help="In a cluster, replace lost NVMe values by the backup's older ones, for good.",
+    help="In a cluster, replace lost NVMe values by the backup's older ones. All members "
+    "must answer or be forgotten.",
 )
 @tasks.rate_option("0", "Bytes in a second; 0 means no limit.")
 @reaches_agent
@@ -140,7 +141,7 @@ def restore(target: str, tls_directory: str, **arguments: Any) -> None:
     """Add a backup, by default the newest, to the running agent. This undoes later deletions.
 
     Blocks and conversations that the agent has stay as they are. It goes on if this command is
-    interrupted.
+    interrupted. It exits with 1 if NVMe keys stay without a value.
     """
     if arguments["tenant"] == "":
         raise click.UsageError("--tenant is empty; name a tenant")

@@ -28,7 +28,7 @@ from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks, run, target_in
-from tests.support.clusters import await_repair, cluster_of, destroy, files_in, shared
+from tests.support.clusters import await_repair, cluster_of, command, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
@@ -85,6 +85,42 @@ def test_a_restore_leaves_present_values_and_brings_deleted_ones_back(tmp_path):
             host.store(key, value)
         run(agent, "backup restore")
         assert {key: host.retrieve(key)[0] for key in wanted} == wanted
+
+
+@pytest.mark.slow
+def test_a_restore_without_the_namespace_leaves_its_values(tmp_path):
+    options = *disks(tmp_path / "files"), target_in(tmp_path / "to")
+    served = "--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}"
+    with target(served, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        host.store(b"key", b"old")
+        run(agent, "backup create")
+        host.store(b"key", b"new")
+    with AgentProcess(*options) as agent:
+        figures = run(agent, "backup restore --tenant=team")
+        assert (figures["blocks"], figures["present_blocks"]) == (0, 1)
+    with target(served, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        assert host.retrieve(b"key")[0] == b"new"
+
+
+@pytest.mark.slow
+def test_a_lost_value_is_turned_back_only_on_request(tmp_path):
+    with cluster_of(0, TCP, PERSISTENT) as cluster:
+        backed_up = [*files_in(tmp_path / "a"), target_in(tmp_path / "to")]
+        first, lost = cluster.add_together([backed_up, files_in(tmp_path / "b")])
+        cluster.settle()
+        with NvmeHost(first.nvmeof[0]) as host:
+            host.store(b"key", b"old")
+        run(first, "backup create")
+        with NvmeHost(lost.nvmeof[0]) as host:
+            host.store(b"key", b"new")
+        destroy(lost, tmp_path / "b")
+        cluster.settle()
+        assert "forget" in run(first, "backup restore --overwritten-values", 1)["notes"][-1]
+        command(first, "forget", lost.address)
+        assert run(first, "backup restore --tenant=nvme", 1)["outdated_values"] == 1
+        assert run(first, "backup restore --overwritten-values")["blocks"] == 1
+        with NvmeHost(first.nvmeof[0]) as host:
+            assert host.retrieve(b"key")[0] == b"old"
 
 
 @pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "member"])

@@ -23,7 +23,7 @@ from dpu_agent.core.block_entries import (
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.packs import Packer
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.nvmeof.keys import PLACES, KeyMap
+from dpu_agent.features.nvmeof.keys import PLACES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
@@ -42,16 +42,15 @@ class ChangedBlocks:
     ) -> None:
         self._parts, self._blocks, self._told = parts, parts.blocks, told
         self._origin, self._reader, self._packer = origin, reader, packer
-        self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        self._marks = parts.value_marks()
 
     def mark_persistent(self, entries: Entries) -> None:
         """Mark the values of persistent keys. One listed during its Store lacks the mark."""
         unmarked = np.flatnonzero(~are_persistent(entries))
-        for each in self._maps:
-            rows, places = each.places_among(key_array(entries[unmarked]))
-            by_place = self._blocks.is_persistent(places.reshape(-1, KEY_BYTES))
-            is_persistent = by_place.reshape(-1, len(PLACES)).any(axis=1)
-            entries["flags"][unmarked[rows[is_persistent]]] = EntryFlags.PERSISTENT
+        rows, places = self._marks.places_among(key_array(entries[unmarked]))
+        by_place = self._blocks.is_persistent(places.reshape(-1, KEY_BYTES))
+        is_persistent = by_place.reshape(-1, len(PLACES)).any(axis=1)
+        entries["flags"][unmarked[rows[is_persistent]]] = EntryFlags.PERSISTENT
 
     def send(self, missed: Entries) -> Iterator[Entries]:
         """Send the present blocks for entries that could not be read, and yield their entries."""
@@ -74,9 +73,8 @@ class ChangedBlocks:
         keys = key_array(missed)
         rows = np.flatnonzero(self._blocks.exist(keys) == KeyStatus.OK)
         found = {row: keys[row : row + 1] for row in rows.tolist()}
-        for each in self._maps:
-            rows, places = each.places_among(keys)
-            found.update(zip(rows.tolist(), places, strict=True))
+        rows, places = self._marks.places_among(keys)
+        found.update(zip(rows.tolist(), places, strict=True))
         return found
 
     def _read(self, listed: Entries, places: KeyArray) -> tuple[Entries, Bytes] | None:

@@ -11,6 +11,8 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.conversations.collection import Reprieve
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.nvmeof.keys import KeyMap
+from kvlane.cluster.value_marks import ValueMarks
 
 T = TypeVar("T")
 
@@ -22,6 +24,11 @@ class BackupParts(AgentParts):
     keeper: Keeper
     once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
+
+    def value_marks(self) -> ValueMarks:
+        """Return the marks of the agent's and its cluster's NVMe namespaces, served or not."""
+        own = b"".join(KeyMap(each).marks.raw for each in self.config().nvmeof.listed())
+        return self.agent.replicas.value_marks().joined(own)
 
     def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the ledger's thread, and wait for it."""

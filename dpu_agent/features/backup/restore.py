@@ -49,6 +49,12 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
+_REMEDIES: dict[int, str] = {
+    Whereabouts.UNHEARD: "Members that are away or withhold may have the newer ones; find them "
+    "with `kvlane cluster status`, bring them back or forget them, and restore again.",
+    Whereabouts.LOST: "No member has the newer ones; restore a newer backup, or give them up with "
+    "--overwritten-values.",
+}
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
 
@@ -130,6 +136,7 @@ class _Restore:
         self._tenant, self._backup = request.tenant, repository.read(self._name)
         self._undoes_stores = request.overwritten_values
         self._began = parts.agent.replicas.latest_stamp()
+        self._marks = parts.value_marks().joined(self._backup.contents.value_marks)
         directory = parts.offload.key_directory
         self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
         self._listed, self._held = KeySet(), KeySet()
@@ -137,8 +144,8 @@ class _Restore:
         self._counts = Counter(dict.fromkeys(_FIGURES, 0))
         self._lost = self._hidden = self._locked_chats = 0
         """The needed blocks without room, and the conversations that stay out."""
-        self._overwritten = 0
-        """The NVMe values that stay out, although their successors were not found."""
+        self._left_out = Counter[int]()
+        """The NVMe values that stay out, by the ``Whereabouts`` of their keys' present values."""
 
     def run(self) -> TaskOutcome:
         parts, contents, tenant = self._parts, self._backup.contents, self._tenant
@@ -158,7 +165,8 @@ class _Restore:
         if lost_tables:
             raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
         self._require_whole(copier)
-        if not (tenant or self._hidden or self._overwritten):
+        self._counts["present_blocks"] += self._left_out.pop(Whereabouts.PRESENT, 0)
+        if not (tenant or self._hidden or self._left_out):
             with suppress(StorageError):  # the target may be read-only
                 self._repository.target.delete(SPARED, self._name)
         figures = dict(self._counts)
@@ -169,15 +177,13 @@ class _Restore:
                 f"{self._hidden} of the existing conversations are older than the backup's, or "
                 f"were begun anew; a spared backup stays spared for them."
             )
-        if self._overwritten:
-            figures["overwritten_values"] = self._overwritten
+        if outdated := self._left_out.total():
+            figures["outdated_values"] = outdated
             notes.append(
-                f"{self._overwritten} NVMe values are not restored: they were overwritten after "
-                f"this backup, and no member that answers has the newer ones. Start the other "
-                f"members, or restore a newer backup. If the newer values are lost, forget the "
-                f"lost members and restore with --overwritten-values."
+                f"{outdated} NVMe values are not restored, because they were overwritten after "
+                f"this backup. {_REMEDIES[max(self._left_out)]}"
             )
-        return TaskOutcome(backup=self._name, figures=figures, notes=notes)
+        return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)
 
     def _plan(self) -> tuple[RoomPlan, int]:
         """Return the plan, and the bytes of the blocks that the agent lacks."""
@@ -194,7 +200,7 @@ class _Restore:
             is_lacking = ~self._parts.blocks.is_readable(key_array(wanted.entries))
             total_bytes += int(wanted.entries["stored_length"][is_lacking].sum(dtype=np.uint64))
             found += len(wanted.entries)
-        if self._tenant and not found:
+        if self._tenant and not (found or self._left_out):
             raise ConfigError(
                 f"backup {self._name} has nothing of tenant {self._tenant!r}; check the name"
             )
@@ -213,7 +219,7 @@ class _Restore:
 
     def _wanted(self) -> Iterator[Wanted]:
         tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
-        self._overwritten = 0
+        self._left_out.clear()
         for saved in self._repository.blocks_of(self._name, self._backup):
             entries = saved
             if tenants is not None:
@@ -229,22 +235,37 @@ class _Restore:
 
     def _without_outdated(self, saved: Entries) -> Entries:
         """Stamp entries, and leave out the NVMe values that could erase newer ones."""
-        newer = NewerValues(self._parts, saved)
+        newer = NewerValues(self._parts, self._marks, saved)
         # The stamps come first, so that a Store which the survey misses has a higher one.
         entries = _stamped(self._parts, saved.copy(), self._began, newer)
         found = newer.whereabouts(entries)
+        if (entries["stamp"] > saved["stamp"]).any():
+            self._require_marks()
+            # The journal may have forgotten a Store meanwhile, whose floor must then not count.
+            again = _stamped(self._parts, saved.copy(), self._began, newer)
+            entries["stamp"] = np.minimum(entries["stamp"], again["stamp"])
         may_return = found == Whereabouts.UNHEARD
         if not self._undoes_stores:
             may_return |= found == Whereabouts.LOST
-        is_overwritten = may_return & (entries["stamp"] > saved["stamp"])
-        is_here = self._parts.blocks.is_readable(key_array(entries[is_overwritten]))
-        self._overwritten += int(np.count_nonzero(~is_here))
-        return entries[~is_overwritten & (found != Whereabouts.PRESENT)]
+        outdated = np.flatnonzero(may_return & (entries["stamp"] > saved["stamp"]))
+        stays_out = found == Whereabouts.PRESENT
+        stays_out[outdated] = True
+        is_here = self._parts.blocks.is_readable(key_array(entries[outdated]))
+        found[outdated[is_here]] = Whereabouts.PRESENT
+        self._left_out.update(found[stays_out].tolist())
+        return entries[~stays_out]
+
+    def _require_marks(self) -> None:
+        if self._marks.is_full:
+            raise CapacityError(
+                "the cluster has had too many NVMe namespaces to tell deleted blocks from "
+                "overwritten values; restore into a new cluster"
+            )
 
     def _copy(self, wanted: Wanted, is_chosen: Mask, copier: _Copier) -> None:
         parts, blocks, chosen = self._parts, self._parts.blocks, wanted.entries[is_chosen]
         newer, is_present = (
-            NewerValues(parts, wanted.entries),
+            NewerValues(parts, self._marks, wanted.entries),
             blocks.is_readable(key_array(chosen)),
         )
         parts.on_loop(_secure(blocks, chosen[is_present]))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.core.block_entries import Entries, key_array, keys_in
 from dpu_agent.core.replicas import Whereabouts
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.nvmeof.keys import PLACES, KeyMap
+from dpu_agent.features.nvmeof.keys import PLACES
 from dpu_agent.tiers.lower_tier import Mask
-from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.capsule import KeyStatus
+from kvlane.cluster.value_marks import ValueMarks
 
 _OFFSETS_PER_PLACE = 21_841
 """A prime. All offsets are below 66 µs. A Store that follows a confirmed deletion is stamped
@@ -22,12 +21,12 @@ later, because a sync and three round trips lie between them."""
 class NewerValues:
     """Finds the NVMe values of a backup that would hide present ones. Any thread may call."""
 
-    def __init__(self, parts: BackupParts, entries: Entries) -> None:
+    def __init__(self, parts: BackupParts, marks: ValueMarks, entries: Entries) -> None:
         self._parts, self._tiers = parts, parts.blocks
-        self._maps = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        self._marks = marks
         saved = keys_in(entries)
-        is_twin = self._in_other_place(
-            entries, lambda keys: np.isin(keys.view(saved.dtype).ravel(), saved)
+        is_twin = marks.are_superseded(
+            key_array(entries), lambda keys: np.isin(keys.view(saved.dtype).ravel(), saved)
         )
         self._twins = saved[is_twin]
         """A backup from the middle of an overwrite has two values of one key."""
@@ -42,32 +41,26 @@ class NewerValues:
         hashes = (entries["stamp"] ^ entries["checksum"]) % _OFFSETS_PER_PLACE
         position, members = self._parts.on_loop(self._parts.agent.replicas.position())
         ranks = hashes % (_OFFSETS_PER_PLACE // members) * members + position
-        for each in self._maps:
-            rows, places = each.places_among(keys)
-            place = (places == keys[rows, np.newaxis]).all(axis=2).argmax(axis=1)
-            offsets[rows] = (len(PLACES) - place) * _OFFSETS_PER_PLACE - ranks[rows]
+        rows, places = self._marks.places_among(keys)
+        place = (places == keys[rows, np.newaxis]).all(axis=2).argmax(axis=1)
+        offsets[rows] = (len(PLACES) - place) * _OFFSETS_PER_PLACE - ranks[rows]
         return offsets
 
     def supersede(self, entries: Entries) -> Mask:
         """Return which values have another in the agent, even one whose last read has failed."""
-        return self._in_other_place(entries, lambda keys: self._tiers.exist(keys) == KeyStatus.OK)
+        return self._marks.are_superseded(
+            key_array(entries), lambda keys: self._tiers.exist(keys) == KeyStatus.OK
+        )
 
     def whereabouts(self, entries: Entries) -> NDArray[np.uint8]:
         """Return the ``Whereabouts`` of each key's value. Other blocks are ``ABSENT``."""
         found, parts = np.full(len(entries), Whereabouts.ABSENT, np.uint8), self._parts
         found[self.supersede(entries)] = Whereabouts.PRESENT
-        for each in self._maps:
-            rows, places = each.places_among(key_array(entries))
-            surveyed = parts.on_loop(parts.agent.replicas.whereabouts(places))
-            found[rows] = np.maximum(found[rows], surveyed)
+        rows, places = self._marks.places_among(key_array(entries))
+        surveyed = parts.on_loop(parts.agent.replicas.whereabouts(places))
+        found[rows] = np.maximum(found[rows], surveyed)
         return found
 
     def have_overtaken(self, entries: Entries) -> Mask:
         """Return which values a host has superseded, while the restore itself adds others."""
         return self.supersede(entries) & ~np.isin(keys_in(entries), self._twins)
-
-    def _in_other_place(self, entries: Entries, are_present: Callable[[KeyArray], Mask]) -> Mask:
-        found = np.zeros(len(entries), np.bool_)
-        for each in self._maps:
-            found |= each.are_superseded(key_array(entries), are_present)
-        return found

@@ -115,7 +115,8 @@ class Warden:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:
                     self.parts.keeper.ledger.catalogue.lost_changes = 0
-                self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
+                if not outcome.is_flawed:
+                    self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:

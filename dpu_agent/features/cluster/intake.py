@@ -44,13 +44,12 @@ class Intake:
         self.turns = KeyTurns()
         self._spare_bytes, self._measured_at_s = 0, -math.inf
         self.value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        journal, served = edge.node.journal, b"".join(each.marks.raw for each in self.value_keys)
+        journal.value_marks = journal.value_marks.joined(served)
 
     def are_values(self, keys: KeyArray) -> Mask:
-        """Return which blocks hold values of this agent's NVMe namespaces."""
-        found = np.zeros(len(keys), np.bool_)
-        for each in self.value_keys:
-            found |= each.are_places(keys)
-        return found
+        """Return which blocks hold values of the cluster's NVMe namespaces."""
+        return self._node.journal.value_marks.are_places(keys)
 
     async def take(
         self,
@@ -66,7 +65,7 @@ class Intake:
 
         Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
         ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
-        ``has_values`` tells of NVMe values that this agent may not recognise.
+        ``has_values`` tells of NVMe values that this agent may not recognise yet.
         """
         own, purge = self._own, self._parts.agent.purge
         is_value = self.are_values(keys) | has_values

@@ -16,6 +16,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import KEYS_PER_QUESTION
 from kvlane.cluster.search import Search
+from kvlane.cluster.value_marks import ValueMarks
 from kvlane.limits import KEY_BYTES
 
 _SURVEYED_AT_ONCE = 4 * KEYS_PER_QUESTION
@@ -36,6 +37,10 @@ class MemberReplicas(Replicas):
         """They undo the deletions up to ``began``, and no write, not even one under way."""
         floors = self._floors.of(keys)
         return np.maximum(stamps, floors * (floors <= began))
+
+    def value_marks(self) -> ValueMarks:
+        """Ask the journal."""
+        return self._node.journal.value_marks
 
     async def position(self) -> tuple[int, int]:
         """Those that are away count too, so that both sides of a partition have one list."""

@@ -206,7 +206,7 @@ class ClusterValues:
             # Equal values of an earlier release have another stamp on each member.
             keys = keys[own.keeps(keys) & (own.versions(keys)["stamp"] != self._journal.base_stamp)]
             for key_map in self.intake.value_keys if len(keys) else ():
-                _, rows = key_map.places_among(keys)
+                _, rows = key_map.marks.places_among(keys)
                 for first in range(0, len(rows), _COMPARED_AT_ONCE):
                     some = rows[first : first + _COMPARED_AT_ONCE]
                     failed += await self._end_older_in(key_map.namespace, some)

@@ -11,7 +11,6 @@ import struct
 from collections.abc import Callable
 from functools import cached_property
 from hashlib import blake2b
-from itertools import permutations
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -22,6 +21,7 @@ from dpu_agent.features.nvmeof.data.libraries import write_schedule
 from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT
 from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
 from kvlane.capsule import KeyArray
+from kvlane.cluster.value_marks import ValueMarks
 
 PLACES = FIRST, SECOND, EMPTY = range(3)
 """A key's values take the first two places in turn; a block in the third stands for no bytes."""
@@ -51,6 +51,11 @@ class KeyMap:
             self._marks[length] = struct.unpack_from(f"<{len(PLACES)}q", seed, 16)
         self._lengths = {mark: length for length, marks in self._marks.items() for mark in marks}
         self._spread = {length: each.encryptor().update for length, each in self._ciphers.items()}
+
+    @cached_property
+    def marks(self) -> ValueMarks:
+        """The marks by which this namespace's blocks are recognised."""
+        return ValueMarks(np.array(list(self._marks.values()), "<i8").tobytes())
 
     @cached_property
     def table(self) -> NDArray[np.int64]:
@@ -96,30 +101,4 @@ class KeyMap:
         self, blocks: KeyArray, are_present: Callable[[KeyArray], NDArray[np.bool_]]
     ) -> NDArray[np.bool_]:
         """For each block, whether it is of an NVMe key that has a block in another place."""
-        words, found = blocks.view(np.int64), np.zeros(len(blocks), np.bool_)
-        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self.tenant)
-        for marks in self._marks.values():
-            for mark, other in permutations(marks, 2):
-                if len(rows := own[words[own, 1] ^ words[own, 3] == mark]):
-                    moved = words[rows] ^ np.array([0, 0, 0, mark ^ other])
-                    found[rows] |= are_present(moved.view(np.uint8))
-        return found
-
-    def are_places(self, blocks: KeyArray) -> NDArray[np.bool_]:
-        """Return which blocks hold values."""
-        words = blocks.view(np.int64)
-        found: NDArray[np.bool_] = words[:, 0] ^ words[:, 2] == self.tenant
-        if found.any():
-            found &= np.isin(words[:, 1] ^ words[:, 3], list(self._marks.values()))
-        return found
-
-    def places_among(self, blocks: KeyArray) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
-        """Return the rows of the blocks that hold values, and for each all places of its key."""
-        words = blocks.view(np.int64)
-        own = np.flatnonzero(words[:, 0] ^ words[:, 2] == self.tenant)
-        found, places = [], []
-        for marks in self._marks.values():
-            found.append(rows := own[np.isin(words[own, 1] ^ words[own, 3], marks)])
-            places.append(each := np.repeat(words[rows, np.newaxis], len(PLACES), axis=1))
-            each[:, :, 3] = each[:, :, 1] ^ marks
-        return np.concatenate(found), np.concatenate(places).view(np.uint8)
+        return self.marks.are_superseded(blocks, are_present)

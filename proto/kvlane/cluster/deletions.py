@@ -18,6 +18,7 @@ from kvlane.cluster.roster import DEAD, FAREWELL_INCARNATIONS, Roster, Rumor
 from kvlane.cluster.sponsors import Sponsors
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
+from kvlane.cluster.value_marks import ValueMarks, marks_of
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Rng
 
@@ -78,6 +79,9 @@ class DeletionJournal:
         self.forgotten_runs: dict[int, ForgottenRun] = {}
         self._note_forgotten_runs(state.forgotten_runs)
         self.floors = Floors()
+        self.value_marks = ValueMarks(b"".join(each.value_marks for each in saved))
+        """Those of all NVMe namespaces, since a member keeps replicas also of the unserved ones."""
+        self._saved_marks = self.value_marks
         self._deletions: dict[int, Deletion] = {}
         self._of_values: dict[bytes, tuple[Deletion, ...]] = {}
         """The deletions of each NVMe key's places that no later one replaces."""
@@ -101,7 +105,7 @@ class DeletionJournal:
         return self.standing is Standing.CURRENT
 
     def state(self) -> Journal:
-        """All but the deletions."""
+        """All but the deletions and the marks."""
         return Journal(
             clock_ms=self.clock_ms,
             horizon_ms=self._horizon_ms,
@@ -131,15 +135,22 @@ class DeletionJournal:
     def take_unsaved(self, kept_ms: int, *, whole: bool = False) -> Journal | None:
         """The state with the new deletions, or with all; None if only a little time has passed."""
         state, saved = self.state(), self._saved
-        if saved is not None and not (whole or self._unsaved):
+        saves_marks = whole or self.value_marks is not self._saved_marks
+        if saved is not None and not (saves_marks or self._unsaved):
             is_recent = state.clock_ms - saved.clock_ms < min(_SAVE_EVERY_MS, kept_ms // 8)
             if is_recent and _facts_of(state) == _facts_of(saved):
                 return None
         self._saved, self._serial = self.state(), self._serial + 1
         state.serial = self._serial
         state.deletions.extend(self._deletions.values() if whole else self._unsaved)
-        self._unsaved = []
+        if saves_marks:
+            state.value_marks = self.value_marks.raw
+        self._unsaved, self._saved_marks = [], self.value_marks
         return state
+
+    def _learn_marks(self, raw: bytes) -> None:
+        if not self.value_marks.is_full:
+            self.value_marks = self.value_marks.joined(raw)
 
     # Deletions
 
@@ -223,6 +234,8 @@ class DeletionJournal:
             return
         self._clock.hear(deletion.stamp)
         if deletion.stamp and len(places := deletion.keys) == _PLACES_BYTES:
+            if deletion.has_successor:
+                self._learn_marks(marks_of(places))
             # An NVMe key that is overwritten again and again takes the room of one deletion.
             former = self._of_values.get(places, ())
             if any(_replaces(each, deletion) for each in former):
@@ -294,7 +307,11 @@ class DeletionJournal:
 
     def question(self) -> Journal:
         """The question for another member's deletions."""
-        return Journal(known=list(self._deletions), declines_custody=self._is_draining)
+        return Journal(
+            known=list(self._deletions),
+            declines_custody=self._is_draining,
+            value_marks_digest=self.value_marks.digest,
+        )
 
     def answer(self, asker: Rumor, question: Journal) -> Journal:
         """One page of the deletions that a member lacks; it may take custody of this one."""
@@ -303,6 +320,8 @@ class DeletionJournal:
         if self.is_current and self._files_id and asker_files_id and not question.declines_custody:
             self.awaited.add(asker_files_id)
         answer, known, room = self.state(), set(question.known), JOURNAL_PAGE_BYTES
+        if question.value_marks_digest != self.value_marks.digest:
+            answer.value_marks = self.value_marks.told
         if question.declines_custody:  # its drain may end before it has the answer
             answer.custody[:] = self.custody & {asker_files_id}
         elif self._files_id:
@@ -333,6 +352,7 @@ class DeletionJournal:
 
     def merge(self, peer: Rumor, answer: Journal) -> None:
         """Take in an answer whose ``missed`` deletions are applied."""
+        self._learn_marks(answer.value_marks)
         has_missed = _lacks_forgotten(self.learnt(), answer.forgotten_for)
         has_missed &= not self._is_upgrading  # an earlier release has not noted what it has learnt
         if has_missed or self.sponsors.are_given_up(answer, self.forgotten_runs):

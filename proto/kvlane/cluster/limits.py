@@ -57,6 +57,8 @@ RESTART_GRACE_NS = 300 * SECOND
 MAX_DELETIONS, MAX_DELETED_KEYS = 1 << 16, 1 << 20
 """A journal forgets its oldest deletions beyond either."""
 JOURNAL_PAGE_BYTES = 1 << 20
+MAX_VALUE_MARKS = 1 << 16
+"""The rows of marks that a member learns. Each NVMe namespace has 16."""
 MAX_CLOCK_SKEW_S = 60
 """Members whose wall clocks differ by more refuse each other."""
 CLAIM_NS = 30 * SECOND

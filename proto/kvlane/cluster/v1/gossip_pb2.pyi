@@ -138,7 +138,7 @@ class Expiry(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., outline: _Optional[bytes] = ...) -> None: ...
 
 class Journal(_message.Message):
-    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "sponsors", "given_up_runs", "returned_runs", "known_by")
+    __slots__ = ("clock_ms", "horizon_ms", "current_until_ms", "custody", "awaited", "is_current", "deletions", "known", "has_more", "has_left", "serial", "runs", "stamp", "base_stamp", "forgotten_stamp", "forgotten_for", "learnt_stamp", "restored_stamp", "is_upgrading", "asks_back", "declines_custody", "is_founding", "forgotten_runs", "sponsors", "given_up_runs", "returned_runs", "known_by", "value_marks", "value_marks_digest")
     class ForgottenForEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -187,6 +187,8 @@ class Journal(_message.Message):
     GIVEN_UP_RUNS_FIELD_NUMBER: _ClassVar[int]
     RETURNED_RUNS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_BY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_MARKS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_MARKS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     clock_ms: int
     horizon_ms: int
     current_until_ms: int
@@ -214,7 +216,9 @@ class Journal(_message.Message):
     given_up_runs: _containers.RepeatedScalarFieldContainer[int]
     returned_runs: _containers.ScalarMap[int, int]
     known_by: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., sponsors: _Optional[_Mapping[int, int]] = ..., given_up_runs: _Optional[_Iterable[int]] = ..., returned_runs: _Optional[_Mapping[int, int]] = ..., known_by: _Optional[_Iterable[int]] = ...) -> None: ...
+    value_marks: bytes
+    value_marks_digest: int
+    def __init__(self, clock_ms: _Optional[int] = ..., horizon_ms: _Optional[int] = ..., current_until_ms: _Optional[int] = ..., custody: _Optional[_Iterable[int]] = ..., awaited: _Optional[_Iterable[int]] = ..., is_current: bool = ..., deletions: _Optional[_Iterable[_Union[Deletion, _Mapping]]] = ..., known: _Optional[_Iterable[int]] = ..., has_more: bool = ..., has_left: bool = ..., serial: _Optional[int] = ..., runs: _Optional[_Iterable[int]] = ..., stamp: _Optional[int] = ..., base_stamp: _Optional[int] = ..., forgotten_stamp: _Optional[int] = ..., forgotten_for: _Optional[_Mapping[int, int]] = ..., learnt_stamp: _Optional[int] = ..., restored_stamp: _Optional[int] = ..., is_upgrading: bool = ..., asks_back: bool = ..., declines_custody: bool = ..., is_founding: bool = ..., forgotten_runs: _Optional[_Iterable[_Union[ForgottenRun, _Mapping]]] = ..., sponsors: _Optional[_Mapping[int, int]] = ..., given_up_runs: _Optional[_Iterable[int]] = ..., returned_runs: _Optional[_Mapping[int, int]] = ..., known_by: _Optional[_Iterable[int]] = ..., value_marks: _Optional[bytes] = ..., value_marks_digest: _Optional[int] = ...) -> None: ...
 
 class ForgottenRun(_message.Message):
     __slots__ = ("boot", "incarnation", "clock_ms", "identity")
