@@ -5,6 +5,10 @@ import zlib
 import pytest
 
 from dpu_agent.features.backup import restored_values
+from dpu_agent.features.cluster.replicas import MemberReplicas
+from kvlane.cluster.value_marks import ValueMarks
+from kvlane.errors import CapacityError
+from kvlane_tools.world.agents.cluster import host_of
 from tests.support.operated_cluster import (
     ADDRESSES,
     forget,
@@ -29,7 +33,7 @@ def store_and_back_up(machine, value, stores=1):
 def restore(machine, source, **options):
     """Return the number of overwritten values that stay out."""
     outcome = machine.agent.loop.wait_for(machine.agent.restore(source.backups, **options))
-    return outcome.figures.get("overwritten_values", 0)
+    return outcome.figures.get("outdated_values", 0)
 
 
 def values_of(machines):
@@ -98,3 +102,48 @@ def test_members_agree_after_two_sides_have_restored_different_values(
     assert values_of(cluster.machines) in ({OLD}, {NEW})
     store_value(first, b"later")
     assert values_of(cluster.machines) == {b"later"}
+
+
+@in_both_places
+def test_a_member_without_the_namespace_turns_no_value_back(stores, new_cluster):
+    cluster = new_cluster(ADDRESSES, 1)
+    cluster.site.without_nvmeof = {host_of(2)}
+    first, second, third = cluster.start(3)
+    store_value(first, OLD)
+    with pytest.MonkeyPatch.context() as patch:  # a backup of an earlier release has no marks
+        patch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+        store_and_back_up(first, OLD, 0)
+    store_and_back_up(second, NEW, stores)
+    assert restore(third, first) == 0
+    cluster.wait(5)
+    assert not third.disk.blocks
+    assert values_of([first, second]) == {NEW}
+
+
+@pytest.mark.parametrize("stores", [1])
+def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, monkeypatch):
+    first, _, holder = lost_holder.machines
+    journal, survey = first.agent.member.node.journal, MemberReplicas.whereabouts
+    surveys = []
+
+    async def forget_and_survey(replicas, places):
+        surveys.append(places)
+        if len(surveys) == 2:  # the first one is for the plan
+            for deletion in list(journal._deletions.values()):
+                journal._forget(deletion)
+        return await survey(replicas, places)
+
+    monkeypatch.setattr(MemberReplicas, "whereabouts", forget_and_survey)
+    restore(first, first)
+    assert (len(surveys), len(first.disk.blocks)) == (2, 1)
+    lost_holder.restart(holder)
+    heal(lost_holder)
+    assert values_of(lost_holder.machines) == {NEW}
+
+
+@pytest.mark.parametrize("stores", [1])
+def test_a_restore_is_refused_if_marks_may_be_missing(lost_holder, monkeypatch):
+    first = lost_holder.machines[0]
+    monkeypatch.setattr("kvlane.cluster.value_marks.MAX_VALUE_MARKS", 16)
+    with pytest.raises(CapacityError, match="too many NVMe namespaces"):
+        restore(first, first)

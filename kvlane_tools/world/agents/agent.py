@@ -17,6 +17,7 @@ from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.config import AgentConfig
+from dpu_agent.config.nvmeof import NvmeofConfig
 from dpu_agent.core.load_meter import RecentLoad
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.long_tasks import LongTasks
@@ -80,6 +81,8 @@ class Site:
     paths: dict[int, SimulatedPath] = field(default_factory=dict)
     on_removed: Callable[[str, Collection[int]], None] = lambda _host, _commits: None
     """Is told of the commits that a machine has just removed from its disk."""
+    without_nvmeof: set[str] = field(default_factory=set)
+    """The machines that have no NVMe target, and only keep replicas of values."""
 
 
 class _Parts(BackupParts):
@@ -138,7 +141,9 @@ class SimulatedAgent:
         self.loop = ConnectedLoop(site.network, clock, rng, host, site.loops)
         self._environment = VirtualEnvironment(clock, rng, host)
         nvme = replace(site.config.nvme, directories=str(disk.folder))
-        self._config = replace(site.config, nvme=nvme)
+        self.has_nvmeof = host not in site.without_nvmeof
+        nvmeof = site.config.nvmeof if self.has_nvmeof else NvmeofConfig()
+        self._config = replace(site.config, nvme=nvme, nvmeof=nvmeof)
         self._core = _Core(self._environment)
         self._undo, self.has_started = ExitStack(), False
         self._backup_task = asyncio.Lock()
@@ -189,7 +194,8 @@ class SimulatedAgent:
         self.member = ClusterMember(self.parts, outside, self.keeper)
         self.parts.offload.on_unreadable = self.member.purge_elsewhere
         self.conversations = _Calls(self)
-        self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE))
+        if self.has_nvmeof:
+            self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE))
         await self.member.start("")
         self._core.supervisor.start("collection", partial(self.keeper.keep_collecting, bool))
         self.has_started = True

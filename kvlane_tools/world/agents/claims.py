@@ -185,10 +185,11 @@ class Claims:
                     if namespace == SECRET and self._destroyed_ids():
                         await self._remove_unreadable(agent, numbers)
                     await self._blocks.retrieve(agent, namespace, numbers)
+            targets = [each for each in agents if each.has_nvmeof]
             for key in self._values.histories:
                 # A read finishes a Store that has failed halfway, so the second round must agree.
-                found = [await self._values.retrieve(agent, key) for agent in agents * 2]
-                if len(set(found[len(agents) :])) > 1:
+                found = [await self._values.retrieve(agent, key) for agent in targets * 2]
+                if len(set(found[len(targets) :])) > 1:
                     hosts.complain("members do not converge", f"{key!r} is {found}")
             for chat in self._chats.histories:
                 await self._check_chat(chat, agents)
@@ -218,12 +219,13 @@ class Claims:
     async def _check_races(self) -> None:
         """In a sound cluster, all members may write one key at once."""
         agents = self._cluster.running()
-        values = [self._values.store(agent, b"raced") for agent in agents]
+        targets = [each for each in agents if each.has_nvmeof]
+        values = [self._values.store(agent, b"raced") for agent in targets]
         blocks = [self._blocks.store(agent, SECRET, [_RACED], persistent=True) for agent in agents]
         if not all(await asyncio.gather(*values, *blocks)):
             self._hosts.complain("a sound cluster refuses a write", "it has raced with others")
         else:
-            await self._check_overwrites(agents)
+            await self._check_overwrites(targets)
 
     async def _check_overwrites(self, agents: list[SimulatedAgent]) -> None:
         """A key that is being overwritten reads as its old value or its new one."""
@@ -254,8 +256,9 @@ class Claims:
         await asyncio.sleep(_SILENCE_S)
         calls: dict[str, Coroutine[Any, Any, bool]] = {
             "a persistent STORE": self._blocks.store(writer, PLAIN, [0], persistent=True),
-            "an NVMe Store": self._values.store(writer, b"k0"),
         }
+        if writer.has_nvmeof:
+            calls["an NVMe Store"] = self._values.store(writer, b"k0")
         if hosts.has_agreement and hosts.copies > 1:
             calls["a commit"] = self._chats.append(writer, Chat(PLAIN, "held"))
         for name, call in calls.items():

@@ -14,10 +14,11 @@ from typing import Any, TypeVar
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, NvmeStatusError, Status
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
-from kvlane.errors import KvlaneError, TransferError
+from kvlane.errors import AgentUnreachableError, KvlaneError, TransferError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.history import Call, KeyHistory, Write
 from kvlane_tools.world.agents.loop import finish
+from kvlane_tools.world.agents.nvme import SimulatedTarget
 from kvlane_tools.world.network import Network
 
 T = TypeVar("T")
@@ -175,7 +176,7 @@ class Values:
             value += zlib.crc32(value).to_bytes(4, "little")
         write = Write(hosts.now, value=value, is_conditional=if_absent)
         await self._change(
-            agent, key, write, agent.nvme.store(key, value, if_absent * ONLY_IF_ABSENT)
+            agent, key, write, _target_of(agent).store(key, value, if_absent * ONLY_IF_ABSENT)
         )
         if if_absent and write.is_acknowledged:
             if None not in history.possible(write.begin, hosts.restores):
@@ -186,13 +187,13 @@ class Values:
 
     async def delete(self, agent: SimulatedAgent, key: bytes) -> None:
         """Delete a value."""
-        await self._change(agent, key, Write(self._hosts.now), agent.nvme.delete(key))
+        await self._change(agent, key, Write(self._hosts.now), _target_of(agent).delete(key))
 
     async def retrieve(self, agent: SimulatedAgent, key: bytes) -> bytes | None:
         """Read a value, and judge it."""
         hosts = self._hosts
         begin, is_sound = hosts.now, hosts.is_sound
-        value = await hosts.call(agent, agent.nvme.retrieve(key))
+        value = await hosts.call(agent, _target_of(agent).retrieve(key))
         what = f"value {key!r} at {agent.loop.host}"
         judge(hosts, self.histories[key], value, begin, what, is_sound=is_sound)
         return value
@@ -211,6 +212,12 @@ class Values:
         write.end = self._hosts.now
         condition = " if absent" * write.is_conditional
         self._hosts.tell(f"{agent.loop.host} sets {key!r} to {write.value!r}{condition}: {outcome}")
+
+
+def _target_of(agent: SimulatedAgent) -> SimulatedTarget:
+    if not agent.has_nvmeof:
+        raise AgentUnreachableError(f"{agent.loop.host} has no NVMe target")
+    return agent.nvme
 
 
 def key_of(namespace: str, number: int) -> bytes:

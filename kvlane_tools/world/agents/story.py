@@ -35,6 +35,8 @@ from kvlane_tools.world.network import Network
 
 _TROUBLE_S, _FAULTS, _CALLS = 25, 6, 120
 _DENSE_FAULTS, _DENSE_KINDS = 12, 5
+_MIXED_EVERY = 10
+"""In one of so many stories, one or two machines have no NVMe target."""
 _KEPT_VERSIONS = 1, 2, 16
 _BLOCKS, _VALUES, _CONTESTED = 8, 6, 2
 _LOOKS, _LOOK_EVERY_S = 100, 0.01
@@ -146,6 +148,8 @@ class _Story:
         self.verdict = Verdict(seed, [heading], hosts.faults, is_dense=is_dense)
         hosts.tell = self._tell
         self._cluster = cluster = Cluster(Site(network, config), hosts, folder)
+        if seed % _MIXED_EVERY == _MIXED_EVERY - 1:
+            cluster.site.without_nvmeof = set(map(host_of, range(2, min(self._size, 4))))
         self._blocks, self._values = Blocks(hosts, cluster.count_synced), Values(hosts)
         self._chats = Chats(hosts, cluster)
         self._changes = ChatChanges(hosts, self._chats)
