@@ -34,6 +34,7 @@ from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.features.backup.restored_values import NewerValues
+from dpu_agent.features.backup.unlisted_values import UnlistedValues
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
@@ -137,6 +138,8 @@ class _Restore:
         self._undoes_stores = request.overwritten_values
         self._began = parts.agent.replicas.latest_stamp()
         self._marks = parts.value_marks().joined(self._backup.contents.value_marks)
+        tenants = {*self._backup.contents.tenants, *tenant_settings(parts.config())}
+        self._unlisted = UnlistedValues(parts, tenants, advance)
         directory = parts.offload.key_directory
         self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
         self._listed, self._held = KeySet(), KeySet()
@@ -239,6 +242,9 @@ class _Restore:
         # The stamps come first, so that a Store which the survey misses has a higher one.
         entries = _stamped(self._parts, saved.copy(), self._began, newer)
         found = newer.whereabouts(entries)
+        if not self._parts.config().cluster.listen:
+            unknown = np.flatnonzero(~self._marks.are_places(key_array(saved)))
+            found[unknown[self._unlisted.are_superseded(saved[unknown])]] = Whereabouts.PRESENT
         if (entries["stamp"] > saved["stamp"]).any():
             self._require_marks()
             # The journal may have forgotten a Store meanwhile, whose floor must then not count.
