@@ -64,7 +64,7 @@ class Whereabouts(IntEnum):
     LOST = 1
     """It was stored, and the other members lack it. A forgotten one or a backup may have it."""
     UNHEARD = 2
-    """It was stored, and only members that do not answer can have it."""
+    """It was not found, but members that do not answer may have stored or restored one."""
     PRESENT = 3
 
 
@@ -85,8 +85,8 @@ class Replicas:
         """Return the marks of the cluster's NVMe namespaces. Any thread may call."""
         return ValueMarks()
 
-    async def position(self) -> tuple[int, int]:
-        """Return this member's index among all members, and their number."""
+    def position(self) -> tuple[int, int]:
+        """Return this member's index among all members, and their number. Any thread may call."""
         return 0, 1
 
     async def whereabouts(self, places: NDArray[np.uint8]) -> NDArray[np.uint8]:

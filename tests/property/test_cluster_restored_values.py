@@ -4,8 +4,11 @@ import zlib
 
 import pytest
 
+from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.backup import restored_values
 from dpu_agent.features.cluster.replicas import MemberReplicas
+from kvlane.cluster.limits import SECOND
+from kvlane.cluster.stamps import RESTORED_SPAN_NS
 from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import CapacityError
 from kvlane_tools.world.agents.cluster import host_of
@@ -84,24 +87,61 @@ def test_an_overwritten_value_returns_on_request_once_the_holder_is_forgotten(lo
     assert values_of([first, second]) == {OLD}
 
 
-@in_both_places
-def test_members_agree_after_two_sides_have_restored_different_values(
-    stores, new_cluster, monkeypatch
-):
+@pytest.fixture
+def deleted_key(new_cluster, stores):
+    """A cluster whose first member has backed up OLD, and whose second NEW, before a Delete."""
     cluster = new_cluster(ADDRESSES, 2)
     first, second, _ = cluster.start(3)
-    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 3)  # no room for a hash
     store_and_back_up(first, OLD)
     store_and_back_up(second, NEW, stores)
     first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))
-    part(cluster, first)
+    return cluster
+
+
+@pytest.fixture
+def early_surveys(monkeypatch):
+    """Restores find no value on other members, as if they had asked just before it came."""
+    monkeypatch.setattr(MemberReplicas, "whereabouts", Replicas.whereabouts)
+
+
+@pytest.mark.parametrize("stores", [2])
+def test_a_deleted_value_is_restored_only_when_all_members_answer(deleted_key):
+    first, second, _ = deleted_key.machines
+    part(deleted_key, first)
+    assert [restore(first, first), restore(second, second)] == [1, 1]
+    heal(deleted_key)
+    assert values_of(deleted_key.machines) == {None}
+    assert [restore(second, second), restore(first, first)] == [0, 0]
+    assert values_of(deleted_key.machines) == {NEW}
+
+
+@in_both_places
+@pytest.mark.usefixtures("early_surveys")
+def test_members_agree_after_two_have_restored_different_values(deleted_key, monkeypatch):
+    first, second, _ = deleted_key.machines
+    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 3)  # no room for a hash
+    part(deleted_key, first)
     for each in first, second:
         restore(each, each)
     assert [retrieve_value(first), retrieve_value(second)] == [OLD, NEW]
-    heal(cluster)
-    assert values_of(cluster.machines) in ({OLD}, {NEW})
+    heal(deleted_key)
+    assert values_of(deleted_key.machines) in ({OLD}, {NEW})
     store_value(first, b"later")
-    assert values_of(cluster.machines) == {b"later"}
+    assert values_of(deleted_key.machines) == {b"later"}
+
+
+@pytest.mark.parametrize("stores", [1])
+@pytest.mark.usefixtures("early_surveys")
+def test_a_store_right_after_a_deletion_outranks_a_restored_value(deleted_key, monkeypatch):
+    assert 3 * restored_values._OFFSETS_PER_PLACE < RESTORED_SPAN_NS
+    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 15 * SECOND)
+    monkeypatch.setattr("dpu_agent.features.cluster.values.RESTORED_SPAN_NS", 46 * SECOND)
+    first, second, _ = deleted_key.machines
+    part(deleted_key, first)
+    store_value(second, b"later")
+    assert restore(first, first) == 0
+    heal(deleted_key)
+    assert values_of(deleted_key.machines) == {b"later"}
 
 
 @in_both_places

@@ -8,6 +8,7 @@ import pytest
 
 from dpu_agent.features.cluster.offers import OfferTerms
 from kvlane.capsule import KeyStatus
+from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import rows_of
 from kvlane.errors import KvlaneError
 from tests.support.operated_cluster import ADDRESSES, KEY, retrieve_value, store_value
@@ -54,6 +55,23 @@ def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(seed, new
         elif rng.random() < 0.5:
             with suppress(KvlaneError):
                 assert retrieve_value(rng.choice(machines)) in allowed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copies", [1, 2, 3])
+def test_members_agree_after_stores_in_the_same_nanosecond(copies, new_cluster):
+    machines = (cluster := new_cluster(ADDRESSES, copies)).start(3)
+    moment = machines[0].agent.member.node.clock.read() + SECOND
+    with pytest.MonkeyPatch.context() as patch:
+        tasks = []
+        for number, agent in enumerate(cluster.running()):
+            patch.setattr(agent.member.node.clock, "read", lambda: moment)
+            tasks.append(agent.loop.create_task(store_later(agent, bytes([number]), 0)))
+        cluster.site.network.run_until(lambda: all(each.done() for each in tasks))
+    assert all(each.result() for each in tasks)
+    cluster.wait(2)
+    (value,) = set(map(retrieve_value, machines))
+    assert value is not None
 
 
 @pytest.mark.slow

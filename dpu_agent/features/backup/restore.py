@@ -51,10 +51,10 @@ _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _REMEDIES: dict[int, str] = {
-    Whereabouts.UNHEARD: "Members that are away or withhold may have the newer ones; find them "
+    Whereabouts.UNHEARD: "Members that are away or withhold may have newer values; find them "
     "with `kvlane cluster status`, bring them back or forget them, and restore again.",
-    Whereabouts.LOST: "No member has the newer ones; restore a newer backup, or give them up with "
-    "--overwritten-values.",
+    Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
+    "with --overwritten-values.",
 }
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -183,7 +183,7 @@ class _Restore:
         if outdated := self._left_out.total():
             figures["outdated_values"] = outdated
             notes.append(
-                f"{outdated} NVMe values are not restored, because they were overwritten after "
+                f"{outdated} NVMe values are not restored, because their keys have changed since "
                 f"this backup. {_REMEDIES[max(self._left_out)]}"
             )
         return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)

@@ -14,8 +14,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster.value_marks import ValueMarks
 
 _OFFSETS_PER_PLACE = 21_841
-"""A prime. All offsets are below 66 µs. A Store that follows a confirmed deletion is stamped
-later, because a sync and three round trips lie between them."""
+"""A prime. The offsets of all places stay below ``RESTORED_SPAN_NS``."""
 
 
 class NewerValues:
@@ -39,7 +38,7 @@ class NewerValues:
         """
         offsets, keys = np.zeros(len(entries), np.int64), key_array(entries)
         hashes = (entries["stamp"] ^ entries["checksum"]) % _OFFSETS_PER_PLACE
-        position, members = self._parts.on_loop(self._parts.agent.replicas.position())
+        position, members = self._parts.agent.replicas.position()
         ranks = hashes % (_OFFSETS_PER_PLACE // members) * members + position
         rows, places = self._marks.places_among(keys)
         place = (places == keys[rows, np.newaxis]).all(axis=2).argmax(axis=1)
@@ -57,8 +56,9 @@ class NewerValues:
         found, parts = np.full(len(entries), Whereabouts.ABSENT, np.uint8), self._parts
         found[self.supersede(entries)] = Whereabouts.PRESENT
         rows, places = self._marks.places_among(key_array(entries))
-        surveyed = parts.on_loop(parts.agent.replicas.whereabouts(places))
-        found[rows] = np.maximum(found[rows], surveyed)
+        if len(rows):
+            surveyed = parts.on_loop(parts.agent.replicas.whereabouts(places))
+            found[rows] = np.maximum(found[rows], surveyed)
         return found
 
     def have_overtaken(self, entries: Entries) -> Mask:

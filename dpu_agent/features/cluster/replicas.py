@@ -42,11 +42,9 @@ class MemberReplicas(Replicas):
         """Ask the journal."""
         return self._node.journal.value_marks
 
-    async def position(self) -> tuple[int, int]:
-        """Those that are away count too, so that both sides of a partition have one list."""
-        roster = self._node.roster
-        addresses = sorted({roster.me.address, *roster.peers, *roster.away()})
-        return addresses.index(roster.me.address), len(addresses)
+    def position(self) -> tuple[int, int]:
+        """Ask the member's clock."""
+        return self._node.clock.position
 
     async def whereabouts(self, places: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Ask all members, and the journal."""
@@ -59,7 +57,9 @@ class MemberReplicas(Replicas):
             for boot in survey.holders:
                 is_there |= surveyed_stamps(survey, boot, floors) >= floors
             was_stored = [journal.has_successor(each.tobytes()) for each in places[rows]]
-            found[rows[was_stored]] = Whereabouts.UNHEARD if survey.unheard else Whereabouts.LOST
+            found[rows[was_stored]] = Whereabouts.LOST
+            if survey.unheard:
+                found[rows] = Whereabouts.UNHEARD
             found[rows[is_there.reshape(len(rows), -1).any(axis=1)]] = Whereabouts.PRESENT
         return found
 

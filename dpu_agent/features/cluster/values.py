@@ -30,7 +30,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT
+from kvlane.cluster.stamps import ABSENT, RESTORED_SPAN_NS
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import AgentUnreachableError
 from kvlane.limits import KEY_BYTES
@@ -87,6 +87,7 @@ class ClusterValues:
         present = roster.by_boot.values()
         are_well = all(each.state == ALIVE and not each.member.withholds for each in present)
         self._is_sound = are_well and not roster.away()
+        self._node.clock.position = roster.position()
         self._publish()
 
     @property
@@ -346,6 +347,8 @@ class _Store:
             if self.place < len(self._key.places) - 1:  # all empty values are equal
                 is_there = values.own.versions(self._block)["stamp"] != ABSENT
                 await turn.enter_async_context(values.own.superseding(self._block[is_there]))
+            floor = int(values.edge.node.journal.floors.of(self._block)[0])
+            self._clock.hear(floor + RESTORED_SPAN_NS)
             self._stamp = self._clock.new_stamp()
             self._require_claim()
             self._turn, self._claim = turn.pop_all(), claim.pop_all()

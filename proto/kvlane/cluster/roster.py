@@ -274,6 +274,14 @@ class Roster:
 
         return sorted(each.address for each in rumors if not is_back(each))
 
+    def position(self) -> tuple[int, int]:
+        """Return this member's index among all members, and their number.
+
+        Those that are away count too, so that both sides of a partition have one list.
+        """
+        addresses = sorted({self.me.address, *self.peers, *self.away()})
+        return addresses.index(self.me.address), len(addresses)
+
     def write_off(self, address: str, now: int, *, for_good: bool = False) -> None:
         """Tell the cluster that a member which is gone has no blocks any more.
 

@@ -24,6 +24,8 @@ ABSENT = -1
 """The stamp of a key without a block."""
 OLDEST = 1
 """The stamp of a restored block whose backup has none."""
+RESTORED_SPAN_NS = 65_536
+"""The stamps after a deletion that are reserved for the NVMe values of restores."""
 
 
 class ClockSkewError(ProtocolError):
@@ -56,14 +58,18 @@ class StampClock:
         self._offset_ns, self._last = wall_ms() * MS - now_ns(), OLDEST
         self._agreed_offset_ms: int | None = None
         """The wall clock's lead over the monotonic one, when another member last agreed."""
+        self.position = 0, 1
+        """This member's index among all members, and their number."""
 
     def read(self) -> int:
         """Return the present time, which no stamp that this member knows exceeds."""
         return max(self._now_ns() + self._offset_ns, self._last)
 
     def new_stamp(self) -> int:
-        """Return a stamp above all earlier ones."""
-        self._last = self.read() + 1
+        """Return a stamp above all earlier ones, which no member in another position gives."""
+        index, members = self.position
+        lowest = self.read() + 1
+        self._last = lowest + (index - lowest) % members
         return self._last
 
     def hear(self, stamp: int) -> None:
