@@ -10,7 +10,7 @@ from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.cluster import host_of
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
 from kvlane_tools.world.agents.sockets import PORT
-from tests.support.operated_cluster import ADDRESSES, KEY, NAME
+from tests.support.operated_cluster import ADDRESSES, KEY, NAME, stop
 
 pytestmark = pytest.mark.slow
 
@@ -158,6 +158,34 @@ def test_a_delete_at_a_replaced_seed_holds_when_the_stopped_members_return(new_c
     cluster.wait()
     assert all(each.agent.serves for each in others)
     assert list(map(cluster.retrieve, cluster.machines)) == [None] * 3
+
+
+@pytest.mark.parametrize("event", ["none", "a newcomer joins", "its seed dies"])
+def test_a_restored_member_waits_for_the_members_that_know_of_a_deletion(event, new_cluster):
+    cluster = new_cluster(ADDRESSES, copies=2)
+    behind, restored, informed = cluster.start(3)
+    assert cluster.store(restored) == KeyStatus.OK
+    restored.agent.loop.wait_for(restored.agent.back_up(restored.backups))
+    stop(behind)
+    cluster.wait(2)
+    assert cluster.delete(informed) == KeyStatus.OK
+    stop(restored)
+    stop(informed)
+    cluster.restart(behind)
+    if event == "a newcomer joins":
+        cluster.start(1)
+    restored.restores_at_start = True
+    cluster.renew_disk(restored)
+    cluster.wait()
+    if event == "its seed dies":
+        behind.agent.kill()
+        cluster.restart(restored)
+        cluster.wait()
+    assert not restored.agent.serves
+    assert informed.host in restored.agent.causes()["blocks_withheld"]
+    cluster.restart(informed)
+    cluster.wait()
+    assert cluster.retrieve(restored) is None
 
 
 def test_a_restored_cluster_serves_once_all_its_seeds_have_started(new_cluster):

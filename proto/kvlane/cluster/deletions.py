@@ -94,6 +94,8 @@ class DeletionJournal:
         """The files that each journal awaits, as it has said since this member's start."""
         self._have_answered: set[int] = set()
         """The boot numbers of the members whose whole journals this one has had."""
+        self._heard_custody: set[int] = set()
+        """The files of which the current ones among those journals have custody."""
         self._is_vouched_for = self._is_draining = self._has_heard_current = False
 
     def __len__(self) -> int:
@@ -381,11 +383,14 @@ class DeletionJournal:
             return
         if self._restored_stamp:
             self._have_answered.add(peer.boot)
-            self._has_heard_current |= answer.is_current and not answer.is_founding
-        if not (self._files_id and peer.member.files_id):
+            if answer.is_current and not answer.is_founding:
+                self._heard_custody.update(answer.custody)
+                # A newer journal is current too, though it may have met only waiting ones.
+                self._has_heard_current |= answer.base_stamp <= self._restored_stamp
+        if not peer.member.files_id:
             return
         self._heard[peer.member.files_id] = set(answer.awaited)
-        if answer.is_current:
+        if answer.is_current and self._files_id:
             self._is_vouched_for |= self._files_id in answer.custody
             self.custody |= set() if self._is_draining else set(answer.custody) - self._names
 
@@ -396,6 +401,9 @@ class DeletionJournal:
         present = (each.member for each in roster.by_boot.values())
         without_journal = {each.files_id for each in present if not each.learns_deletions}
         needed, seen = set(self.awaited), self._names | without_journal
+        if self._restored_stamp:  # it has lost its list, so any member may have deletions for it
+            needed |= _files_of(roster.members[each] for each in [*roster.peers, *roster.away()])
+            seen |= self._heard_custody
         while heard := (needed - seen) & self._heard.keys():
             seen = seen | heard
             needed = needed.union(*(self._heard[each] for each in heard))
@@ -441,8 +449,9 @@ class DeletionJournal:
             return self._is_vouched_for or not self.unheard(roster)
         # No journal has its custody. If none is current, all members may have been restored.
         peers = (roster.members[address] for address in roster.peers)
-        have_all = self._have_answered >= {e.boot for e in peers if e.member.learns_deletions}
-        return self._has_heard_current or (have_all and not awaits_seed)
+        without_files = (e for e in peers if e.member.learns_deletions and not e.member.files_id)
+        have_all = self._have_answered >= {each.boot for each in without_files}
+        return self._has_heard_current or (have_all and not (awaits_seed or self.unheard(roster)))
 
     def twin(self, roster: Roster) -> Rumor | None:
         """Return a member that may serve from the same files, or from a copy of them."""
