@@ -103,25 +103,33 @@ def test_a_restore_without_the_namespace_leaves_its_values(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tenant", ["chat", "team/kv"])
-def test_a_backup_without_marks_turns_no_value_of_an_unlisted_namespace_back(tenant, tmp_path):
+@pytest.mark.parametrize(
+    ("tenant", "is_recorded"), [("team/kv", True), ("team/kv", False), ("chat", False)]
+)
+def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(tenant, is_recorded, tmp_path):
+    """An earlier release has not recorded its namespaces."""
     options = *disks(tmp_path / "files"), target_in(tmp_path / "to")
-    options += (f"--set=tenants.{tenant}={{share: 0.5}}",)
-    served = "--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}"
+    share = f"--set=tenants.{tenant}={{share: 0.5}}"
+    served = "--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}", share, *options
+
+    def run_unlisted(task):
+        for path in () if is_recorded else list(tmp_path.rglob("nvme-namespaces.json")):
+            path.unlink()
+        with AgentProcess(*options, *([] if is_recorded else [share])) as agent:
+            return run(agent, task)
+
     changed = {b"overwritten": b"new", b"emptied": b""}
     wanted = changed | {b"deleted": b"old", b"kept": b"old"}
-    with target(served, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key in wanted:
             host.store(key, b"old")
-    with AgentProcess(*options) as agent:
-        run(agent, "backup create")
-    with target(served, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    run_unlisted("backup create")
+    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key, value in changed.items():
             host.store(key, value)
         host.delete(b"deleted")
-    with AgentProcess(*options) as agent:
-        figures = run(agent, "backup restore")
-    with target(served, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    figures = run_unlisted("backup restore")
+    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
         assert {key: host.retrieve(key)[0] for key in wanted} == wanted
     assert (figures["blocks"], figures["present_blocks"]) == (1, 3)
 

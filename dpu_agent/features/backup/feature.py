@@ -13,6 +13,7 @@ from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.backup.counters import COUNTERS
 from dpu_agent.features.backup.parts import BackupParts
+from dpu_agent.features.backup.served_namespaces import record_namespaces
 from dpu_agent.features.backup.service import DurabilityService
 from dpu_agent.features.backup.targets import open_target
 from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
@@ -38,9 +39,8 @@ class Backups(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        self._warden = Warden(
-            BackupParts(**vars(parts), keeper=parts.feature(Conversations).keeper)
-        )
+        keeper, namespaces = parts.feature(Conversations).keeper, record_namespaces(parts)
+        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, nvme_namespaces=namespaces))
 
     async def open(self) -> None:
         await self._warden.recover()

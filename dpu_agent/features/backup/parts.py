@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -24,10 +24,13 @@ class BackupParts(AgentParts):
     keeper: Keeper
     once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
+    nvme_namespaces: Sequence[str] = ()
+    """Those that the agent's files have served, also in earlier runs."""
 
     def value_marks(self) -> ValueMarks:
         """Return the marks of the agent's and its cluster's NVMe namespaces, served or not."""
-        own = b"".join(KeyMap(each).marks.raw for each in self.config().nvmeof.listed())
+        names = {*self.config().nvmeof.listed(), *self.nvme_namespaces}
+        own = b"".join(KeyMap(each).marks.raw for each in names)
         return self.agent.replicas.value_marks().joined(own)
 
     def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:

@@ -1,4 +1,4 @@
-"""Finds overwritten NVMe values of namespaces that neither the settings nor the backup name.
+"""Finds overwritten NVMe values of unknown namespaces, such as an earlier release has left.
 
 All places of an NVMe key begin with the same three words, which hold the tenant's digest. The
 rewritten keys of a tenant hold it too, but each begins with a hash of its own.
@@ -78,6 +78,6 @@ def _digests_of(keys: KeyArray) -> Words:
 
 
 def _with_mark(keys: KeyArray, mark: int) -> KeyArray:
-    words = keys.view(np.uint64).copy()
+    words: Words = keys.view(np.uint64).copy()
     words[:, 3] = words[:, 1] ^ np.uint64(mark)
     return words.view(np.uint8)
