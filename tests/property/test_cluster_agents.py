@@ -298,7 +298,7 @@ PLANTED = {
     ),
     "an equal checksum counts as an equal value": Planted(
         "members do not converge",
-        8,
+        10,
         {(Intake, "are_values"): lambda _self, keys: np.zeros(len(keys), np.bool_)},
     ),
     "one silent member stops NVMe Stores": Planted(
@@ -318,7 +318,7 @@ PLANTED = {
         "a commit has too few copies", 7, {(parcels, "settle"): remove_the_losing_side}
     ),
     "a fork discards its copies too early": Planted(
-        "a commit has too few copies", 50, {(ConversationCopies, "spread"): spread_no_new_fork}
+        "a commit has too few copies", 20, {(ConversationCopies, "spread"): spread_no_new_fork}
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",
