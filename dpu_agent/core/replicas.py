@@ -93,6 +93,10 @@ class Replicas:
         """Return the ``Whereabouts`` of the value of each row of places."""
         return np.full(len(places), Whereabouts.ABSENT, np.uint8)
 
+    async def persist_values(self, places: NDArray[np.uint8], owner: int) -> int:
+        """Persist the values that members have only as cache; count those that fail."""
+        return 0
+
     def admit(self, keys: KeyArray, stamps: Stamps) -> NDArray[np.bool_]:
         """Return which of these writes no deletion has ended. Any thread may call."""
         return np.ones(len(keys), np.bool_)

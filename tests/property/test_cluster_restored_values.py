@@ -2,10 +2,12 @@
 
 import zlib
 
+import numpy as np
 import pytest
 
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.backup import restored_values
+from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.cluster.replicas import MemberReplicas
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.stamps import RESTORED_SPAN_NS
@@ -187,3 +189,61 @@ def test_a_restore_is_refused_if_marks_may_be_missing(lost_holder, monkeypatch):
     monkeypatch.setattr("kvlane.cluster.value_marks.MAX_VALUE_MARKS", 16)
     with pytest.raises(CapacityError, match="too many NVMe namespaces"):
         restore(first, first)
+
+
+@pytest.fixture
+def cached_value(new_cluster, stores):
+    """A cluster that has lost the only keeper of a value, which its second member has read."""
+    cluster = new_cluster(ADDRESSES, 1)
+    first, reader, lost = cluster.start(3)
+    store_and_back_up(lost, OLD)
+    for _ in range(stores):
+        store_value(lost, NEW)
+    assert retrieve_value(reader)
+    lost.agent.kill()
+    cluster.wait(10)
+    forget(first, lost)
+    cluster.wait(2)
+    return cluster
+
+
+@pytest.mark.parametrize("stores", [0, 1, 2])
+@pytest.mark.parametrize("restorer", [0, 1], ids=["elsewhere", "at the reader"])
+def test_a_restore_persists_a_value_that_is_left_only_as_cache(restorer, stores, cached_value):
+    *left, lost = cached_value.machines
+    assert restore(left[restorer], lost) == restore(left[1 - restorer], lost) == 0
+    assert left[restorer].disk.blocks
+    assert not left[1 - restorer].disk.blocks
+    for each in left:
+        each.agent.kill(loses_power=True)
+        cached_value.restart(each)
+    cached_value.wait(10)
+    assert values_of(left) == {NEW if stores else OLD}
+
+
+@pytest.mark.parametrize("stores", [1])
+def test_a_restore_reports_a_cached_value_that_it_cannot_persist(cached_value, monkeypatch):
+    first, _, lost = cached_value.machines
+    monkeypatch.setattr(first.agent.parts.blocks, "spare_persistent_bytes", lambda: 0)
+    with pytest.raises(CapacityError, match="1 persistent NVMe values exist only as cache"):
+        restore(first, lost)
+
+
+def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster, monkeypatch):
+    first, second, source = (cluster := new_cluster(ADDRESSES, 1)).start(3)
+    store_and_back_up(source, OLD)
+    source.agent.kill()
+    cluster.wait(10)
+    for journal in (each.agent.member.node.journal for each in (first, second)):
+        for deletion in list(journal._deletions.values()):
+            journal._forget(deletion)
+    blocks_of = Repository.blocks_of
+
+    def without_stamps(*arguments):
+        for entries in map(np.copy, blocks_of(*arguments)):
+            entries["stamp"] = 0
+            yield entries
+
+    monkeypatch.setattr(Repository, "blocks_of", without_stamps)
+    assert restore(first, source) == 0
+    assert len(first.disk.blocks) == 1

@@ -42,7 +42,7 @@ from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray
-from kvlane.cluster.stamps import OLDEST
+from kvlane.cluster.stamps import OLDEST, RESTORED_SPAN_NS
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
@@ -51,8 +51,8 @@ _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _REMEDIES: dict[int, str] = {
-    Whereabouts.UNHEARD: "Members that are away or withhold may have newer values; find them "
-    "with `kvlane cluster status`, bring them back or forget them, and restore again.",
+    Whereabouts.UNHEARD: "Members that have not answered may have newer values; bring back or "
+    "forget those that `kvlane cluster status` shows as away or withholding, and restore again.",
     Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
     "with --overwritten-values.",
 }
@@ -147,6 +147,8 @@ class _Restore:
         self._counts = Counter(dict.fromkeys(_FIGURES, 0))
         self._lost = self._hidden = self._locked_chats = 0
         """The needed blocks without room, and the conversations that stay out."""
+        self._cached = 0
+        """The present values that could not be made persistent."""
         self._left_out = Counter[int]()
         """The NVMe values that stay out, by the ``Whereabouts`` of their keys' present values."""
 
@@ -160,7 +162,7 @@ class _Restore:
         sparing = parts.files.sparing() if parts.files else nullcontext()
         with parts.without_collection(self._listed), _protected(parts, self._holds), sparing:
             with closing(copier):
-                for number, wanted in enumerate(self._wanted()):
+                for number, wanted in enumerate(self._wanted(persists=parts.blocks.has_files)):
                     self._copy(wanted, plan.choose(number, wanted), copier)
             self._add_conversations(copier.locked, lacking_ids)
         parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
@@ -183,8 +185,8 @@ class _Restore:
         if outdated := self._left_out.total():
             figures["outdated_values"] = outdated
             notes.append(
-                f"{outdated} NVMe values are not restored, because their keys have changed since "
-                f"this backup. {_REMEDIES[max(self._left_out)]}"
+                f"However, {outdated} NVMe values are not restored, because their keys have "
+                f"changed since this backup. {_REMEDIES[max(self._left_out)]}"
             )
         return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)
 
@@ -220,7 +222,8 @@ class _Restore:
             yield chats
             self._advance(0, 0)
 
-    def _wanted(self) -> Iterator[Wanted]:
+    def _wanted(self, *, persists: bool = False) -> Iterator[Wanted]:
+        """With ``persists``, the present values of persistent keys become persistent too."""
         tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
         self._left_out.clear()
         for saved in self._repository.blocks_of(self._name, self._backup):
@@ -229,14 +232,14 @@ class _Restore:
                 entries = saved[
                     self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
                 ]
-            entries = self._without_outdated(entries)
+            entries = self._without_outdated(entries, persists=persists)
             keys = key_array(entries)
             yield Wanted(
                 entries, are_persistent(entries) | self._held.has(keys), self._listed.has(keys)
             )
             self._advance(0, 0)
 
-    def _without_outdated(self, saved: Entries) -> Entries:
+    def _without_outdated(self, saved: Entries, *, persists: bool) -> Entries:
         """Stamp entries, and leave out the NVMe values that could erase newer ones."""
         newer = NewerValues(self._parts, self._marks, saved)
         # The stamps come first, so that a Store which the survey misses has a higher one.
@@ -253,12 +256,16 @@ class _Restore:
         may_return = found == Whereabouts.UNHEARD
         if not self._undoes_stores:
             may_return |= found == Whereabouts.LOST
-        outdated = np.flatnonzero(may_return & (entries["stamp"] > saved["stamp"]))
+        is_raised = entries["stamp"] > np.maximum(saved["stamp"], OLDEST + RESTORED_SPAN_NS)
+        outdated = np.flatnonzero(may_return & is_raised)
         stays_out = found == Whereabouts.PRESENT
         stays_out[outdated] = True
         is_here = self._parts.blocks.is_readable(key_array(entries[outdated]))
         found[outdated[is_here]] = Whereabouts.PRESENT
         self._left_out.update(found[stays_out].tolist())
+        if persists:
+            present = entries[found == Whereabouts.PRESENT]
+            self._cached += newer.persist(present[are_persistent(present)])
         return entries[~stays_out]
 
     def _require_marks(self) -> None:
@@ -315,6 +322,11 @@ class _Restore:
                 f"{self._lost} persistent or held blocks have found no room, and all else is "
                 f"restored; see `kvlane status`, raise the capacity or the tenant's share, and "
                 f"restore again"
+            )
+        if self._cached:
+            raise CapacityError(
+                f"{self._cached} persistent NVMe values exist only as cache, and all else is "
+                f"restored; see `kvlane status` for full disks or silent members, and restore again"
             )
 
 

@@ -61,6 +61,20 @@ class NewerValues:
             found[rows] = np.maximum(found[rows], surveyed)
         return found
 
+    def persist(self, entries: Entries) -> int:
+        """Persist the present values of these keys if they are only cache; count failures."""
+        parts, failed = self._parts, 0
+
+        async def persist_for(tenant: int, places: NDArray[np.uint8]) -> int:
+            owner = parts.sources.owner_of_id(tenant)
+            return await parts.agent.replicas.persist_values(places, owner)
+
+        rows, places = self._marks.places_among(key_array(entries))
+        tenants = entries["tenant"][rows]
+        for tenant in np.unique(tenants):
+            failed += parts.on_loop(persist_for(int(tenant), places[tenants == tenant]))
+        return failed
+
     def have_overtaken(self, entries: Entries) -> Mask:
         """Return which values a host has superseded, while the restore itself adds others."""
         return self.supersede(entries) & ~np.isin(keys_in(entries), self._twins)

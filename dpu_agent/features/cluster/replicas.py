@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +17,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import KEYS_PER_QUESTION
 from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import ABSENT
 from kvlane.cluster.value_marks import ValueMarks
 from kvlane.limits import KEY_BYTES
 
@@ -52,7 +54,7 @@ class MemberReplicas(Replicas):
         for first in range(0, len(places), _SURVEYED_AT_ONCE):
             rows = np.arange(first, min(first + _SURVEYED_AT_ONCE, len(places)))
             keys = places[rows].reshape(-1, KEY_BYTES)
-            survey = await self._edge.search(Search.survey, keys)
+            survey = await self._survey(keys)
             floors, is_there = self._floors.of(keys), np.zeros(len(keys), np.bool_)
             for boot in survey.holders:
                 is_there |= surveyed_stamps(survey, boot, floors) >= floors
@@ -62,6 +64,55 @@ class MemberReplicas(Replicas):
                 found[rows] = Whereabouts.UNHEARD
             found[rows[is_there.reshape(len(rows), -1).any(axis=1)]] = Whereabouts.PRESENT
         return found
+
+    async def _survey(self, keys: KeyArray) -> Search:
+        """Ask all members, and once more if one that serves has been too slow."""
+        survey = await self._edge.search(Search.survey, keys)
+        if self._lacks_answer(survey):
+            survey = await self._edge.search(Search.survey, keys)
+        return survey
+
+    def _lacks_answer(self, survey: Search) -> bool:
+        silent = filter(None, map(self._node.roster.by_boot.get, survey.unheard))
+        return any(not each.member.withholds for each in silent)
+
+    async def persist_values(self, places: NDArray[np.uint8], owner: int) -> int:
+        """Fetch and sync them. The next repair makes their replicas."""
+        own, failed = self._own, 0
+        size = min(_SURVEYED_AT_ONCE, own.piece_blocks)
+        for first in range(0, len(places), size):
+            keys, stamps = await self._only_cached(places[first : first + size])
+            if not len(keys):
+                continue
+            with own.sparing(keys):
+                await self._intake.take_newest(keys, owner, await self._survey(keys))
+                has_come = own.versions(keys)["stamp"] >= stamps
+                await self._intake.persist(keys[has_come], spares_persistent=True)
+            if (is_left := ~(has_come & own.keeps(keys))).any():
+                # A host may have overwritten them meanwhile.
+                _, still = await self._only_cached(places[first : first + size])
+                failed += int(np.isin(stamps[is_left], still).sum())
+        return failed
+
+    async def _only_cached(self, places: NDArray[np.uint8]) -> tuple[KeyArray, Stamps]:
+        """Return the blocks and stamps of the keys' newest values that no member keeps."""
+        own, keys = self._own, places.reshape(-1, KEY_BYTES)
+        held = self._highest(await self._survey(keys), keys, own.is_readable(keys))
+        newest = held.reshape(len(places), -1).argmax(axis=1)
+        rows = np.arange(len(places)) * places.shape[1] + newest
+        keys, stamps = keys[rows], held[rows]
+        keepers = await self._edge.search(partial(Search.survey, asks_kept=True), keys)
+        is_cache = self._highest(keepers, keys, own.keeps(keys)) < stamps
+        is_cache &= (stamps > 0) & self._floors.admit(keys, stamps)
+        return keys[is_cache], stamps[is_cache]
+
+    def _highest(self, search: Search, keys: KeyArray, is_here: Mask) -> Stamps:
+        """Return each block's highest stamp among this member and the holders of a search."""
+        floors = self._floors.of(keys)
+        stamps = np.where(is_here, self._own.versions(keys)["stamp"], ABSENT)
+        for boot in search.holders:
+            stamps = np.maximum(stamps, surveyed_stamps(search, boot, floors))
+        return stamps
 
     def admit(self, keys: KeyArray, stamps: Stamps) -> Mask:
         """Apply the journal's floors."""
@@ -80,8 +131,7 @@ class MemberReplicas(Replicas):
                 asked = set(self._node.roster.by_boot)
                 survey = await self._edge.search(Search.survey, keys[some])
                 is_known = await self._intake.take_newest(keys[some], owner, survey)
-                silent = filter(None, map(self._node.roster.by_boot.get, survey.unheard))
-                is_known |= any(not each.member.withholds for each in silent)
+                is_known |= self._lacks_answer(survey)
                 is_known |= not (asked - survey.unheard).issuperset(discarding)
                 await own.persist(keys[some[are_persistent[some]]])
                 await own.try_to_keep(keys[some])

@@ -179,11 +179,14 @@ class Search:
                 found[position].add(boot)
         return found
 
-    def survey(self) -> Rounds:
-        """Ask all other members for their versions. ``unheard`` has those that cannot tell."""
+    def survey(self, *, asks_kept: bool = False) -> Rounds:
+        """Ask all other members for their versions. ``unheard`` has those that cannot tell.
+
+        With ``asks_kept``, only persistent blocks count.
+        """
         roster, everything = self._around.roster, list(range(len(self._keys)))
         groups = {boot: everything for boot in roster.by_boot if boot != roster.me.boot}
-        questions = self._requests(groups, asks_versions=True)
+        questions = self._requests(groups, asks_kept=asks_kept, asks_versions=True)
         self.unheard = {*groups, *(away := self._away())}
         yield from self._ask_who_holds(questions, self.holders, self.statuses)
         self.unheard = self._doubtful | away
