@@ -28,6 +28,7 @@ from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks, run, target_in
+from tests.support.chats import host as driver_of
 from tests.support.clusters import await_repair, cluster_of, command, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
@@ -132,6 +133,20 @@ def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(tenant, is_recor
     with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
         assert {key: host.retrieve(key)[0] for key in wanted} == wanted
     assert (figures["blocks"], figures["present_blocks"]) == (1, 3)
+
+
+@pytest.mark.slow
+def test_a_restore_takes_no_blocks_with_similar_keys_for_values(tmp_path):
+    """The keys differ only in their last word. A quota rewrites them with the tenant's digest."""
+    keys = [prefix + bytes([n]) for prefix in (bytes(31), bytes(range(31))) for n in range(2)]
+    quota = "--set=tenants.counted={stored_bytes: 1MiB}"
+    with AgentProcess(*disks(tmp_path / "files"), target_in(tmp_path / "to"), quota) as agent:
+        for name in "plain", "counted":
+            with driver_of(agent, name) as dpu:
+                assert dpu.store(keys, keys, persistent=True).ok.all()
+                run(agent, "backup create")
+                dpu.delete(keys[::2])
+                assert run(agent, "backup restore")["blocks"] == 2
 
 
 @pytest.mark.slow
