@@ -240,7 +240,7 @@ def delete_whatever_is_there(self, keys, _floors):
     return delete_older(self, keys, np.full(len(keys), NEVER))
 
 
-async def leave_older_values(self, key, place, stamp):
+async def leave_older_values(self, key, place, stamp, **_):
     return (await self._copies.secure(key.places[place:][:1], stamp, self._owner_of(key)))[0]
 
 

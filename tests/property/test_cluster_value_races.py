@@ -1,6 +1,7 @@
 """All members overwrite one NVMe key within milliseconds, while disks fill and members restart."""
 
 import asyncio
+import zlib
 from contextlib import suppress
 from random import Random
 
@@ -11,7 +12,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import rows_of
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, KEY, retrieve_value, store_value
+from tests.support.operated_cluster import ADDRESSES, KEY, heal, part, retrieve_value, store_value
 
 ROUNDS, WITHIN_S = 40, 0.02
 SEEDS = [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.long) for n in range(24)]
@@ -57,21 +58,57 @@ def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(seed, new
                 assert retrieve_value(rng.choice(machines)) in allowed
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("copies", [1, 2, 3])
-def test_members_agree_after_stores_in_the_same_nanosecond(copies, new_cluster):
-    machines = (cluster := new_cluster(ADDRESSES, copies)).start(3)
-    moment = machines[0].agent.member.node.clock.read() + SECOND
+def store_in_one_nanosecond(cluster, machines, *, lists_differ=True):
+    """Return the acknowledged values, which have one checksum."""
+    moment, tasks = machines[0].agent.member.node.clock.read() + SECOND, {}
     with pytest.MonkeyPatch.context() as patch:
-        tasks = []
-        for number, agent in enumerate(cluster.running()):
+        for number, agent in enumerate(each.agent for each in machines):
             patch.setattr(agent.member.node.clock, "read", lambda: moment)
-            tasks.append(agent.loop.create_task(store_later(agent, bytes([number]), 0)))
-        cluster.site.network.run_until(lambda: all(each.done() for each in tasks))
-    assert all(each.result() for each in tasks)
-    cluster.wait(2)
+            if lists_differ:
+                patch.setattr(agent.member.node.clock, "position", (0, 1))
+            value = bytes([number]) + zlib.crc32(bytes([number])).to_bytes(4, "little")
+            tasks[value] = agent.loop.create_task(store_later(agent, value, 0))
+        cluster.site.network.run_until(lambda: all(each.done() for each in tasks.values()))
+    assert all(each.result() for each in tasks.values())
+    return set(tasks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lists_differ", [False, True])
+@pytest.mark.parametrize("copies", [1, 2, 3])
+def test_members_agree_after_stores_in_the_same_nanosecond(copies, lists_differ, new_cluster):
+    machines = (cluster := new_cluster(ADDRESSES, copies)).start(3)
+    stored = store_in_one_nanosecond(cluster, machines, lists_differ=lists_differ)
     (value,) = set(map(retrieve_value, machines))
-    assert value is not None
+    assert value in stored
+    for machine in machines[: copies - 1]:
+        cluster.renew_disk(machine)
+    cluster.wait(10)
+    assert set(map(retrieve_value, machines)) == {value}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["nothing", "outage", "store"])
+@pytest.mark.parametrize("place", ["same", "other"])
+def test_members_agree_after_both_sides_have_stored_with_one_stamp(place, then, new_cluster):
+    first, second, _ = machines = (cluster := new_cluster(ADDRESSES, 1)).start(3)
+    part(cluster, first)
+    if place == "other":
+        store_value(first)
+    stored = store_in_one_nanosecond(cluster, [first, second])
+    if then == "store":
+        store_value(second, b"later")
+        stored = {b"later"}
+    if then == "outage":
+        cluster.site.network.cuts.clear()
+        cluster.site.network.run_until(lambda: first.agent.member.node.journal.tied_keys)
+        for machine in machines:
+            machine.agent.kill(loses_power=True)
+            cluster.restart(machine)
+    heal(cluster)
+    (value,) = set(map(retrieve_value, machines))
+    assert value in stored
+    assert not any(each.agent.member.node.journal.tied_keys for each in machines)
 
 
 @pytest.mark.slow

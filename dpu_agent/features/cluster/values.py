@@ -25,6 +25,7 @@ from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.intake import Intake, surveyed_stamps
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
+from dpu_agent.features.cluster.tied_values import TiedValues
 from dpu_agent.features.cluster.value_order import ValueOrder
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
@@ -70,8 +71,9 @@ class ClusterValues:
         self._is_sound = self._will_look = False
         self._order = ValueOrder(self._journal, (each.tenant for each in intake.value_keys))
         self.order_address = self._order.address
+        self.ties = TiedValues(parts, edge, intake, self)
         if intake.value_keys:
-            edge.before_flush.append(self._publish)
+            edge.before_flush += self._publish, self.ties.look
         self.note_members()
 
     def note_members(self) -> None:
@@ -179,7 +181,7 @@ class ClusterValues:
         members = self._node.roster.by_boot.values()
         # A Store of an earlier release ends the older value by itself, and may be doing so now.
         if (newest.has_older or not is_finished) and all(e.member.orders_writes for e in members):
-            await self.finish(key, newest.place, stamp)
+            await self.finish(key, newest.place, stamp, is_read=True)
         return True
 
     def _require_absent(self, key: ValueKey, newest: _Newest, *, has_copies: bool) -> None:
@@ -256,7 +258,7 @@ class ClusterValues:
             await store.begin(claim)
             return store
 
-    async def finish(self, key: ValueKey, place: int, stamp: int) -> bool:
+    async def finish(self, key: ValueKey, place: int, stamp: int, *, is_read: bool = False) -> bool:
         """Give a value its copies, and end the older ones; return whether both will last."""
         block, owner = key.places[place:][:1], self._owner_of(key)
         if key.is_persistent and not (await self._copies.secure(block, stamp, owner))[0]:
@@ -264,6 +266,7 @@ class ClusterValues:
         deletion = self._node.new_deletion()
         deletion.keys, deletion.stamp, deletion.has_successor = key.places.tobytes(), stamp, True
         deletion.is_binding = True
+        deletion.store_id = 0 if is_read else deletion.id
         former_keys = np.delete(key.places, place, axis=0).tobytes()
         spread = await self._deletions.spread(deletion, former_keys)
         return await self._deletions.bind(deletion, spread)
@@ -362,7 +365,7 @@ class _Store:
                 lasts = await self._values.finish(self._key, self.place, self._stamp)
                 if lasts and (self._is_upgrading or self._values.of_former_release()):
                     lasts = await self._values.outrank_copies(self._key, self.place)
-                if not lasts:
+                if not (lasts and await self._values.ties.settle(self._key)):
                     raise self._values.refusal(
                         "too few members have synced it; see `kvlane status`"
                     )

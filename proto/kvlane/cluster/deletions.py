@@ -85,6 +85,8 @@ class DeletionJournal:
         self._deletions: dict[int, Deletion] = {}
         self._of_values: dict[bytes, tuple[Deletion, ...]] = {}
         """The deletions of each NVMe key's places that no later one replaces."""
+        self.tied_keys: set[bytes] = set()
+        """The places of the NVMe keys that have got a ``tied_stamp``, until the edge takes them."""
         self.nbytes = 0
         self._unsaved: list[Deletion] = []
         for each in sorted((d for part in saved for d in part.deletions), key=_time_of):
@@ -246,6 +248,8 @@ class DeletionJournal:
             for each in former:
                 if _replaces(deletion, each):
                     self._remove(each)
+            if self.tied_stamp(places):
+                self.tied_keys.add(places)
         self._deletions[deletion.id] = deletion
         self._unsaved.append(deletion)
         self.nbytes += deletion.ByteSize()
@@ -258,6 +262,7 @@ class DeletionJournal:
             self._of_values[places] = left
         else:
             self._of_values.pop(places, None)
+            self.tied_keys.discard(places)
 
     def _forget(self, deletion: Deletion) -> None:
         self._remove(deletion)
@@ -279,6 +284,13 @@ class DeletionJournal:
         """Return whether the last change of an NVMe key was a Store. Any thread may call."""
         newest = max(self._of_values.get(places, ()), key=_rank_of, default=None)
         return newest is not None and newest.has_successor
+
+    def tied_stamp(self, places: bytes) -> int:
+        """Return an NVMe key's last stamp if several Stores have chosen it, or else 0."""
+        deletions = self._of_values.get(places, ())
+        last = max((each.stamp for each in deletions), default=0)
+        stores = {each.store_id for each in deletions if each.stamp == last} - {0}
+        return last if len(stores) > 1 else 0
 
     def advance(self, now: int, kept_ms: int) -> None:
         """Let the clock run, and forget the deletions that are too old or too many."""
@@ -544,6 +556,8 @@ def _run_of(member: Rumor) -> tuple[int, bool, bool]:
 def _replaces(one: Deletion, other: Deletion) -> bool:
     """A member of an earlier release applies only the deletions that name it as away."""
     if other.is_binding and other.away and not one.is_binding:
+        return False
+    if one.stamp == other.stamp and other.store_id not in (0, one.store_id):
         return False
     return _rank_of(one) > _rank_of(other) and set(one.away) >= set(other.away)
 

@@ -100,7 +100,7 @@ class Load(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., lanes: _Optional[int] = ..., busy: _Optional[float] = ..., evicted_age_s: _Optional[float] = ..., turnover_s: _Optional[float] = ..., kept: _Optional[float] = ...) -> None: ...
 
 class Deletion(_message.Message):
-    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor", "ended_heads", "is_binding")
+    __slots__ = ("id", "clock_ms", "away", "keys", "conversations", "is_farewell", "stamp", "expiries", "has_successor", "ended_heads", "is_binding", "store_id")
     ID_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     AWAY_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class Deletion(_message.Message):
     HAS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     ENDED_HEADS_FIELD_NUMBER: _ClassVar[int]
     IS_BINDING_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
     id: int
     clock_ms: int
     away: _containers.RepeatedScalarFieldContainer[int]
@@ -123,7 +124,8 @@ class Deletion(_message.Message):
     has_successor: bool
     ended_heads: _containers.RepeatedScalarFieldContainer[bytes]
     is_binding: bool
-    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ..., is_binding: bool = ...) -> None: ...
+    store_id: int
+    def __init__(self, id: _Optional[int] = ..., clock_ms: _Optional[int] = ..., away: _Optional[_Iterable[int]] = ..., keys: _Optional[bytes] = ..., conversations: _Optional[bytes] = ..., is_farewell: bool = ..., stamp: _Optional[int] = ..., expiries: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., has_successor: bool = ..., ended_heads: _Optional[_Iterable[bytes]] = ..., is_binding: bool = ..., store_id: _Optional[int] = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("id", "born", "written", "outline")
