@@ -65,7 +65,9 @@ class Whereabouts(IntEnum):
     """It was stored, and the other members lack it. A forgotten one or a backup may have it."""
     UNHEARD = 2
     """It was not found, but members that do not answer may have stored or restored one."""
-    PRESENT = 3
+    UNLISTED = 3
+    """The agent seems to have it, in a namespace that nothing has recorded."""
+    PRESENT = 4
 
 
 class Replicas:

@@ -15,7 +15,9 @@ from click.testing import CliRunner
 import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
+from dpu_agent.features.backup.manifests import parse_backup
 from dpu_agent.features.backup.repository import PACKS
+from dpu_agent.features.backup.warden import UNRESTORED
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
 from emulator.link.faults import FaultLink
 from emulator.nic import assembly
@@ -29,6 +31,7 @@ from kvlane_tools.nvme_host.host import HOST_NQN, execute
 from tests.support.agent_process import AgentProcess
 from tests.support.backups import disks, run, target_in
 from tests.support.chats import host as driver_of
+from tests.support.chats import stats
 from tests.support.clusters import await_repair, cluster_of, command, destroy, files_in, shared
 from tests.support.nvme import chap_key, status_of
 from tests.support.pipelines import AES, KeyPlace
@@ -103,50 +106,78 @@ def test_a_restore_without_the_namespace_leaves_its_values(tmp_path):
         assert host.retrieve(b"key")[0] == b"new"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("tenant", "is_recorded"), [("team/kv", True), ("team/kv", False), ("chat", False)]
+TEAM = (
+    "--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}",
+    "--set=tenants.team/kv={share: 0.5}",
 )
-def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(tenant, is_recorded, tmp_path):
-    """An earlier release has not recorded its namespaces."""
+
+
+def remove_marks(tmp_path):
+    """Leave files and backups without their namespaces, as an earlier release has."""
+    for path in list(tmp_path.rglob("nvme-namespaces.json")):
+        path.unlink()
+    for path in (tmp_path / "to").rglob("backups/*"):
+        backup = parse_backup(memoryview(path.read_bytes()))
+        backup.contents.ClearField("value_marks")
+        path.write_bytes(backup.emit())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(is_recorded, tmp_path):
     options = *disks(tmp_path / "files"), target_in(tmp_path / "to")
-    share = f"--set=tenants.{tenant}={{share: 0.5}}"
-    served = "--set=nvmeof.namespaces={team/kv: {hosts: any, persistent: true}}", share, *options
-
-    def run_unlisted(task):
-        for path in () if is_recorded else list(tmp_path.rglob("nvme-namespaces.json")):
-            path.unlink()
-        with AgentProcess(*options, *([] if is_recorded else [share])) as agent:
-            return run(agent, task)
-
     changed = {b"overwritten": b"new", b"emptied": b""}
     wanted = changed | {b"deleted": b"old", b"kept": b"old"}
-    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    with target(*TEAM, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key in wanted:
             host.store(key, b"old")
-    run_unlisted("backup create")
-    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    with AgentProcess(*options) as agent:
+        run(agent, "backup create")
+    with target(*TEAM, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key, value in changed.items():
             host.store(key, value)
         host.delete(b"deleted")
-    figures = run_unlisted("backup restore")
-    with target(*served) as agent, NvmeHost(agent.nvmeof[0]) as host:
+    if not is_recorded:
+        remove_marks(tmp_path)
+    with AgentProcess(*options) as agent:
+        figures = run(agent, "backup restore", 0 if is_recorded else 1)
+    assert (figures["blocks"], figures.get("outdated_values")) == (1, None if is_recorded else 2)
+    with target(*TEAM, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        assert run(agent, "backup restore")["present_blocks"] == len(wanted)
         assert {key: host.retrieve(key)[0] for key in wanted} == wanted
-    assert (figures["blocks"], figures["present_blocks"]) == (1, 3)
 
 
 @pytest.mark.slow
-def test_a_restore_takes_no_blocks_with_similar_keys_for_values(tmp_path):
-    """The keys differ only in their last word. A quota rewrites them with the tenant's digest."""
-    keys = [prefix + bytes([n]) for prefix in (bytes(31), bytes(range(31))) for n in range(2)]
-    quota = "--set=tenants.counted={stored_bytes: 1MiB}"
-    with AgentProcess(*disks(tmp_path / "files"), target_in(tmp_path / "to"), quota) as agent:
-        for name in "plain", "counted":
-            with driver_of(agent, name) as dpu:
-                assert dpu.store(keys, keys, persistent=True).ok.all()
-                run(agent, "backup create")
-                dpu.delete(keys[::2])
-                assert run(agent, "backup restore")["blocks"] == 2
+def test_an_agent_knows_the_namespaces_of_the_backups_that_it_has_restored(tmp_path):
+    backups, files = target_in(tmp_path / "to"), disks(tmp_path / "new")
+    with target(*TEAM, backups, *disks(tmp_path / "a")) as agent, NvmeHost(agent.nvmeof[0]) as host:
+        host.store(b"key", b"old")
+        older = run(agent, "backup create")["backup"]
+        remove_marks(tmp_path)
+        host.store(b"key", b"new")
+        run(agent, "backup create")
+    with AgentProcess(backups, *files) as agent:
+        assert run(agent, "backup restore")["blocks"] == 1
+    with AgentProcess(backups, *files) as agent:
+        assert run(agent, f"backup restore {older}")["blocks"] == 0
+
+
+@pytest.mark.slow
+def test_blocks_that_only_look_like_values_are_restored_on_request(tmp_path):
+    keys = [Random(0).randbytes(24) + Random(n).randbytes(8) for n in (1, 2)]
+    options = *disks(tmp_path / "files"), target_in(tmp_path / "to")
+    with AgentProcess(*options) as agent, driver_of(agent, "plain") as dpu:
+        assert dpu.store(keys, keys, persistent=True).ok.all()
+        run(agent, "backup create")
+        dpu.delete(keys[:1])
+        assert run(agent, "backup restore")["blocks"] == 1
+        dpu.delete(keys[:1])
+    remove_marks(tmp_path)
+    (next(tmp_path.rglob("segment-*")).parent / UNRESTORED).touch()  # a restore was cut short
+    with AgentProcess(*options, f"--set=backup.restore_from={tmp_path / 'to'}") as agent:
+        wait_until(lambda: "restore_incomplete" in stats(agent).conditions)
+        assert "--overwritten-values" in run(agent, "backup restore", 1)["notes"][-1]
+        assert run(agent, "backup restore --overwritten-values")["blocks"] == 1
 
 
 @pytest.mark.slow

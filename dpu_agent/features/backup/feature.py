@@ -12,13 +12,14 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.backup.counters import COUNTERS
+from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of_names
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.backup.served_namespaces import record_namespaces
 from dpu_agent.features.backup.service import DurabilityService
 from dpu_agent.features.backup.targets import open_target
 from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.scrub.feature import Scrubbing
+from dpu_agent.tiers.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 
@@ -36,10 +37,15 @@ class Backups(Feature):
 
         for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
             yield "backup", partial(list_backups, url)
+        if folders := readable_directories(config.nvme):
+            yield "NVMe namespaces", partial(KnownNamespaces, folders.split(":"))
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        keeper, namespaces = parts.feature(Conversations).keeper, record_namespaces(parts)
+        config, keeper = parts.config(), parts.feature(Conversations).keeper
+        namespaces = KnownNamespaces(readable_directories(config.nvme).split(":"))
+        namespaces.add(marks_of_names(config.nvmeof.served()))
+        parts.agent.mirrored.each.append(namespaces.file)
         self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, nvme_namespaces=namespaces))
 
     async def open(self) -> None:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of_names
 from dpu_agent.features.conversations.collection import Reprieve
 from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.nvmeof.keys import KeyMap
 from kvlane.cluster.value_marks import ValueMarks
 
 T = TypeVar("T")
@@ -24,13 +24,11 @@ class BackupParts(AgentParts):
     keeper: Keeper
     once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
-    nvme_namespaces: Sequence[str] = ()
-    """Those that the agent's files have served, also in earlier runs."""
+    nvme_namespaces: KnownNamespaces = field(default_factory=KnownNamespaces)
 
     def value_marks(self) -> ValueMarks:
         """Return the marks of the agent's and its cluster's NVMe namespaces, served or not."""
-        names = {*self.config().nvmeof.listed(), *self.nvme_namespaces}
-        own = b"".join(KeyMap(each).marks.raw for each in names)
+        own = marks_of_names(self.config().nvmeof.listed()) + self.nvme_namespaces.marks
         return self.agent.replicas.value_marks().joined(own)
 
     def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:

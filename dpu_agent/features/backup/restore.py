@@ -34,14 +34,14 @@ from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.features.backup.restored_values import NewerValues
-from dpu_agent.features.backup.unlisted_values import UnlistedValues
+from dpu_agent.features.backup.unlisted_values import find_overwritten
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, key_rows
-from kvlane.capsule import KeyArray
+from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.stamps import OLDEST, RESTORED_SPAN_NS
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
@@ -55,6 +55,8 @@ _REMEDIES: dict[int, str] = {
     "forget those that `kvlane cluster status` shows as away or withholding, and restore again.",
     Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
     "with --overwritten-values.",
+    Whereabouts.UNLISTED: "This is judged by the form of their keys; list the former "
+    "nvmeof.namespaces and restore again, or pass --overwritten-values if there were none.",
 }
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -138,8 +140,7 @@ class _Restore:
         self._undoes_stores = request.overwritten_values
         self._began = parts.agent.replicas.latest_stamp()
         self._marks = parts.value_marks().joined(self._backup.contents.value_marks)
-        tenants = {*self._backup.contents.tenants, *tenant_settings(parts.config())}
-        self._unlisted = UnlistedValues(parts, tenants, advance)
+        self._unlisted = self._find_unlisted_values()
         directory = parts.offload.key_directory
         self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
         self._listed, self._held = KeySet(), KeySet()
@@ -156,6 +157,7 @@ class _Restore:
         parts, contents, tenant = self._parts, self._backup.contents, self._tenant
         plan, total_bytes = self._plan()
         lacking_ids = _adopt_key_ids(parts, contents, tenant)
+        parts.nvme_namespaces.add(contents.value_marks)
         lost_tables = restore_tables(self._repository, contents.tables, parts.offload.tables)
         self._counts["policies"] = 0 if tenant else parts.learnt.adopt(contents.learnt)
         copier = _Copier(parts, self._repository, lacking_ids, total_bytes, self._advance)
@@ -189,6 +191,17 @@ class _Restore:
                 f"changed since this backup. {_REMEDIES[max(self._left_out)]}"
             )
         return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)
+
+    def _find_unlisted_values(self) -> KeySet:
+        """A cluster needs no such search, because its stamps order the values."""
+        blocks, has_marks = self._parts.blocks, bool(self._backup.contents.value_marks)
+        if has_marks or self._undoes_stores or self._parts.config().cluster.listen:
+            return KeySet()
+        absent = [key_rows([])]
+        for keys in map(key_array, self._repository.blocks_of(self._name, self._backup)):
+            is_absent = blocks.exist(keys) != KeyStatus.OK
+            absent.append(keys[is_absent & ~self._marks.are_places(keys)])
+        return find_overwritten(np.concatenate(absent), blocks.stores, self._advance)
 
     def _plan(self) -> tuple[RoomPlan, int]:
         """Return the plan, and the bytes of the blocks that the agent lacks."""
@@ -245,9 +258,7 @@ class _Restore:
         # The stamps come first, so that a Store which the survey misses has a higher one.
         entries = _stamped(self._parts, saved.copy(), self._began, newer)
         found = newer.whereabouts(entries)
-        if not self._parts.config().cluster.listen:
-            unknown = np.flatnonzero(~self._marks.are_places(key_array(saved)))
-            found[unknown[self._unlisted.are_superseded(saved[unknown])]] = Whereabouts.PRESENT
+        found[self._unlisted.has(key_array(saved))] = Whereabouts.UNLISTED
         if (entries["stamp"] > saved["stamp"]).any():
             self._require_marks()
             # The journal may have forgotten a Store meanwhile, whose floor must then not count.
@@ -258,7 +269,7 @@ class _Restore:
             may_return |= found == Whereabouts.LOST
         is_raised = entries["stamp"] > np.maximum(saved["stamp"], OLDEST + RESTORED_SPAN_NS)
         outdated = np.flatnonzero(may_return & is_raised)
-        stays_out = found == Whereabouts.PRESENT
+        stays_out = np.isin(found, (Whereabouts.UNLISTED, Whereabouts.PRESENT))
         stays_out[outdated] = True
         is_here = self._parts.blocks.is_readable(key_array(entries[outdated]))
         found[outdated[is_here]] = Whereabouts.PRESENT

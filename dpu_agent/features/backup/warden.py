@@ -269,7 +269,9 @@ class Warden:
             _log.info("restoring backup %s from %s", backup, url)
             request = RunTaskRequest(task="restore", backup=backup)
             try:
-                await asyncio.shield(self.start(request, url).ended)
+                outcome = await asyncio.shield(self.start(request, url).ended)
+                if outdated := outcome.figures.get("outdated_values"):
+                    cause = f"{outdated} NVMe values of backup {backup} are not restored"
             except StorageFormatError as error:
                 cause = str(error)
         self._flaws["restore_incomplete"] = cause.partition("; ")[0]

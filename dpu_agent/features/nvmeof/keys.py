@@ -21,9 +21,9 @@ from dpu_agent.features.nvmeof.data.libraries import write_schedule
 from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT
 from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
 from kvlane.capsule import KeyArray
-from kvlane.cluster.value_marks import ValueMarks
+from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks
 
-PLACES = FIRST, SECOND, EMPTY = range(3)
+PLACES = FIRST, SECOND, EMPTY = range(PLACE_COUNT)
 """A key's values take the first two places in turn; a block in the third stands for no bytes."""
 _HALVES, _BLOCK_KEY = struct.Struct("<2q"), struct.Struct("<4q")
 _NAME = np.dtype(f"S{MAX_NVME_KEY_BYTES + 1}")

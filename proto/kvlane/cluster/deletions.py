@@ -18,7 +18,7 @@ from kvlane.cluster.roster import DEAD, FAREWELL_INCARNATIONS, Roster, Rumor
 from kvlane.cluster.sponsors import Sponsors
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
-from kvlane.cluster.value_marks import ValueMarks, marks_of
+from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks, marks_of
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Rng
 
@@ -26,7 +26,7 @@ _GIVEN_UP = -1
 _KEPT_RUNS, _KEPT_FORGOTTEN_RUNS = 16, 256
 _KEPT_DEPARTED = 32
 """The missed deletions of so many former members still count, for those that joined by them."""
-_PLACES_BYTES = 3 * KEY_BYTES
+_PLACES_BYTES = PLACE_COUNT * KEY_BYTES
 _SAVE_EVERY_MS = 60_000
 _ROUTINE_NS, _RETRY_NS = 30 * SECOND, SECOND
 _ASKERS, _MOST_AT_ONCE = 8, 32

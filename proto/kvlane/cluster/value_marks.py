@@ -16,8 +16,8 @@ from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import MAX_VALUE_MARKS
 from kvlane.limits import KEY_BYTES
 
-_PLACES = 3
-_ROW = struct.Struct(f"<{_PLACES}q")
+PLACE_COUNT = 3
+_ROW = struct.Struct(f"<{PLACE_COUNT}q")
 _MARKED_WORDS = struct.Struct("<8xq8xq")
 
 
@@ -31,12 +31,16 @@ class ValueMarks:
 
     def __init__(self, raw: bytes = b"") -> None:
         self._rows = _rows_in(raw)
-        self.raw = b"".join(sorted(self._rows))
+        self.raw = b"".join(self.rows())
         marks = np.frombuffer(self.raw, "<i8")
         order = np.argsort(marks)
-        self._sorted, self._row_of_sorted = marks[order], order // _PLACES
-        self._table = marks.reshape(-1, _PLACES)
+        self._sorted, self._row_of_sorted = marks[order], order // PLACE_COUNT
+        self._table = marks.reshape(-1, PLACE_COUNT)
         self.digest = int(np.bitwise_xor.reduce(marks))
+
+    def rows(self) -> list[bytes]:
+        """Return the rows, sorted."""
+        return sorted(self._rows)
 
     @property
     def is_full(self) -> bool:
@@ -62,9 +66,9 @@ class ValueMarks:
     def places_among(self, blocks: KeyArray) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
         """Return the rows of the blocks that hold values, and for each all places of its key."""
         if not self._rows:
-            return np.zeros(0, np.intp), np.zeros((0, _PLACES, KEY_BYTES), np.uint8)
+            return np.zeros(0, np.intp), np.zeros((0, PLACE_COUNT, KEY_BYTES), np.uint8)
         rows, table_rows = self._find(blocks)
-        words = np.repeat(blocks.view(np.int64)[rows, np.newaxis], _PLACES, axis=1)
+        words = np.repeat(blocks.view(np.int64)[rows, np.newaxis], PLACE_COUNT, axis=1)
         words[:, :, 3] = words[:, :, 1] ^ self._table[table_rows]
         return rows, words.view(np.uint8)
 
