@@ -1,5 +1,6 @@
 """A restore erases no newer NVMe value, and leaves all members with the same one."""
 
+import itertools
 import zlib
 
 import numpy as np
@@ -10,6 +11,7 @@ from dpu_agent.features.backup import restored_values
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.cluster.replicas import MemberReplicas
 from kvlane.cluster.limits import SECOND
+from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import RESTORED_SPAN_NS
 from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import CapacityError
@@ -227,6 +229,42 @@ def test_a_restore_reports_a_cached_value_that_it_cannot_persist(cached_value, m
     monkeypatch.setattr(first.agent.parts.blocks, "spare_persistent_bytes", lambda: 0)
     with pytest.raises(CapacityError, match="1 persistent NVMe values exist only as cache"):
         restore(first, lost)
+
+
+@pytest.mark.parametrize("stores", [0])
+@pytest.mark.parametrize("moment", range(1, 5))
+def test_a_cached_value_that_goes_during_a_restore_is_restored(moment, cached_value, monkeypatch):
+    first, reader, lost = cached_value.machines
+    survey, surveys = MemberReplicas._survey, itertools.count(1)
+
+    async def evict_afterwards(self, keys):
+        found = await survey(self, keys)
+        if next(surveys) == moment:
+            reader.agent.parts.blocks.store.delete(keys)
+        return found
+
+    monkeypatch.setattr(MemberReplicas, "_survey", evict_afterwards)
+    assert restore(first, lost) == 0
+    assert len(first.disk.blocks) == 1
+    assert values_of([first, reader]) == {OLD}
+
+
+@pytest.mark.parametrize("stores", [1])
+def test_a_restore_asks_a_slow_member_again(deleted_key, monkeypatch):
+    first, second, _ = deleted_key.machines
+    edge, is_slow = first.agent.member.edge, itertools.cycle([True, False])
+    search = edge.search
+
+    async def miss_every_other_answer(way, keys):
+        found = await search(way, keys)
+        if way is Search.survey and next(is_slow):
+            found.unheard.add(second.agent.member.node.mail.boot)
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(edge, "search", miss_every_other_answer)
+        assert restore(first, first) == 0
+    assert values_of(deleted_key.machines) == {OLD}
 
 
 def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster, monkeypatch):

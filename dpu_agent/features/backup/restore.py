@@ -255,6 +255,8 @@ class _Restore:
     def _without_outdated(self, saved: Entries, *, persists: bool) -> Entries:
         """Stamp entries, and leave out the NVMe values that could erase newer ones."""
         newer = NewerValues(self._parts, self._marks, saved)
+        if persists:  # before the survey, because a cached value that it counts may be evicted
+            self._cached += newer.persist(saved[are_persistent(saved)])
         # The stamps come first, so that a Store which the survey misses has a higher one.
         entries = _stamped(self._parts, saved.copy(), self._began, newer)
         found = newer.whereabouts(entries)
@@ -274,9 +276,6 @@ class _Restore:
         is_here = self._parts.blocks.is_readable(key_array(entries[outdated]))
         found[outdated[is_here]] = Whereabouts.PRESENT
         self._left_out.update(found[stays_out].tolist())
-        if persists:
-            present = entries[found == Whereabouts.PRESENT]
-            self._cached += newer.persist(present[are_persistent(present)])
         return entries[~stays_out]
 
     def _require_marks(self) -> None:

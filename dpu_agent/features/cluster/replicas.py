@@ -55,9 +55,7 @@ class MemberReplicas(Replicas):
             rows = np.arange(first, min(first + _SURVEYED_AT_ONCE, len(places)))
             keys = places[rows].reshape(-1, KEY_BYTES)
             survey = await self._survey(keys)
-            floors, is_there = self._floors.of(keys), np.zeros(len(keys), np.bool_)
-            for boot in survey.holders:
-                is_there |= surveyed_stamps(survey, boot, floors) >= floors
+            is_there = self._floors.admit(keys, self._highest(survey, keys, is_here=False))
             was_stored = [journal.has_successor(each.tobytes()) for each in places[rows]]
             found[rows[was_stored]] = Whereabouts.LOST
             if survey.unheard:
@@ -100,13 +98,16 @@ class MemberReplicas(Replicas):
         held = self._highest(await self._survey(keys), keys, own.is_readable(keys))
         newest = held.reshape(len(places), -1).argmax(axis=1)
         rows = np.arange(len(places)) * places.shape[1] + newest
+        rows = rows[held[rows] > 0]
         keys, stamps = keys[rows], held[rows]
+        if not len(keys):
+            return keys, stamps
         keepers = await self._edge.search(partial(Search.survey, asks_kept=True), keys)
         is_cache = self._highest(keepers, keys, own.keeps(keys)) < stamps
-        is_cache &= (stamps > 0) & self._floors.admit(keys, stamps)
+        is_cache &= self._floors.admit(keys, stamps)
         return keys[is_cache], stamps[is_cache]
 
-    def _highest(self, search: Search, keys: KeyArray, is_here: Mask) -> Stamps:
+    def _highest(self, search: Search, keys: KeyArray, is_here: Mask | bool) -> Stamps:
         """Return each block's highest stamp among this member and the holders of a search."""
         floors = self._floors.of(keys)
         stamps = np.where(is_here, self._own.versions(keys)["stamp"], ABSENT)
