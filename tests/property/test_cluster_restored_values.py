@@ -14,7 +14,7 @@ from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import RESTORED_SPAN_NS
 from kvlane.cluster.value_marks import ValueMarks
-from kvlane.errors import CapacityError
+from kvlane.errors import CapacityError, KvlaneError
 from kvlane_tools.world.agents.cluster import host_of
 from tests.support.operated_cluster import (
     ADDRESSES,
@@ -267,14 +267,8 @@ def test_a_restore_asks_a_slow_member_again(deleted_key, monkeypatch):
     assert values_of(deleted_key.machines) == {OLD}
 
 
-def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster, monkeypatch):
-    first, second, source = (cluster := new_cluster(ADDRESSES, 1)).start(3)
-    store_and_back_up(source, OLD)
-    source.agent.kill()
-    cluster.wait(10)
-    for journal in (each.agent.member.node.journal for each in (first, second)):
-        for deletion in list(journal._deletions.values()):
-            journal._forget(deletion)
+@pytest.fixture
+def backups_without_stamps(monkeypatch):
     blocks_of = Repository.blocks_of
 
     def without_stamps(*arguments):
@@ -283,5 +277,48 @@ def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster,
             yield entries
 
     monkeypatch.setattr(Repository, "blocks_of", without_stamps)
+
+
+def forget_deletions(*machines):
+    for journal in (each.agent.member.node.journal for each in machines):
+        for deletion in list(journal._deletions.values()):
+            journal._forget(deletion)
+
+
+@pytest.mark.usefixtures("backups_without_stamps")
+def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster):
+    first, second, source = (cluster := new_cluster(ADDRESSES, 1)).start(3)
+    store_and_back_up(source, OLD)
+    source.agent.kill()
+    cluster.wait(10)
+    forget_deletions(first, second)
     assert restore(first, source) == 0
     assert len(first.disk.blocks) == 1
+
+
+@in_both_places
+@pytest.mark.parametrize("holder_is", ["running", "down", "forgotten"])
+@pytest.mark.usefixtures("backups_without_stamps")
+def test_a_value_that_a_restore_has_not_recognised_hides_no_newer(holder_is, stores, new_cluster):
+    first, second, holder = (cluster := new_cluster(ADDRESSES, 1)).start(3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+        store_and_back_up(first, OLD)
+        store_and_back_up(holder, NEW, stores)
+        cluster.wait(1)
+        forget_deletions(*cluster.machines)
+        if holder_is != "running":
+            holder.agent.kill()
+            cluster.wait(10)
+        restore(first, first)
+    assert len(first.disk.blocks) == 1
+    if holder_is == "down":
+        for each in first, second:
+            with pytest.raises(KvlaneError, match="INTERNAL_ERROR"):
+                retrieve_value(each)
+    elif holder_is == "forgotten":
+        forget(first, holder)
+        cluster.wait(2)
+        assert values_of([first, second]) == {OLD}
+    else:
+        assert values_of(cluster.machines) == {NEW}

@@ -31,7 +31,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT, RESTORED_SPAN_NS
+from kvlane.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import AgentUnreachableError
 from kvlane.limits import KEY_BYTES
@@ -114,19 +114,18 @@ class ClusterValues:
 
     def _is_finished(self, stamp: int, floor: int) -> bool:
         """Return whether a value's Store has ended the older ones, as far as the journal tells."""
-        journal = self._journal
-        return bool(
-            stamp == floor or stamp == journal.base_stamp or stamp <= journal.forgotten_stamp
-        )
+        is_forgotten = stamp <= self._journal.forgotten_stamp and stamp != OLDEST
+        return bool(stamp in (floor, self._journal.base_stamp) or is_forgotten)
 
     async def locate(self, key: ValueKey, *, fetches: bool) -> int | None:
         """Return the place of the newest value. With ``fetches``, bring it here."""
         for pause_s in _FETCH_PAUSES_S:  # another Store may replace the value meanwhile
             await asyncio.sleep(pause_s)
             newest = await self._find_or_rule_out(key)
+            is_unchecked = newest.stamp == OLDEST and not self._journal.floors.of(key.places).any()
+            if key.is_persistent and (newest.place is None or is_unchecked):
+                self._require_absent(key, newest, has_copies=True)
             if newest.place is None:
-                if key.is_persistent:
-                    self._require_absent(key, newest, has_copies=True)
                 return None
             if not fetches or await self._bring(key, newest):
                 return newest.place

@@ -23,7 +23,10 @@ Versions = Any
 ABSENT = -1
 """The stamp of a key without a block."""
 OLDEST = 1
-"""The stamp of a restored block whose backup has none."""
+"""The stamp of a restored block whose backup has none.
+
+An NVMe value has it only if the restore has not recognised it, and so has sought no newer one.
+"""
 RESTORED_SPAN_NS = 65_536
 """The stamps after a deletion that are reserved for the NVMe values of restores."""
 

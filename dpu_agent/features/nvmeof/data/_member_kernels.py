@@ -15,6 +15,7 @@ from dpu_agent.features.nvmeof.data._value_kernels import Step, ask, end, keys_w
 from dpu_agent.features.nvmeof.data.records import KEYS_AT, order_at
 from dpu_agent.features.nvmeof.wire import ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import CommandStatus, KeyStatus
+from kvlane.cluster.stamps import OLDEST
 from kvlane.jit import kernel
 from kvlane.limits import KEY_BYTES
 from kvlane.native.atomics import load_acquire
@@ -82,7 +83,8 @@ def _is_settled(command: Any, order: Any, now: int) -> bool:
         return bool(floor == 0 and now >= order.complete_at)
     if command.old & (command.old - 1) or stamp < floor:
         return False
-    return bool(stamp in (floor, order.base_stamp) or stamp <= order.forgotten_stamp)
+    is_forgotten = stamp <= order.forgotten_stamp and stamp != OLDEST
+    return bool(stamp in (floor, order.base_stamp) or is_forgotten)
 
 
 @kernel
