@@ -132,8 +132,8 @@ def prune(target: str, tls_directory: str, **arguments: Any) -> None:
     "--overwritten-values",
     is_flag=True,
     help="In a cluster, replace lost NVMe values by the backup's older ones. All members "
-    "must answer or be forgotten. On a single agent, restore the blocks of an earlier release's "
-    "backup that look like overwritten values.",
+    "must answer or be forgotten. It can also turn back the values of former namespaces, so add "
+    "those to nvmeof.namespaces first.",
 )
 @tasks.rate_option("0", "Bytes in a second; 0 means no limit.")
 @reaches_agent

@@ -123,22 +123,27 @@ def remove_marks(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_recorded", [True, False])
-def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(is_recorded, tmp_path):
+@pytest.mark.parametrize("record", ["sound", "damaged", "none"])
+def test_a_restore_turns_no_value_of_an_unlisted_namespace_back(record, tmp_path):
+    is_recorded = record == "sound"
     options = *disks(tmp_path / "files"), target_in(tmp_path / "to")
     changed = {b"overwritten": b"new", b"emptied": b""}
     wanted = changed | {b"deleted": b"old", b"kept": b"old"}
     with target(*TEAM, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key in wanted:
             host.store(key, b"old")
+    remove_marks(tmp_path)
     with AgentProcess(*options) as agent:
         run(agent, "backup create")
     with target(*TEAM, *options) as agent, NvmeHost(agent.nvmeof[0]) as host:
         for key, value in changed.items():
             host.store(key, value)
         host.delete(b"deleted")
-    if not is_recorded:
+    if record == "none":
         remove_marks(tmp_path)
+    elif record == "damaged":
+        for path in tmp_path.rglob("nvme-namespaces.json"):
+            path.write_text("{")
     with AgentProcess(*options) as agent:
         figures = run(agent, "backup restore", 0 if is_recorded else 1)
     assert (figures["blocks"], figures.get("outdated_values")) == (1, None if is_recorded else 2)

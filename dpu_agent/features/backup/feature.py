@@ -37,8 +37,6 @@ class Backups(Feature):
 
         for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
             yield "backup", partial(list_backups, url)
-        if folders := readable_directories(config.nvme):
-            yield "NVMe namespaces", partial(KnownNamespaces, folders.split(":"))
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.features.nvmeof.keys import KeyMap
 from kvlane.cluster.limits import MAX_VALUE_MARKS
 from kvlane.cluster.value_marks import ValueMarks
-from kvlane.errors import StorageError, StorageFormatError
+from kvlane.errors import StorageFormatError
 
 _FORMAT = FileFormat("nvme-namespaces.json", version=2, first_with_checksum=1)
 _KEPT_ROWS = MAX_VALUE_MARKS // 2
+_log = logging.getLogger(__name__)
+
+
+class _Saved(NamedTuple):
+    rows: list[bytes]
+    has_gaps: bool
 
 
 def marks_of_names(names: Iterable[str]) -> bytes:
@@ -24,15 +31,15 @@ class KnownNamespaces:
     """Keeps the marks of the served namespaces, and of those in restored backups."""
 
     def __init__(self, folders: Iterable[str] = ()) -> None:
-        """Raise ``StorageError`` if the file has mirrors, and none is usable."""
         self.file = MirroredFile(_FORMAT, folders, _parse)
         try:
-            self._rows = [row for mirror in self.file.read() for row in mirror]
+            mirrors = self.file.read()
         except StorageFormatError as error:
-            raise StorageError(
-                f"{error}; remove it from all directories, and serve the former NVMe namespaces "
-                f"once before the next backup or restore"
-            ) from None
+            _log.warning("%s, so restores compare the form of keys; check the disk", error)
+            mirrors = [_Saved([], has_gaps=True)]
+        self._rows = [row for each in mirrors for row in each.rows]
+        self.has_gaps = any(each.has_gaps for each in mirrors)
+        """True once marks were lost, through damage or beyond the limit."""
 
     @property
     def marks(self) -> bytes:
@@ -41,12 +48,14 @@ class KnownNamespaces:
 
     def add(self, marks: bytes) -> None:
         """Add rows of marks, and write the file. Beyond the limit, the oldest ones go."""
-        self._rows = list(dict.fromkeys([*ValueMarks(marks).rows(), *self._rows]))[:_KEPT_ROWS]
-        if self._rows:
-            self.file.write({"marks": [row.hex() for row in self._rows]})
+        rows = list(dict.fromkeys([*ValueMarks(marks).rows(), *self._rows]))
+        self._rows = rows[:_KEPT_ROWS]
+        self.has_gaps |= len(rows) > _KEPT_ROWS
+        if rows or self.has_gaps:
+            self.file.write({"marks": [row.hex() for row in self._rows], "has_gaps": self.has_gaps})
 
 
-def _parse(saved: dict[str, Any]) -> list[bytes]:
+def _parse(saved: dict[str, Any]) -> _Saved:
     if saved["format"] == 1:
-        return ValueMarks(marks_of_names(saved["namespaces"])).rows()
-    return [bytes.fromhex(row) for row in saved["marks"]]
+        return _Saved(ValueMarks(marks_of_names(saved["namespaces"])).rows(), has_gaps=False)
+    return _Saved([bytes.fromhex(row) for row in saved["marks"]], bool(saved["has_gaps"]))

@@ -55,8 +55,9 @@ _REMEDIES: dict[int, str] = {
     "forget those that `kvlane cluster status` shows as away or withholding, and restore again.",
     Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
     "with --overwritten-values.",
-    Whereabouts.UNLISTED: "This is judged by the form of their keys; list the former "
-    "nvmeof.namespaces and restore again, or pass --overwritten-values if there were none.",
+    Whereabouts.UNLISTED: "This is judged by the form of their keys; add all former namespaces to "
+    "nvmeof.namespaces, restart and restore again. Only then pass --overwritten-values for the "
+    "rest, because it can turn values of unlisted namespaces back.",
 }
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -193,15 +194,15 @@ class _Restore:
         return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)
 
     def _find_unlisted_values(self) -> KeySet:
-        """A cluster needs no such search, because its stamps order the values."""
-        blocks, has_marks = self._parts.blocks, bool(self._backup.contents.value_marks)
-        if has_marks or self._undoes_stores or self._parts.config().cluster.listen:
+        parts = self._parts
+        has_marks = self._backup.contents.value_marks and not parts.nvme_namespaces.has_gaps
+        if has_marks or self._undoes_stores:
             return KeySet()
-        absent = [key_rows([])]
-        for keys in map(key_array, self._repository.blocks_of(self._name, self._backup)):
-            is_absent = blocks.exist(keys) != KeyStatus.OK
-            absent.append(keys[is_absent & ~self._marks.are_places(keys)])
-        return find_overwritten(np.concatenate(absent), blocks.stores, self._advance)
+        absent = (
+            keys[(parts.blocks.exist(keys) != KeyStatus.OK) & ~self._marks.are_places(keys)]
+            for keys in map(key_array, self._repository.blocks_of(self._name, self._backup))
+        )
+        return find_overwritten(absent, parts.blocks.stores, self._advance)
 
     def _plan(self) -> tuple[RoomPlan, int]:
         """Return the plan, and the bytes of the blocks that the agent lacks."""

@@ -82,12 +82,6 @@ def findings(*changes: str, level: str = "problem") -> dict[str, str]:
     return {each["check"]: each["found"] for each in found if each["level"] == level}
 
 
-@pytest.mark.usefixtures("_used_files")
-def test_a_damaged_list_of_namespaces_is_named() -> None:
-    Path("a/nvme-namespaces.json").write_text("[")
-    assert "is damaged" in findings()["NVMe namespaces"]
-
-
 def test_all_missing_files_are_named_at_once() -> None:
     assert findings("offload.profile=bluefeld-3").keys() == {*START_CHECKS, "nvme"}
 

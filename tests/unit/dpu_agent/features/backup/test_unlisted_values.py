@@ -10,7 +10,6 @@ from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of
 from dpu_agent.features.backup.unlisted_values import find_overwritten
 from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.tiers.lower_tier import key_rows
-from kvlane.errors import StorageError
 from tests.support.plain_stores import make_store, put
 
 NAME, HASH = "nvme-namespaces.json", Random(-99).randbytes(32)
@@ -20,7 +19,7 @@ VERSION_1 = """{"format": 1, "namespaces": ["team/kv"],
 
 def are_overwritten(absent, present):
     put(store := make_store(len(present)), key_rows(present))
-    return find_overwritten(key_rows(absent), [store], lambda *_: None).has(key_rows(absent))
+    return find_overwritten([key_rows(absent)], [store], lambda *_: None).has(key_rows(absent))
 
 
 def test_overwritten_values_are_found_without_any_name():
@@ -49,8 +48,10 @@ def test_usual_block_keys_are_not_taken_for_values(keys):
 def test_the_most_recent_namespaces_outlast_restarts(tmp_path, monkeypatch):
     monkeypatch.setattr(known_namespaces, "_KEPT_ROWS", 32)
     for name in "abac":
+        assert not KnownNamespaces([tmp_path]).has_gaps
         KnownNamespaces([tmp_path]).add(marks_of_names([name]))
     assert KnownNamespaces([tmp_path]).marks == marks_of_names("ca")
+    assert KnownNamespaces([tmp_path]).has_gaps
 
 
 def test_a_file_of_version_1_is_read(tmp_path):
@@ -58,10 +59,7 @@ def test_a_file_of_version_1_is_read(tmp_path):
     assert KnownNamespaces([tmp_path]).marks == marks_of_names(["team/kv"])
 
 
-def test_a_newer_or_damaged_file_is_refused(tmp_path):
+def test_a_newer_file_counts_as_a_gap(tmp_path):
     MirroredFile(FileFormat(NAME, 3, 1), [tmp_path], dict).write({})
-    with pytest.raises(StorageError, match="newer release"):
-        KnownNamespaces([tmp_path])
-    (tmp_path / NAME).write_text(VERSION_1.replace("team", "tram"))
-    with pytest.raises(StorageError, match="is damaged; remove it"):
-        KnownNamespaces([tmp_path])
+    KnownNamespaces([tmp_path]).add(b"")
+    assert KnownNamespaces([tmp_path]).has_gaps
