@@ -346,6 +346,7 @@ def test_a_member_reads_its_encrypted_nvme_values_without_python_also_from_ssd(t
                 device.store(key, b"former")
                 device.store(key, value)
         wait_until(lambda: steps_for_reads(reader) == 0)
+        await_repair(cluster)  # a repair would wait out the tests' long timeout for a killed member
         reader = restart(cluster, reader, *files[1])
         await_repair(cluster)
         wait_until(lambda: steps_for_reads(reader) == 0)
