@@ -322,3 +322,17 @@ def test_a_value_that_a_restore_has_not_recognised_hides_no_newer(holder_is, sto
         assert values_of([first, second]) == {OLD}
     else:
         assert values_of(cluster.machines) == {NEW}
+
+
+@in_both_places
+@pytest.mark.usefixtures("backups_without_stamps")
+def test_members_agree_on_one_of_two_unrecognised_values(stores, new_cluster, monkeypatch):
+    first, second, _ = (cluster := new_cluster(ADDRESSES, 1)).start(3)
+    monkeypatch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+    store_and_back_up(first, OLD)
+    store_and_back_up(second, NEW, stores)
+    first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))
+    forget_deletions(*cluster.machines)
+    assert [restore(first, first), restore(second, second)] == [0, 0]
+    assert values_of(cluster.machines) in ({OLD}, {NEW})
+    assert len(first.disk.blocks) + len(second.disk.blocks) == 1

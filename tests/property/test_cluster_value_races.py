@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from dpu_agent.features.cluster import tied_values
 from dpu_agent.features.cluster.offers import OfferTerms
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
@@ -25,18 +26,36 @@ async def store_later(agent, value, delay_s):
         return True
 
 
-def race(cluster, rng):
+def store_together(cluster, rng, agents, within_s):
     """Return the values of some simultaneous Stores, and whether any is acknowledged."""
     tasks = {}
-    for agent in rng.choices(cluster.running(), k=rng.randint(1, 4)):
+    for agent in agents:
         value = rng.randbytes(rng.choice([8, 100, 1000]))
-        tasks[value] = agent.loop.create_task(store_later(agent, value, rng.uniform(0, WITHIN_S)))
+        tasks[value] = agent.loop.create_task(store_later(agent, value, rng.uniform(0, within_s)))
     cluster.site.network.run_until(lambda: all(each.done() for each in tasks.values()))
     return set(tasks), any(each.result() for each in tasks.values())
 
 
+def race_freely(cluster, rng):
+    agents = rng.choices(cluster.running(), k=rng.randint(1, 4))
+    return store_together(cluster, rng, agents, WITHIN_S)
+
+
+def race_with_one_stamp(cluster, rng):
+    """The raised stamps often tie again."""
+    clocks = [each.member.node.clock for each in cluster.running()]
+    stamp = max(each.read() for each in clocks) + SECOND // 10
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tied_values, "_RAISED_BY_NS", 4)
+        for clock in clocks:
+            clock.hear(stamp)
+            patch.setattr(clock, "new_stamp", lambda: stamp)
+        return store_together(cluster, rng, rng.sample(cluster.running(), rng.randint(2, 3)), 0)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(seed, new_cluster):
+@pytest.mark.parametrize("race", [race_freely, race_with_one_stamp])
+def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(race, seed, new_cluster):
     rng, cluster = Random(seed), new_cluster(ADDRESSES, 1 if seed % 4 == 3 else 2)
     machines, allowed = cluster.start(3), {b"first"}
     store_value(machines[0], b"first")

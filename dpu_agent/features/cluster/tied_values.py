@@ -59,7 +59,7 @@ class TiedValues:
         return None
 
     async def settle(self, key: ValueKey) -> bool:
-        """Raise the stamp of a tied value, and return whether the key has no tie any more.
+        """Choose among tied values, and return whether the key has no tie any more.
 
         Two members may choose the same stamp again, which the journal shows as a new tie.
         """
@@ -68,14 +68,22 @@ class TiedValues:
                 return True
             if (place := await self._values.locate(key, fetches=True)) is None:
                 return True
-            block = key.places[place:][:1]
-            async with self._intake.turns.on(block):
-                if self._journal.floors.of(block)[0] > tied:  # a newer change has ended them all
-                    return True
-                if self._own.versions(block)["stamp"][0] != tied:
-                    continue
-                stamp = tied + self._edge.random.randrange(1, _RAISED_BY_NS)
-                self._own.stamp(block, stamp)
-            if not await self._values.finish(key, place, stamp):
+            if self._journal.floors.of(key.places).max() > tied:  # a newer change has ended them
+                return True
+            if not await self.choose(key, place, tied):
                 break
         return False
+
+    async def choose(self, key: ValueKey, place: int, tied: int) -> bool:
+        """Raise a block's stamp if that is still the tied one, which ends the other values.
+
+        Return False if too few members have synced that.
+        """
+        block = key.places[place:][:1]
+        async with self._intake.turns.on(block):
+            ours = self._own.versions(block)["stamp"]
+            if ours[0] != tied or not self._journal.floors.admit(block, ours)[0]:
+                return True
+            stamp = tied + self._edge.random.randrange(1, _RAISED_BY_NS)
+            self._own.stamp(block, stamp)
+        return await self._values.finish(key, place, stamp)

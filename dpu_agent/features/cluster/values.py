@@ -122,8 +122,7 @@ class ClusterValues:
         for pause_s in _FETCH_PAUSES_S:  # another Store may replace the value meanwhile
             await asyncio.sleep(pause_s)
             newest = await self._find_or_rule_out(key)
-            is_unchecked = newest.stamp == OLDEST and not self._journal.floors.of(key.places).any()
-            if key.is_persistent and (newest.place is None or is_unchecked):
+            if key.is_persistent and newest.stamp in (ABSENT, OLDEST):
                 self._require_absent(key, newest, has_copies=True)
             if newest.place is None:
                 return None
@@ -180,7 +179,10 @@ class ClusterValues:
         members = self._node.roster.by_boot.values()
         # A Store of an earlier release ends the older value by itself, and may be doing so now.
         if (newest.has_older or not is_finished) and all(e.member.orders_writes for e in members):
-            await self.finish(key, newest.place, stamp, is_read=True)
+            if stamp == OLDEST:  # another member may have restored a different one
+                await self.ties.choose(key, newest.place, stamp)
+            else:
+                await self.finish(key, newest.place, stamp, is_read=True)
         return True
 
     def _require_absent(self, key: ValueKey, newest: _Newest, *, has_copies: bool) -> None:
