@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.jit import by_reference, kernel
 from kvlane.limits import KEY_BYTES
 from kvlane.native.atomics import prefetch
 from kvlane.native.rawmem import array_accessor
@@ -38,6 +38,7 @@ KeyWords = NDArray[np.int64]
 """Shape (n, 4), C-contiguous: 32-byte keys."""
 
 
+@by_reference
 class IndexArrays(NamedTuple):
     """The arrays of one index."""
 

@@ -19,7 +19,7 @@ from dpu_agent.cache._index_kernels import IndexArrays, remove
 from dpu_agent.cache._source_kernels import share_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
-from kvlane.jit import kernel
+from kvlane.jit import by_reference, kernel
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.calls import call
 
@@ -39,6 +39,7 @@ beside it, or this part of the store. Scattered room would make moves long."""
 _HOPEFUL_TRIES = 3
 
 
+@by_reference
 class StoreArrays(NamedTuple):
     """All metadata of one store."""
 

@@ -16,7 +16,7 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native._ticket_kernels import enter, leave
 
 
@@ -62,7 +62,7 @@ def unpin(
     return result
 
 
-@kernel
+@shared_kernel
 def reserve(
     arrays: StoreArrays, keys: KeyWords, lengths: NDArray[np.int64], owner: int, urgency: int
 ) -> tuple[SlotArray, Statuses, int]:

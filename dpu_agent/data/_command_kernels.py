@@ -39,7 +39,7 @@ from kvlane.capsule import (
     KeyStatus,
     Opcode,
 )
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
@@ -54,7 +54,7 @@ _BITS = np.zeros(256, np.int64)
 _BITS[list(Opcode)] = 1 << np.arange(len(Opcode))
 
 
-@kernel
+@shared_kernel
 def advance(
     serving: Serving, connection: Any, command: Any, event: int, reported: int, now: int
 ) -> None:

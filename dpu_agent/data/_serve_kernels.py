@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dpu_agent.data import state
-from dpu_agent.data._borrow_kernels import address_of, borrowed
+from dpu_agent.data._borrow_kernels import address_of
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.data._command_kernels import advance
 from dpu_agent.data._counting_kernels import count_answers
@@ -36,7 +36,7 @@ from dpu_agent.data.queries import Column, QueryStage, query_at
 from dpu_agent.data.ssd_state import reader_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from kvlane.capsule import Opcode
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.native._clock_kernels import monotonic_ns
 from kvlane.native._eventfd_kernels import silence
@@ -72,7 +72,6 @@ class ResumedCommand(NamedTuple):
 @kernel
 def resume(serving: Serving, which: ResumedCommand, event: int, statuses: Any, now: int) -> None:
     """End a command's wait, unless the command is gone. ``statuses`` has one per key, or none."""
-    serving = borrowed(serving)
     connection = connection_at(serving.connections, which.connection)
     if connection.in_use == 0 or connection.serial != which.serial:
         return
@@ -209,7 +208,7 @@ def _admit_held(serving: Serving, now: int) -> None:
                 goes_on |= _admit_first(serving, connection, now)
 
 
-@kernel
+@shared_kernel
 def _post_due(serving: Serving, now: int) -> None:
     """Start and post all that quotas and turns allow."""
     server = server_at(serving.server, 0)
@@ -278,7 +277,7 @@ def _attend_wants(serving: Serving, now: int) -> bool:
     return True
 
 
-@kernel
+@shared_kernel
 def serve(serving: Serving, now: int) -> int:
     """Handle the pending completions, wants and reads; return their count, or ``FAULT``."""
     server = server_at(serving.server, 0)
@@ -363,7 +362,6 @@ def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
 @kernel
 def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
     """Serve until Python has work or ``limit_ns`` have passed; return ``FAULT`` or 0."""
-    serving = borrowed(serving)
     server = server_at(serving.server, 0)
     start = now = monotonic_ns(server.clock)
     idle_since, patience_ns = now, spin_ns

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dpu_agent.cache._room_kernels import StoreArrays
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
+from kvlane.jit import by_reference
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.calls import VerbCalls
@@ -251,6 +252,7 @@ arrival_at = record_accessor(ARRIVAL)
 posted_at = record_accessor(POSTED)
 
 
+@by_reference
 class Serving(NamedTuple):
     """The argument through which kernels reach the whole state of a lane."""
 

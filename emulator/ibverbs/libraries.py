@@ -85,7 +85,7 @@ def paths() -> list[Path]:
     folder = SHIPPED
     if not folder.is_dir():
         sources = [path.read_bytes() for path in sorted(SOURCES.rglob("*.*"))]
-        digest = digest_of(header_text(), _FLAGS, _SONAMES, sources)
+        digest = digest_of(header_text(), Path(__file__).read_bytes(), sources)
         folder = cached_folder(f"ibverbs-{digest}", build_into)
     return [folder / soname for soname in _SONAMES]
 

@@ -9,7 +9,7 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie import layout
 from emulator.pcie._receive_kernels import receive
 from emulator.pcie._send_kernels import execute, retire
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native.atomics import load_acquire
 from kvlane.native.calls import call
 from kvlane.verbs.calls import FAULT
@@ -28,7 +28,7 @@ def _flush(context: Any, qp: Any) -> int:
     return moved
 
 
-@kernel
+@shared_kernel
 def send_turn(context: Any, qp: Any) -> int:
     """Execute posted sends for one quantum, and complete the finished ones."""
     if qp.state == QpState.ERR.value:
@@ -65,7 +65,7 @@ def _turn(context: Any, qp: Any) -> int:
     return moved
 
 
-@kernel
+@shared_kernel
 def progress(context: Any) -> int:
     """Serve queue pairs for up to ``PROGRESS_BYTES``; return 1 if there was work. Return ``FAULT``
     while an exception from ``_attend`` awaits ``take_fault``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.roce import state
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.verbs.enums import EventType, QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
 
 
@@ -203,7 +203,7 @@ def forget_events(nic: Any) -> None:
     nic.event_head = nic.event_tail
 
 
-@kernel
+@shared_kernel
 def end_users_of_failed_cqs(nic: Any) -> None:
     """Move every queue pair that uses an overrun completion queue to ERR.
 

@@ -16,7 +16,7 @@ from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
 from emulator.wire.opcode import Opcode, Transport
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import EventType, QpState, QpType
 
@@ -241,7 +241,7 @@ def _receive_frame(nic: Any, frame: Any, address: int, now: int) -> None:
         _dispatch(nic, qp, frame, address, now)
 
 
-@kernel
+@shared_kernel
 def receive_burst(nic: Any, frames: int, arena: int, count: int, now: int) -> None:
     """Process ``count`` frames, with descriptors at address ``frames`` and bytes at ``arena``."""
     nic.now = now

@@ -29,7 +29,7 @@ from emulator.roce.state import (
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.aeth import UNLIMITED_CREDITS
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import AccessFlags, EventType, QpState
 
@@ -51,7 +51,7 @@ _CNP_PAYLOAD_BYTES = 16
 _BECN = 0x40
 
 
-@kernel
+@shared_kernel
 def transmit_burst(nic: Any, now: int) -> int:
     """Fill the empty burst of ``nic``; return the number of frames in it.
 

@@ -16,7 +16,7 @@ from host_driver.command_queue._response_kernels import (
     response_failure,
 )
 from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Left
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.native._clock_kernels import monotonic_ns
 from kvlane.native._scheduling_kernels import wait_a_turn
@@ -251,7 +251,7 @@ def pump(queue_address: int) -> int:
     return int(_pump(queue_address, _calls_of(queue_at(queue_address, 0))))
 
 
-@kernel
+@shared_kernel
 def _pump(queue_address: int, calls: VerbCalls) -> int:
     worked = _take_completions(queue_address, calls)
     if queue_at(queue_address, 0).failure == _NONE:

@@ -68,7 +68,10 @@ def listed_cache(
 ) -> Iterator[Path]:
     """The cache folder of this process and its children."""
     from kvlane.jit import folder
+    from tests.warm.suite_entries import all_rows, entry_of
 
+    # The fingerprints are taken before a test patches a constant that kernels read too.
+    assert all(entry_of(row).key for row in all_rows())
     root = tmp_path_factory.mktemp("cache")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("KVLANE_CACHE_DIR", str(root))

@@ -91,7 +91,8 @@ def stray_kernels(tree: ast.AST, path: str) -> list[str]:
         return []
     names = _imported_names(tree)
     used = {name for _, name in _used_names(tree, names)} | set(names.values())
-    strays = sorted(n for n in used if n == "kvlane.jit.kernel" or n.split(".")[0] == "numba")
+    decorators = ("kvlane.jit.kernel", "kvlane.jit.shared_kernel")
+    strays = sorted(n for n in used if n in decorators or n.split(".")[0] == "numba")
     return [f"{name} belongs in a module called *_kernels.py" for name in strays]
 
 

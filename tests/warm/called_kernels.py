@@ -19,7 +19,8 @@ def called_kernels(sources: Mapping[str, str]) -> set[str]:
 
 
 def _is_kernel(node: ast.stmt) -> bool:
-    return isinstance(node, ast.FunctionDef) and "kernel" in map(ast.unparse, node.decorator_list)
+    decorators = node.decorator_list if isinstance(node, ast.FunctionDef) else ()
+    return any(ast.unparse(each) in ("kernel", "shared_kernel") for each in decorators)
 
 
 def _imported_uses(tree: ast.Module) -> Iterator[str]:

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import functools
 import json
-import multiprocessing
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from kvlane.jit import catalogue, folder
-from kvlane.jit.ahead import compile_sets
+from kvlane.jit.ahead import compile_rows, mark_compiled
 from kvlane.jit.dispatch import SUFFIX, Entry
-from kvlane.jit.progress import to_stderr
-from kvlane.system.processors import usable_processors
 
 FILE = Path(__file__).with_suffix(".json")
 SET = "tests"
-_MOST_WORKERS = 4
 
 
 def rows() -> list[list[Any]]:
@@ -54,14 +49,9 @@ def compile_row(row: list[Any]) -> str:
 
 def compile_all() -> list[Path]:
     """Compile the catalogue and the tests' entries, and return their files."""
-    compile_sets(catalogue.sets())
-    by_file = {entry_of(row).key + SUFFIX: row for row in all_rows()}
-    missing = [row for name, row in by_file.items() if not folder.has(name)]
-    if missing:
-        to_stderr(f"compiling {len(missing)} kernels for the tests")
-        workers = min(usable_processors(), _MOST_WORKERS)
-        with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
-            failures = [failure for failure in pool.map(compile_row, missing) if failure]
-        if failures:
-            raise TypeError("\n".join(failures))
-    return [path for name in by_file for path in folder.files_of(name)]
+    entries = [(row, entry_of(row)) for row in all_rows()]
+    compile_rows([row for row, entry in entries if entry.stored_code() is None], tuples())
+    # An entry that has failed in a worker raises its whole error here.
+    symbols = {symbol for _, entry in entries for symbol in entry.machine_code().with_callees()}
+    mark_compiled(catalogue.sets())
+    return [path for symbol in symbols for path in folder.files_of(symbol + SUFFIX)]

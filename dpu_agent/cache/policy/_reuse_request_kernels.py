@@ -29,7 +29,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
 )
 from dpu_agent.cache.policy._reuse_model_kernels import fit, risk_of
 from dpu_agent.cache.policy._reuse_rank_kernels import find_indices, level_of, rank_lists
-from kvlane.jit import kernel
+from kvlane.jit import kernel, shared_kernel
 from kvlane.native.rawmem import words_at
 
 _TICK_MS = 1.0
@@ -43,7 +43,7 @@ Chain = NDArray[np.int32]
 """The blocks of a request in order."""
 
 
-@kernel
+@shared_kernel
 def learn(context: int) -> None:
     """Fit the model to the history, and rank the rows by it."""
     fit(context)
@@ -211,7 +211,7 @@ def _anchor(context: int, chain: Chain, row: int) -> None:
     tables.set_anchor(context, chain[place], row)
 
 
-@kernel
+@shared_kernel
 def ask(context: int, keys: int, count: int, now_ns: int) -> None:
     """Process a request's chain, before any of its blocks is read or stored."""
     _advance(context, now_ns)

@@ -2,8 +2,8 @@
 
 A kernel is a function with scalar, record and array arguments. It runs compiled and without the
 GIL, or as plain Python under ``NUMBA_DISABLE_JIT=1``. An entry is a kernel that Python calls, or
-that has an address, with one list of argument types. Only entries become machine code; all other
-kernels are linked into them. docs/internals/kernels.md has the whole path.
+that has an address, with one list of argument types. Entries and shared kernels become object
+files; the others are linked into them. docs/internals/kernels.md has the whole path.
 """
 
 from __future__ import annotations
@@ -12,16 +12,20 @@ import contextlib
 import ctypes
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import llvmlite.binding as llvm
 import numba
 from numba import types
 
-from kvlane.jit.dispatch import Kernel
+from kvlane.jit import shipped
+from kvlane.jit.dispatch import Kernel, SharedKernel
 from kvlane.jit.folder import CACHE_DIR as CACHE_DIR
 from kvlane.jit.folder import claim
 from kvlane.jit.forking import guard_compiler
+from kvlane.jit.origin import origin as _origin
+from kvlane.jit.references import by_reference as by_reference
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,11 +35,20 @@ JIT_ENABLED: bool = not numba.config.DISABLE_JIT
 _folder_gate = threading.RLock()
 
 guard_compiler()
+shipped.sets()  # now, because an upgrade may replace the files under a running process
 
 
 def kernel(function: F) -> F:
     """Compile ``function`` under the project's policy: no GIL, cached, C's arithmetic."""
     return cast("F", Kernel(function)) if JIT_ENABLED else function
+
+
+def shared_kernel(function: F) -> F:
+    """A large kernel that several entries call: it is compiled once, and never inlined.
+
+    It must not call itself, also not through other kernels.
+    """
+    return cast("F", SharedKernel(function)) if JIT_ENABLED else function
 
 
 _CTYPES = {
@@ -65,16 +78,20 @@ def external(symbol: str, signature: Any, address: int | None = None) -> Callabl
     return prototype((symbol, ctypes.CDLL(None)))
 
 
+def _mark_of(warm_up: str) -> Path:
+    return CACHE_DIR / f"{warm_up}-{_origin()['sources']}.warm"
+
+
 def is_warm(warm_up: str) -> bool:
-    """True when a program has called ``mark_warm(warm_up)`` with the same cache folder."""
-    return not JIT_ENABLED or (CACHE_DIR / f"{warm_up}.warm").exists()
+    """True when a program has called ``mark_warm(warm_up)`` with the same cache and sources."""
+    return not JIT_ENABLED or _mark_of(warm_up).exists()
 
 
 def mark_warm(warm_up: str) -> None:
     """Note that a program has compiled its own kernels; a full disk loses only the note."""
     if JIT_ENABLED:
         with contextlib.suppress(OSError):
-            (CACHE_DIR / f"{warm_up}.warm").touch()
+            _mark_of(warm_up).touch()
 
 
 @contextlib.contextmanager
@@ -92,3 +109,6 @@ def cached_in_our_folder(compiled: Any) -> Iterator[None]:
     if (cache := getattr(compiled, "_cache", None)) is not None:
         # Two processes that write numba's index at once give two functions the same file.
         cache.save_overload = claim("numba")(cache.save_overload)
+        # numba looks only at the program's file, though kvlane's kernels are compiled in.
+        if (index := getattr(cache, "_cache_file", None)) is not None:
+            index._source_stamp = (index._source_stamp, _origin()["sources"])

@@ -10,18 +10,20 @@ import selectors
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 from kvlane.jit import JIT_ENABLED, catalogue, folder, shipped
-from kvlane.jit.origin import digest_of
+from kvlane.jit.origin import digest_of, origin
 from kvlane.jit.progress import Patience, Progress, Say, to_stderr
+from kvlane.jit.target import TARGET
 from kvlane.system.interpreter import module_arguments
 from kvlane.system.processors import usable_processors
 
 WORKER = module_arguments("kvlane.jit.worker")
 STALL_NS = 300_000_000_000
 _MOST_WORKERS = 4
-"""Each takes up to 1 GB, and the slowest set decides the time anyway."""
+"""Each takes up to 1 GB, and the slowest entry decides the time anyway."""
 _SHOW_EVERY_S = 0.5
 _log = logging.getLogger(__name__)
 _gates: dict[int, threading.Lock] = {}
@@ -37,7 +39,11 @@ def compile_sets(
     """
     with _gates.setdefault(os.getpid(), threading.Lock()):  # one thread starts the workers
         pending = _missing(set(names))
-        return not pending or _compile(pending, say, import_path or sys.path)
+        rows = [row for name in pending for row in catalogue.sets()[name]]
+        if rows and not compile_rows(rows, catalogue.tuples(), say, import_path):
+            return False
+        mark_compiled(pending)
+        return True
 
 
 def is_compiled(name: str) -> bool:
@@ -45,38 +51,66 @@ def is_compiled(name: str) -> bool:
     return not _missing({name})
 
 
-def _compile(pending: list[str], say: Say, import_path: Iterable[str]) -> bool:
-    total = sum(len(catalogue.sets()[name]) for name in pending)
-    why = f" ({reason})" if (reason := shipped.misfit()) else ""
-    kept = "" if folder.refusal() else f", once, into {folder.CACHE_DIR}"
-    say(f"compiling {total} kernels{kept}{why}")
-    progress = Progress(total, say)
+def mark_compiled(names: Iterable[str]) -> None:
+    """Note that the cache has these sets, so that later starts need no worker to find that out."""
+    for name in names:
+        folder.save(_mark_of(name), b"")
+
+
+def compile_rows(
+    rows: Iterable[list[Any]],
+    tuples: dict[str, Any],
+    say: Say = to_stderr,
+    import_path: Iterable[str] | None = None,
+) -> bool:
+    """Compile the rows whose entries are neither shipped nor cached; False when one is left."""
+    path = [os.path.abspath(entry) for entry in import_path or sys.path]
+    listed = set(map(json.dumps, rows))
+    count = min(usable_processors(), len(listed), _MOST_WORKERS)
     try:
-        failures = _run_workers(pending, progress, import_path)
+        with contextlib.ExitStack() as undo:
+            workers = [
+                undo.enter_context(contextlib.closing(_Worker(path, tuples))) for _ in range(count)
+            ]
+            missing = [row for row, failure in _deal("find", listed, workers) if failure]
+            failures = _compile(missing, workers, say) if missing else []
     except OSError as error:
         failures = [str(error)]
-    finally:
-        progress.erase()
     for failure in failures:
         _log.warning("compiling ahead failed (%s); kernels compile at their first call", failure)
     return not failures
 
 
+def _compile(rows: list[str], workers: list[_Worker], say: Say) -> list[str]:
+    why = f" ({reason})" if (reason := shipped.misfit()) else ""
+    kept = "" if folder.refusal() else f", once, into {folder.CACHE_DIR}"
+    say(f"compiling {len(rows)} kernels{kept}{why}")
+    folder.remove_unused_files()
+    progress = Progress(len(rows), say)
+    try:
+        return [failure for _, failure in _deal("compile", rows, workers, progress) if failure]
+    finally:
+        progress.erase()
+        for worker in workers:
+            if worker.refusal:
+                folder.note_refusal(worker.refusal)
+
+
 def _missing(names: set[str]) -> list[str]:
-    if not JIT_ENABLED or shipped.folder() is not None:
-        return []
-    return [name for name in catalogue.sets() if name in names and not folder.has(_mark_of(name))]
+    wanted = names.difference(shipped.sets()) if JIT_ENABLED else set()
+    return [name for name in catalogue.sets() if name in wanted and not folder.has(_mark_of(name))]
 
 
 def _mark_of(name: str) -> str:
-    """The name of the empty file that says that a set is compiled."""
-    return f"{name}-{digest_of(catalogue.sets()[name])}.set"
+    """The name of the empty file that says that a set is compiled from today's sources."""
+    facts = (catalogue.sets()[name], origin()["sources"], TARGET.name, shipped.sets())
+    return f"{name}-{digest_of(*facts)}{folder.SET_SUFFIX}"
 
 
 class _Worker:
-    """One compiling process, and the set that it works on."""
+    """One compiling process, and the rows that it works on, as JSON."""
 
-    def __init__(self, import_path: Sequence[str]) -> None:
+    def __init__(self, import_path: Sequence[str], tuples: dict[str, Any]) -> None:
         search = {"PYTHONPATH": os.pathsep.join(import_path)}
         self._process = subprocess.Popen(
             [sys.executable, *WORKER, str(os.getpid())],
@@ -89,33 +123,37 @@ class _Worker:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._orders, self.news = self._process.stdin, self._process.stdout
-        self._name = ""
-        self.entries_left = 0
-        self.failures: list[str] = []
+        self._orders = self._process.stdin
+        self._tuples = tuples
+        self.news = self._process.stdout
+        self.row = ""
+        self.queue: list[str] = []
+        self.refusal = ""
 
-    def begin(self, name: str) -> None:
-        """Hand over a set."""
-        self._name, self.entries_left = name, len(catalogue.sets()[name])
-        self._orders.write(f"{name}\n".encode())
+    def begin(self, task: str) -> None:
+        """Hand over the first row of the queue."""
+        self.row = self.queue.pop(0)
+        order = {"task": task, "row": json.loads(self.row), "tuples": self._tuples}
+        self._orders.write(f"{json.dumps(order)}\n".encode())
 
-    def take_news(self, progress: Progress) -> None:
-        """Read one line; ``ChildProcessError`` when the process has ended."""
+    def take_half(self, other: _Worker) -> None:
+        """Take over the second half of another worker's queue."""
+        middle = len(other.queue) // 2
+        self.queue = other.queue[middle:]
+        del other.queue[middle:]
+
+    def take_news(self) -> tuple[str, str] | None:
+        """Read one line: a row and its failure. ``ChildProcessError`` if the process has ended."""
         line = self.news.readline()
         if not line:
             raise ChildProcessError(f"a compiler process ended with {self._process.wait()}")
         if not line.startswith(b'{"failure"'):
-            return  # an imported module has printed something
+            return None  # an imported module has printed something
         news = json.loads(line)
-        progress.done += 1
-        self.entries_left -= 1
-        if news["failure"]:
-            self.failures.append(news["failure"])
-        if news["refusal"]:
-            progress.erase()
-            folder.note_refusal(news["refusal"])
-        if not self.entries_left and not self.failures:
-            folder.save(_mark_of(self._name), b"")
+        self.refusal = news["refusal"]
+        outcome = (self.row, news["failure"])
+        self.row = ""
+        return outcome
 
     def close(self) -> None:
         """End the process; every entry that it has reported is in its file."""
@@ -125,26 +163,37 @@ class _Worker:
         self.news.close()
 
 
-def _run_workers(pending: list[str], progress: Progress, import_path: Iterable[str]) -> list[str]:
-    """Give each idle worker the next set, and return the failures.
+def _deal(
+    task: str, rows: Iterable[str], workers: list[_Worker], progress: Progress | None = None
+) -> Iterator[tuple[str, str]]:
+    """Have the workers do a task for each row, and yield the rows with their failures.
 
-    A set stays with one worker, because its entries share most of their callees.
+    A worker takes a run of the sorted rows, because neighbours share most of their callees.
     """
-    path = [os.path.abspath(entry) for entry in import_path]
-    count = min(usable_processors(), len(pending), _MOST_WORKERS)
-    with contextlib.ExitStack() as undo:
-        workers = [undo.enter_context(contextlib.closing(_Worker(path))) for _ in range(count)]
-        selector = undo.enter_context(selectors.DefaultSelector())
+    rows = sorted(rows, reverse=True)  # the serving loop begins early, and small kernels come last
+    for number, worker in enumerate(workers):
+        start = len(rows) * number // len(workers)
+        worker.queue = rows[start : len(rows) * (number + 1) // len(workers)]
+    patience = Patience(STALL_NS)
+    with selectors.DefaultSelector() as selector:
         for worker in workers:
             selector.register(worker.news, selectors.EVENT_READ, worker)
-        patience = Patience(STALL_NS)
-        while pending or any(worker.entries_left for worker in workers):
-            for worker in workers:
-                if pending and not worker.entries_left:
-                    worker.begin(pending.pop(0))
+        while _keep_busy(task, workers):
             for ready, _ in selector.select(_SHOW_EVERY_S):
-                ready.data.take_news(progress)
-            progress.show()
+                if outcome := ready.data.take_news():
+                    yield outcome
+            if progress:
+                progress.done = len(rows) - sum(len(w.queue) + bool(w.row) for w in workers)
+                progress.show()
             if patience.is_over():
                 raise TimeoutError(f"no kernel was compiled for {STALL_NS // 10**9} s")
-        return [failure for worker in workers for failure in worker.failures]
+
+
+def _keep_busy(task: str, workers: list[_Worker]) -> bool:
+    """Give each idle worker a row; False when all rows are done."""
+    for worker in workers:
+        if not worker.row and not worker.queue:
+            worker.take_half(max(workers, key=lambda each: len(each.queue)))
+        if not worker.row and worker.queue:
+            worker.begin(task)
+    return any(worker.row for worker in workers)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
 import logging
-import marshal
 import os
 import re
 import sys
@@ -16,58 +14,79 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from numba import _dynfunc, types
-from numba.core import registry, serialize, sigutils, typing
+from numba.core import registry, sigutils, typing
 from numba.core.compiler_lock import global_compiler_lock
 from numba.core.environment import Environment
 
-from kvlane.jit import folder
-from kvlane.jit.linking import Linkable
-from kvlane.jit.machine_code import MachineCode
-from kvlane.jit.origin import digest_of
+from kvlane.jit import folder, shipped
+from kvlane.jit.fingerprint import described, fingerprint
+from kvlane.jit.linking import Linkable, Shared
+from kvlane.jit.machine_code import SUFFIX as SUFFIX
+from kvlane.jit.machine_code import MachineCode, read
+from kvlane.jit.origin import compiler_digest, digest_of, is_ours
+from kvlane.jit.target import TARGET
 
-SUFFIX = ".kernel"
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A kernel with one list of argument types, called from Python or by address."""
+    """A kernel with one list of argument types, called from Python, by address or by symbol."""
 
     kernel: Kernel
     arguments: tuple[Any, ...]
     returns: Any = None
     """The type to which the result is converted; None leaves it as it is."""
     by_address: bool = False
+    by_symbol: bool = False
+    """True for the code of a shared kernel, which other kernels call."""
 
     @functools.cached_property
     def key(self) -> str:
-        """The entry's name in the cache folder, equal in all processes."""
+        """The entry's symbol, and its name in the cache folder. It changes with the code."""
+        function = self.kernel.py_func
+        # Other packages may extend numba beside their kernels, where no fingerprint looks.
+        source = "" if is_ours(function) else self.kernel.source
+        return self._named(fingerprint(function), source, compiler_digest(), TARGET.name)
+
+    @functools.cached_property
+    def shipped_key(self) -> str:
+        """The entry's name in a wheel's index. It depends on no release of numba or Python."""
+        function = self.kernel.py_func
+        enclosed = [described(cell.cell_contents) for cell in function.__closure__ or ()]
+        return self._named(self.kernel.source, function.__code__.co_firstlineno, enclosed)
+
+    def _named(self, *facts: object) -> str:
         function = self.kernel.py_func
         name = re.sub(r"[^\w.]", "", f"{function.__module__}.{function.__name__}", flags=re.ASCII)
-        form = (*map(_spelt, self.arguments), _spelt(self.returns), self.by_address)
-        return f"{name[-150:]}-{digest_of(self.kernel.source, _identity(function), form)}"
+        form = described((self.arguments, self.returns, self.by_address, self.by_symbol))
+        return f"{name[-150:]}-{digest_of(form, *facts)}"
 
     def machine_code(self) -> MachineCode:
         """Read the entry's file, or compile it. Processes that want it at once compile it once."""
-        if (code := self._read()) is not None:
+        if (code := self.stored_code()) is not None:
             return code
         with global_compiler_lock, folder.claim(self.key):
-            return self._read() or self._compile()
+            return self.stored_code() or self._compile()
 
-    def _read(self) -> MachineCode | None:
-        for path in folder.files_of(self.key + SUFFIX):
-            with contextlib.suppress(OSError):
-                if (code := MachineCode.from_bytes(path.read_bytes())) is not None:
-                    self.kernel.stats.cache_hits[self.arguments] += 1
-                    return code
-        return None
+    def stored_code(self) -> MachineCode | None:
+        """The entry's code if it is shipped or cached."""
+        code = shipped.code_of(self.shipped_key) if shipped.folder() else None
+        code = code or read(self.key, folder.files_of)
+        if code is not None:
+            self.kernel.stats.cache_hits[self.arguments] += 1
+        return code
 
     def _compile(self) -> MachineCode:
         _log.debug("compiling %s", self.key)
         self.kernel.stats.cache_misses[self.arguments] += 1
-        code = self.kernel.linkable.machine_code(
-            self.key, self.arguments, self.returns, by_address=self.by_address
-        )
+        if self.by_symbol:
+            code = self.kernel.linkable.shared_code(self.key, self.arguments)
+        else:
+            wrapped = self.kernel.callee if self.returns is None else self.kernel.linkable
+            code = wrapped.machine_code(
+                self.key, self.arguments, self.returns, by_address=self.by_address
+            )
         if self.kernel.source and not code.holds_addresses:
             folder.save(self.key + SUFFIX, code.to_bytes())
         return code
@@ -76,7 +95,8 @@ class Entry:
         """The entry's address in this process, and the type of its result."""
         with global_compiler_lock:
             code = self.machine_code()
-            return code.load(self.kernel.py_func.__globals__), code.returns
+            returns = types.pyobject if code.returns is None else code.returns
+            return code.load(self.kernel.py_func.__globals__), returns
 
 
 class _Loaded(NamedTuple):
@@ -97,17 +117,22 @@ class Kernel(registry.CPUDispatcher):
 
     @functools.cached_property
     def linkable(self) -> Linkable:
-        """The form that other kernels call."""
+        """The kernel's IR."""
         return Linkable(self.py_func)
+
+    @functools.cached_property
+    def callee(self) -> Linkable:
+        """The form that other kernels call."""
+        return self.linkable
 
     @property
     def _numba_type_(self) -> Any:
-        return self.linkable._numba_type_
+        return self.callee._numba_type_
 
     def inspect_llvm(self, signature: Any = None) -> Any:
         """The kernel's IR before it is linked, for one list of argument types or for all."""
         for arguments in self.overloads:
-            self.linkable.compile(arguments)
+            self.linkable.translate(arguments)
         return self.linkable.inspect_llvm(signature)
 
     def compile(self, signature: Any) -> Any:
@@ -124,21 +149,18 @@ class Kernel(registry.CPUDispatcher):
             return self.overloads[arguments].entry_point
 
 
-def _spelt(kind: Any) -> object:
-    """A type in full; numba's name of a named tuple lacks its module and its fields."""
-    if isinstance(kind, types.BaseNamedTuple):
-        return str(kind), kind.instance_class.__module__, kind.fields, *map(_spelt, kind)
-    return [*map(_spelt, kind)] if isinstance(kind, types.BaseTuple) else str(kind)
+class SharedKernel(Kernel):
+    """A kernel with an object file of its own, which all its callers use."""
 
+    @functools.cached_property
+    def callee(self) -> Linkable:
+        """The form that other kernels call."""
+        return Shared(self.linkable, self._shared_code)
 
-def _identity(function: Any) -> tuple[object, ...]:
-    """The facts that tell a function from others of its source: place and closure."""
-    code = function.__code__
-    has_own_line = code.co_name != "<lambda>" and os.path.isfile(code.co_filename)
-    # Later versions of the format depend on reference counts.
-    place = code.co_firstlineno if has_own_line else marshal.dumps(code, 2)
-    enclosed = [serialize.dumps(cell.cell_contents) for cell in function.__closure__ or ()]
-    return function.__qualname__, place, enclosed
+    def _shared_code(self, arguments: tuple[Any, ...]) -> MachineCode:
+        code = Entry(self, arguments, by_symbol=True).machine_code()
+        code.share()
+        return code
 
 
 def _file_digest(name: str) -> str:

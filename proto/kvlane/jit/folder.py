@@ -16,11 +16,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvlane.jit import shipped
-from kvlane.jit.origin import digest_of, origin, processor
+from kvlane.jit.origin import compiler_digest
 
 SPARE_VARIABLE = "KVLANE_SPARE_DIR"
 """The variable by which a process lends its spare folder to its children."""
+SET_SUFFIX = ".set"
 
 _KEEP_UNUSED_S = 30 * 86_400
 _CLAIM_PATIENCE_S = 90.0
@@ -54,7 +54,7 @@ class _Folders:
     """The user's folder, and a spare one that takes the entries which that one refuses."""
 
     def __init__(self) -> None:
-        self.wanted = _cache_root() / f"kernels-{digest_of(origin(), processor())}"
+        self.wanted = _cache_root() / f"kernels-{compiler_digest()}"
         lent = Path(os.environ.get(SPARE_VARIABLE, ""))
         self.spare = lent if self.wanted.name in lent.name else None
         self.refusal = ""
@@ -104,10 +104,24 @@ CACHE_DIR: Path = _folders.writable()
 
 
 def files_of(name: str) -> Iterator[Path]:
-    """The files that hold an entry; those for this very processor come first."""
-    for folder in (_folders.wanted, _folders.spare, shipped.folder()):
+    """The cached files of this name. Each is marked as used."""
+    for folder in (_folders.wanted, _folders.spare):
         if folder is not None and os.path.isfile(path := folder / name):
+            with contextlib.suppress(OSError):
+                os.utime(path)
             yield path
+
+
+def remove_unused_files() -> None:
+    """Remove the files that were not used for a long time; each edit of a kernel leaves some."""
+    oldest_s = time.time() - _KEEP_UNUSED_S
+    with contextlib.suppress(OSError):
+        files = [path for path in _folders.wanted.iterdir() if path.is_file()]
+        unused = [path for path in files if path.stat().st_mtime < oldest_s]
+        # A set's mark goes first, because it promises entries that may go.
+        marks = [path for path in files if unused and path.suffix == SET_SUFFIX]
+        for path in marks + unused:
+            path.unlink(missing_ok=True)
 
 
 def has(name: str) -> bool:

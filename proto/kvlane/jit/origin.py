@@ -1,7 +1,7 @@
 """Everything that machine code depends on: sources, releases and the processor.
 
-A kernel has its callees and the constants of other modules compiled in. One digest therefore covers
-all kernel modules and everything that they import, and an edit never leaves a stale mixture.
+The cache folder depends on the compiler alone, and each file in it on its kernel's fingerprint.
+Shipped code depends on one digest of all kernel modules and everything that they import.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import platform
 import re
 import sysconfig
 from collections.abc import Container, Iterator
-from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -23,6 +22,10 @@ import numba
 import numpy as np
 
 _PACKAGES = ("kvlane", "dpu_agent", "host_driver", "emulator", "kvlane_tools")
+_COMPILER_MODULES = (
+    *("dispatch", "fingerprint", "linking", "machine_code"),
+    *("memoization", "passes", "references", "target"),
+)
 _NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "DEBUGINFO_DEFAULT", "LOOP_VECTORIZE", "SLP_VECTORIZE")
 _AT_HWCAP = 16
 _ARM_FEATURES = {
@@ -45,7 +48,18 @@ _NAME = re.compile(r"(\w+)(?: as \w+)?")
 
 @functools.cache
 def origin() -> dict[str, str]:
-    """The facts that must be equal where machine code is made and where it runs, by name."""
+    """The releases, settings and sources from which this process makes machine code, by name."""
+    return _tools() | {"sources": _sources_digest()}
+
+
+@functools.cache
+def compiler_digest() -> str:
+    """A digest of everything beside a kernel's fingerprint that decides its machine code."""
+    files = (Path(__file__).with_name(f"{name}.py") for name in _COMPILER_MODULES)
+    return digest_of(_tools(), processor(), [path.read_bytes() for path in files])
+
+
+def _tools() -> dict[str, str]:
     return {
         "architecture": platform.machine(),
         "Python": sysconfig.get_config_var("SOABI"),
@@ -53,11 +67,9 @@ def origin() -> dict[str, str]:
         "llvmlite": llvmlite.__version__,
         # Kernels reach arrays through numba's helpers; only numpy's type rules are compiled in.
         "numpy": np.__version__.partition(".")[0],
-        "deflate": _version_of("deflate"),
         "numba settings": ",".join(
             f"{name}={int(getattr(numba.config, name) or 0)}" for name in _NUMBA_SETTINGS
         ),
-        "sources": _sources_digest(),
     }
 
 
@@ -84,6 +96,11 @@ def host_features() -> set[str]:
         return {name for name, present in llvm.get_host_cpu_features().items() if present}
     except RuntimeError:
         return set()
+
+
+def is_ours(function: object) -> bool:
+    """True for a function of kvlane's own packages."""
+    return str(function.__module__).partition(".")[0] in _PACKAGES
 
 
 def digest_of(*parts: object) -> str:
@@ -138,10 +155,3 @@ def _imported_modules(source: str, known: Container[str]) -> Iterator[str]:
         for name in _NAME.findall(several or one):
             module = f"{origin}.{name}"
             yield module if module in known else origin
-
-
-def _version_of(distribution: str) -> str:
-    try:
-        return metadata.version(distribution)
-    except metadata.PackageNotFoundError:
-        return "none"

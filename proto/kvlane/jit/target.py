@@ -5,12 +5,17 @@ The IR of a kernel is the same for x86-64 and aarch64, except where a kernel ask
 
 from __future__ import annotations
 
+import os
 import platform
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import llvmlite.binding as llvm
+from numba.core.codegen import JITCPUCodegen
+
+VARIABLE = "KVLANE_CODE_TARGET"
+"""``MACHINE:PROCESSOR`` in the processes that compile for another machine."""
 
 
 class CodeTarget:
@@ -18,6 +23,8 @@ class CodeTarget:
 
     def __init__(self) -> None:
         self.machine = platform.machine()
+        self.name = ""
+        """``MACHINE:PROCESSOR`` after ``choose``."""
         self._backend: Any = None
 
     def choose(self, machine: str, processor: str) -> Any:
@@ -28,7 +35,10 @@ class CodeTarget:
         llvm.initialize_all_targets()
         llvm.initialize_all_asmprinters()
         target = llvm.Target.from_triple(f"{machine}-unknown-linux-gnu")
+        # numba compiles its helpers for this machine, whose backend would rewrite their IR.
+        JITCPUCodegen._add_module = lambda own, module: own._engine.add_module(module.clone())
         self.machine = machine
+        self.name = f"{machine}:{processor}"
         self._backend = target.create_target_machine(processor, opt=3, jit=True)
         return self._backend
 
@@ -51,3 +61,5 @@ class CodeTarget:
 
 
 TARGET = CodeTarget()
+if os.environ.get(VARIABLE):
+    TARGET.choose(*os.environ[VARIABLE].split(":"))

@@ -1,6 +1,6 @@
-"""A process that compiles sets of entries for its parent: ``python -m kvlane.jit.worker PID``.
+"""A process that compiles entries for its parent: ``python -m kvlane.jit.worker PID``.
 
-It reads one set's name a line, and writes one line for each entry of the set.
+It reads one order a line, to find or to compile a row's entry, and answers each with a line.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import os
 import sys
 import threading
 import time
+from typing import Any
 
 from kvlane.jit import catalogue, folder
+from kvlane.jit.memoization import memoize_numba
 
 _LOOK_FOR_PARENT_S = 0.2
 _COLLECT_EVERY_OBJECTS = 1_000_000
@@ -23,16 +25,21 @@ def main(parent_pid: int) -> None:
     """Compile until standard input or the parent ends."""
     threading.Thread(target=_end_with, args=(parent_pid,), daemon=True).start()
     gc.set_threshold(_COLLECT_EVERY_OBJECTS, 100, 100)
+    memoize_numba()
     for line in sys.stdin:
-        for row in catalogue.sets()[line.strip()]:
-            failure = ""
-            try:
-                catalogue.entry_of(row).machine_code()
-            except Exception as error:  # the kernel's first call will raise it where it matters
-                failure = f"{row[0]}: {type(error).__name__}: {str(error)[:200]}"
-            news = {"failure": failure, "refusal": folder.refusal()}
-            sys.stdout.write(f"\n{json.dumps(news)}\n")  # an import may have left a line open
-            sys.stdout.flush()
+        news = {"failure": _failure_of(**json.loads(line)), "refusal": folder.refusal()}
+        sys.stdout.write(f"\n{json.dumps(news)}\n")  # an import may have left a line open
+        sys.stdout.flush()
+
+
+def _failure_of(task: str, row: list[Any], tuples: dict[str, Any]) -> str:
+    """Carry out an order, and return the reason why its entry has no code, or an empty text."""
+    try:
+        entry = catalogue.entry_of(row, tuples)
+        code = entry.stored_code() if task == "find" else entry.machine_code()
+    except Exception as error:  # the kernel's first call will raise it where it matters
+        return f"{row[0]}: {type(error).__name__}: {str(error)[:200]}"
+    return "" if code else "missing"
 
 
 def _end_with(parent_pid: int) -> None:

@@ -75,8 +75,8 @@ def digest_blocks(start: Words, messages: Words, length: int, digests: Words) ->
     for i in range(8):
         state[i] = start[i]
         state[i + 8] = INITIAL[i]
-    state[12] ^= np.uint64(length)
-    state[14] = ~state[14]  # the last block
+    state[12] = INITIAL[4] ^ np.uint64(length)
+    state[14] = ~INITIAL[6]  # the last block
     for number in range(_ROUNDS):
         order = _ORDER[number % len(_ORDER)]
         for i in range(8):

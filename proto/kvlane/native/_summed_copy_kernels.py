@@ -41,6 +41,7 @@ def _factor(exponent: int) -> int:
 FOLDING = np.array([_factor(8 * _FOLD_BYTES + 32), _factor(8 * _FOLD_BYTES - 32), 0], np.int64)
 """Both factors, then 1 if this processor can fold. Shipped kernels read that when they run."""
 FOLDING[2] = JIT_ENABLED and {"avx2", "vpclmulqdq"} <= host_features()
+_FOLDING_WORDS = len(FOLDING)
 _SYMBOL = "kvlane_crc_folding"
 llvm.add_symbol(_SYMBOL, FOLDING.ctypes.data)
 
@@ -88,7 +89,7 @@ def _folding_loop(store: str) -> Any:
 def _symbol_address(_typing_context: Any) -> Any:
     def codegen(_context: Any, builder: Any, _signature: Any, _args: Any) -> Any:
         word = ir.IntType(64)
-        table = ir.GlobalVariable(builder.module, ir.ArrayType(word, len(FOLDING)), _SYMBOL)
+        table = ir.GlobalVariable(builder.module, ir.ArrayType(word, _FOLDING_WORDS), _SYMBOL)
         return builder.ptrtoint(table, word)
 
     return types.int64(), codegen
@@ -120,7 +121,7 @@ def copy_and_sum(crc: int, destination: int, source: int, length: int, past_cach
     With ``past_cache``, other threads see the bytes only after ``full_fence``.
     """
     folding = _folding()
-    if length < 4 * _FOLD_BYTES or words_at(folding, 3)[2] == 0:
+    if length < 4 * _FOLD_BYTES or words_at(folding, _FOLDING_WORDS)[2] == 0:
         return _by_turns(crc, destination, source, length, past_cache)
     head = -destination & _LINE_MASK if past_cache else 0
     end = length - (length - head) % _FOLD_BYTES

@@ -13,6 +13,7 @@ import pytest
 from tests.support.repository import PACKAGES, run_python
 
 WHERE = "from kvlane import jit; print(jit.CACHE_DIR)"
+SOURCES = "from kvlane.jit.origin import origin; print(origin()['sources'])"
 
 KERNEL = """
 from kvlane import jit
@@ -63,24 +64,13 @@ def checkout(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_cache_folder_changes_with_a_kernel_source_and_with_nothing_else(
-    tmp_path: Path, checkout: Path
-) -> None:
+def test_the_cache_folder_changes_with_the_compiler_alone(tmp_path: Path, checkout: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     first = cache_dir(tmp_path, env, checkout)
-    (checkout / "emulator" / "wire" / "header.py").write_text("SECOND = 2\n")
-    assert cache_dir(tmp_path, env, checkout) == first
-    seen = {first}
-    for name in (
-        "emulator/wire/_crc_kernels.py",
-        "kvlane/native/rawmem.py",
-        "kvlane/jit/linking.py",
-    ):
+    for name in ("emulator/wire/_crc_kernels.py", "kvlane/errors.py", "kvlane/jit/linking.py"):
         with (checkout / name).open("a") as source:
             source.write("# edited\n")
-        seen.add(cache_dir(tmp_path, env, checkout))
-    assert len(seen) == 4
-    assert {path.parent for path in seen} == {tmp_path / "cache"}
+        assert (cache_dir(tmp_path, env, checkout) != first) == name.startswith("kvlane/jit")
 
 
 @pytest.mark.long
@@ -104,12 +94,12 @@ def test_what_a_kernel_source_imports_counts_too(
 ) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     (checkout / "emulator/wire/_crc_kernels.py").write_text(f"{imports}\n")
-    before = cache_dir(tmp_path, env, checkout)
+    before = run(["-c", SOURCES], tmp_path, env, checkout)
     seen = set()
     for name in ("emulator/__init__.py", "emulator/wire/__init__.py", "emulator/wire/header.py"):
         with (checkout / name).open("a") as source:
             source.write("# edited\n")
-        after = cache_dir(tmp_path, env, checkout)
+        after = run(["-c", SOURCES], tmp_path, env, checkout)
         if after != before:
             seen.add(name)
         before = after

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
 import shutil
 import sys
+import zlib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
 from kvlane import warm_ups
-from kvlane.jit import ahead, catalogue, folder, shipped
+from kvlane.errors import ConfigError
+from kvlane.jit import ahead, catalogue, folder, shipped, shipping
+from kvlane.jit.machine_code import MachineCode
 from kvlane.jit.origin import origin
 from kvlane.jit.progress import Patience, Progress
-from tests.support.repository import PACKAGES, run_python
+from tests.support.repository import PACKAGES, ROOT, run_python
 
 SECOND_NS = 1_000_000_000
 START = """
@@ -24,6 +29,11 @@ from kvlane.native.rawmem import copy, publish
 is_whole = compile_sets(["one", "two", "unknown"])
 copy(0, 0, 0), publish()
 print(is_whole, "compiled here:", len(copy.stats.cache_misses) + len(publish.stats.cache_misses))
+"""
+SHIP = """
+import platform
+from kvlane.jit import shipped, shipping
+shipping.ship(shipped.FOLDER, platform.machine(), {})
 """
 AHEAD = "True compiled here: 0\n"
 SETS = {
@@ -63,20 +73,83 @@ def start(site: Path, program: str = START) -> tuple[str, list[str]]:
 
 
 @pytest.mark.slow
-def test_the_first_start_compiles_and_a_wheel_ships_the_result(site: Path) -> None:
+def test_the_first_start_compiles_and_a_comment_costs_nothing(site: Path) -> None:
     printed, (line,) = start(site)
     (kept,) = (site / "cache").iterdir()
     assert (printed, line) == (AHEAD, f"kvlane: compiling 2 kernels, once, into {kept}")
+    with (site / "kvlane/native/rawmem.py").open("a") as source:
+        source.write("# edited\n")
     assert start(site) == (AHEAD, [])
 
-    facts = kept.rename(site / "kvlane/jit/compiled") / shipped.ORIGIN_FILE
-    facts.write_text(json.dumps(origin()))
+
+def ship(site: Path, *sets: str) -> Path:
+    start(site, SHIP.format(list(sets)))
+    shutil.rmtree(site / "cache")
+    return site / "kvlane/jit/compiled"
+
+
+@pytest.mark.slow
+def test_shipped_kernels_serve_only_the_supported_releases_of_numba(site: Path) -> None:
+    facts = ship(site, "one", "two") / shipped.ORIGIN_FILE
+    theirs = json.loads(facts.read_text())
+    facts.write_text(json.dumps(theirs | {"numba": "0.62.7", "llvmlite": "0.1"}))
     assert start(site) == (AHEAD, [])
 
-    facts.write_text(json.dumps(origin() | {"numba": "0.1"}))
+    facts.write_text(json.dumps(theirs | {"numba": "0.1"}))
     printed, (line,) = start(site)
     assert printed == AHEAD
     assert f"the wheel's kernels are for numba 0.1, not {origin()['numba']}" in line
+
+
+@pytest.mark.slow
+def test_sets_that_are_not_shipped_are_compiled(site: Path) -> None:
+    ship(site, "one")
+    printed, (line,) = start(site)
+    assert printed == AHEAD
+    assert "compiling 1 kernels" in line
+
+
+@pytest.mark.slow
+def test_shipped_code_that_is_damaged_or_lacks_a_c_function_is_not_loaded(site: Path) -> None:
+    damaged, needy = ship(site, "one", "two").glob("*.kernel")
+    damaged.write_bytes(damaged.read_bytes()[:-9])
+    code = MachineCode.from_bytes(needy.read_bytes())
+    needy.write_bytes(replace(code, imports=frozenset({"kvlane_absent"})).to_bytes())
+    assert start(site) == ("True compiled here: 2\n", [])
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"holds_addresses": True}, "has an address"),
+        ({"imports": {"memcpy", "numba_dict_new"}}, "calls numba_dict_new,"),
+        ({"constants": {"environment": [catalogue.types.int64]}}, "an object of numba"),
+    ],
+)
+def test_code_that_might_not_fit_is_not_shipped(fields: dict[str, object], cause: str) -> None:
+    code = MachineCode("name", b"", {}, catalogue.types.int64, frozenset())
+    assert b"numba" not in zlib.decompress(shipping.portable(code).to_bytes())
+    with pytest.raises(ConfigError, match=cause):
+        shipping.portable(replace(code, **fields))
+
+
+def test_shipped_kernels_fit_every_numba_that_pip_allows() -> None:
+    minors = [int(release.removeprefix("0.")) for release in shipped.NUMBA_RELEASES]
+    assert minors == list(range(minors[0], minors[-1] + 1))
+    assert f'"numba>=0.{minors[0]},<0.{minors[-1] + 1}"' in (ROOT / "pyproject.toml").read_text()
+
+
+def test_unused_files_are_removed_with_the_marks_of_sets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVLANE_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(folder, "_folders", folder._Folders())
+    for name in ("unused.kernel", "used.kernel", "used.set"):
+        folder.save(name, b"")
+        os.utime(folder.wanted() / name, (1, 1))
+    assert all(map(folder.has, ("used.kernel", "used.set")))
+    folder.remove_unused_files()
+    assert os.listdir(folder.wanted()) == ["used.kernel"]
 
 
 @pytest.mark.sampled(1)
@@ -116,7 +189,7 @@ def test_a_worker_that_dies_or_stalls_is_named(
     assert cause in caplog.text
 
 
-@pytest.mark.parametrize("fact", [*origin(), "processor"])
+@pytest.mark.parametrize("fact", [*sorted(origin().keys() - {"llvmlite"}), "processor"])
 def test_each_difference_from_a_wheel_is_named(
     fact: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
