@@ -6,17 +6,29 @@ import click
 
 from kvlane.jit import catalogue, folder, shipped
 from kvlane.jit.ahead import compile_sets
+from kvlane.jit.shipping import common_sets
 
 
 @click.command("compile", epilog=f"Sets: {', '.join(catalogue.sets())}.")
 @click.argument("names", nargs=-1, type=click.Choice(list(catalogue.sets())), metavar="[SET]...")
-def compile_kernels(names: tuple[str, ...]) -> None:
+@click.option(
+    "--check", is_flag=True, help="Compile nothing; fail unless the kernels came with the package."
+)
+def compile_kernels(names: tuple[str, ...], check: bool = False) -> None:
     """Compile all kernels, or some sets of them, for an image or a CI cache.
 
     The last line names the folder that holds them; KVLANE_CACHE_DIR moves it.
     """
-    if not compile_sets(names or catalogue.sets()):
+    wanted = set(names or (common_sets() if check else catalogue.sets()))
+    lacking = sorted(wanted.difference(shipped.sets()))
+    if check and lacking:
+        which = f"the sets {', '.join(lacking)}" if shipped.sets() else "compiled kernels"
+        raise click.ClickException(
+            f"{shipped.misfit() or f'the package lacks {which}'}; install it again with "
+            "`KVLANE_BUILD_KERNELS=all pip install -v .`, which also prints a failure of compiling"
+        )
+    if not compile_sets(wanted):
         raise click.exceptions.Exit(1)
     if folder.has_lost_entries():
         raise click.ClickException("the kernels were not kept; set KVLANE_CACHE_DIR")
-    click.echo(shipped.folder() or folder.wanted())
+    click.echo(folder.wanted() if lacking else shipped.folder())

@@ -126,7 +126,7 @@ def _kernel_cache(_: ExaminedMachine) -> Iterator[Finding]:
         trouble = "the disk is full"
     found = f"{folder.wanted()}: {trouble}" if trouble else "writable"
     remedy = "set KVLANE_CACHE_DIR to a writable folder with 20 MB free"
-    yield judged(not trouble, WARNING, "cache folder", found, remedy)
+    yield judged(not trouble or bool(shipped.sets()), WARNING, "cache folder", found, remedy)
     found = "from the wheel" if shipped.folder() else shipped.misfit() or "compiled on this machine"
     remedy = "install a wheel that fits, or run `kvlane compile` before the first start"
     yield judged(not shipped.misfit(), WARNING, "kernels", found, remedy)

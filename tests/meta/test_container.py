@@ -21,17 +21,18 @@ def place_of(instruction: str, words: str) -> int:
     return place
 
 
-def test_kernels_are_compiled_by_the_user_and_into_the_folder_of_the_agent() -> None:
-    compiles = place_of("RUN", "kvlane agent --warm")
-    assert place_of("ENV", "KVLANE_CACHE_DIR=/var/cache/kvlane") < compiles
-    assert place_of("USER", "kvlane") < compiles
-    command = main.get_command(click.Context(main), "agent")
+def test_the_image_fails_to_build_without_kernels_in_the_package() -> None:
+    checks = place_of("RUN", "kvlane compile --check")
+    assert place_of("USER", "kvlane") < checks
+    command = main.get_command(click.Context(main), "compile")
     assert command is not None
-    assert "--warm" in {option for parameter in command.params for option in parameter.opts}
+    assert "--check" in {option for parameter in command.params for option in parameter.opts}
 
 
 def test_podman_is_told_to_keep_the_health_check() -> None:
     place_of("HEALTHCHECK", "kvlane")
-    builds = re.findall(r"podman build .*", TEXT + (ROOT / "deploy/README.md").read_text())
+    builds = re.findall(
+        r"podman build .*Containerfile .*", TEXT + (ROOT / "deploy/README.md").read_text()
+    )
     assert len(builds) == 2
     assert all("--format docker" in build for build in builds)

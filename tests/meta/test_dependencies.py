@@ -70,7 +70,8 @@ def imported_distributions() -> set[str]:
 def test_the_core_is_what_the_code_imports() -> None:
     core = {requirement.name for requirement in requirements("dependencies")}
     optional = {r.name for extra in EXTRAS for r in requirements(extra)}
-    assert imported_distributions() - optional - ENGINES == core
+    building = {requirement.name for requirement in requirements("requires")}
+    assert imported_distributions() - optional - building - ENGINES == core
 
 
 def test_every_dependency_has_its_reason() -> None:

@@ -26,7 +26,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("dist")
     copy_listed(source, SOURCES)
     args = ["-m", "build", "--no-isolation", "--outdir", str(out), str(source)]
-    result = run_python(args, cwd=source, search=())
+    result = run_python(args, cwd=source, search=(), env={"KVLANE_BUILD_KERNELS": "none"})
     assert result.returncode == 0, result.stdout + result.stderr
     return out
 
@@ -57,6 +57,25 @@ def test_wheel_holds_exactly_our_packages(dist: Path) -> None:
     assert "kvlane/control/v1/control.proto" in names
     assert "kvlane_tools/planning/profiles/llama-3-70b-fp16.yaml" in names
     assert any(name.endswith("licenses/LICENSE") for name in names)
+
+
+def test_the_switch_leaves_the_kernels_out(dist: Path) -> None:
+    assert_is_plain(*dist.glob("*.whl"))
+
+
+def assert_is_plain(wheel: Path) -> None:
+    assert wheel.name.endswith("-py3-none-any.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert not [name for name in archive.namelist() if "jit/compiled" in name]
+
+
+def test_a_crash_of_the_compiler_fails_no_build(tmp_path: Path) -> None:
+    copy_listed(tmp_path, SOURCES)
+    (tmp_path / "proto/kvlane/jit/linking.py").write_text("import os; os.kill(os.getpid(), 9)")
+    result = run_python(["-m", "build", "--no-isolation", "--wheel"], cwd=tmp_path, search=())
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "the kernels were not compiled" in result.stdout + result.stderr
+    assert_is_plain(*tmp_path.glob("dist/*.whl"))
 
 
 def test_sdist_can_build_everything_and_no_tests_are_in_it(dist: Path) -> None:

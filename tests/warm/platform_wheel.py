@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import platform
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from kvlane.jit import shipped
 from kvlane.jit.dispatch import SUFFIX
 from kvlane_tools.bench.first_start import FIRST_BLOCK, install, start
-from tests.support.repository import ROOT
+from tests.support.repository import ROOT, run_python
+from tests.warm import numba_releases
 from tests.warm.sample_project import prepare, run_sample
 
 
@@ -35,6 +38,22 @@ def test_a_first_start_compiles_nothing_and_says_nothing(
     program = FIRST_BLOCK.replace("emulated:", f"emulated:{options}")
     assert start(program, install(wheel, tmp_path)).entries == 0
     assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize("which", ["oldest", "newest", "vllm"])
+def test_the_wheel_runs_beside_each_numba(which: str, wheel: Path, tmp_path: Path) -> None:
+    ends = {"oldest": f"{shipped.NUMBA_RELEASES[0]}.0", "newest": f"{shipped.NUMBA_RELEASES[-1]}.*"}
+    release = ends.get(which) or numba_releases.vllm_release()
+    site = tmp_path / "site"
+    install(wheel, site)
+    for name in ("tests/support", "tests/warm"):
+        shutil.copytree(ROOT / name, site / name)
+    variables = {"KVLANE_CACHE_DIR": str(tmp_path / "cache"), "PYTHONDONTWRITEBYTECODE": ""}
+    search = (site, numba_releases.installed(release))
+    done = run_python(["-m", "tests.warm.shipped_uses"], cwd=tmp_path, search=search, env=variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1].startswith(release.removesuffix("*"))
+    assert not list((tmp_path / "cache").rglob(f"*{SUFFIX}"))
 
 
 def test_the_sample_project_passes_and_compiles_nothing(wheel: Path, tmp_path: Path) -> None:
