@@ -17,6 +17,9 @@ TRACE ?=
 REQUESTS ?= $(if $(TRACE),2000)
 ARGS ?=
 
+# Cases often wait for timers and other processes, so there is one worker more than processors.
+PYTEST := $(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal
+
 # make test-nojit leaves out most tests that start whole processes: as plain Python they take half an
 # hour and reach the same kernels.
 INTERPRETED ?= tests/unit tests/property tests/fuzz tests/integration/test_driver_end_to_end.py
@@ -48,9 +51,8 @@ demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file RE
 test: lint ## Check lint, types and layers, then run the quick cases; ARGS=...
 	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow and not long' $(ARGS)
 
-# These cases often wait for timers of gossip and repairs, so they get one worker more.
-test-slow: setup ## Run the cases with the marker slow; ARGS=...
-	$(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal -m 'slow and not long' $(ARGS)
+test-slow: setup ## Run the cases with the marker slow; ARGS=--rotate-for-s=n for a part
+	$(PYTEST) -m 'slow and not long' $(ARGS)
 
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)

@@ -10,9 +10,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import compiled_ahead, time_limit
+from tests.support import compiled_ahead, left_out, rotation, time_limit
 from tests.support.ports import held_address
-from tests.support.sampled_cases import mark_long_cases
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.
 _EXAMPLES = 15 if os.environ.get("NUMBA_DISABLE_JIT") == "1" else 60
@@ -58,10 +57,10 @@ def address() -> Iterator[str]:
         yield held
 
 
-@pytest.hookimpl(tryfirst=True)  # before ``-m`` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave the cases outside of a test's sample to ``make test-long``."""
-    mark_long_cases(items)
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Register the plugins that have options."""
+    pluginmanager.register(rotation)
+    pluginmanager.register(left_out)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -18,7 +18,7 @@ EXAMPLES = 300 if JIT_ENABLED else 40
 FRAMES = 60
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES)
 @given(seed=st.integers(0, 2**32), frames=st.just(FRAMES) | st.integers(1, FRAMES))
 def test_nothing_that_arrives_breaks_the_engine(seed: int, frames: int) -> None:

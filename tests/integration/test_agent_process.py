@@ -174,7 +174,6 @@ def test_a_port_in_use_is_one_line_and_exit_code_2() -> None:
     assert "choose another" in line
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "named"),

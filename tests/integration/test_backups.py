@@ -126,7 +126,6 @@ def test_an_agent_that_is_too_small_is_refused_with_nothing_changed(copy):
         assert stats(agent).store.blocks == figure(agent, "kept") == 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(1, 0), (3, 1)])
 def test_the_backup_of_files_that_a_burst_has_overfilled_fits_the_same_settings(
@@ -237,6 +236,7 @@ def test_a_drop_during_a_restore_takes_no_block_of_a_restored_conversation(tmp_p
         assert heard(dpu.conversation("a")) == said
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
     keys, target = KeyPlace(tmp_path), tmp_path / "target"
@@ -476,6 +476,7 @@ def test_a_schedule_backs_up_verifies_and_prunes(tmp_path):
     assert run(None, f"backup list --config {config}")["backups"][-1]["is_verified"]
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_every_listed_backup_restores_after_a_kill_in_each_task(tmp_path):
     (story := Kills(tmp_path, seed=0)).play(len(TASKS))

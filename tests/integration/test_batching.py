@@ -14,12 +14,13 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("agents", "hosts"),
     [("messages", "messages"), ("messages", "segments"), ("auto", "messages")],
 )
-@pytest.mark.parametrize("faults", ["", "drop=0.01,dup=0.01,reorder=0.01"])
+@pytest.mark.parametrize(
+    "faults", ["", pytest.param("drop=0.01,dup=0.01,reorder=0.01", marks=pytest.mark.hard)]
+)
 async def test_blocks_come_back(agents: str, hosts: str, faults: str) -> None:
     """Large blocks fill whole bursts, and small ones make mixed bursts."""
     target = f"emulated:?capacity=32MiB&block_bytes=1MiB&batching={agents}&faults={faults}&seed=7"

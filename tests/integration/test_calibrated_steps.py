@@ -120,7 +120,6 @@ def test_rows_of_a_conversation_are_rounded_twice_at_most(agent):
     assert len(set(errors_seen[1:])) == 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["removed", "other", "damaged"])
 def test_blocks_without_their_tables_miss_with_a_condition_until_these_return(tmp_path, fault):
@@ -202,7 +201,6 @@ def test_a_member_decodes_the_blocks_of_another(tmp_path):
             assert np.array_equal(read(dpu, KEYS), decoded)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "times"), [("fast", 3), ("strong", 5)])
 def test_the_same_capacity_holds_several_times_the_tokens(tmp_path, step, times):

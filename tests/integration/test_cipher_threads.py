@@ -49,6 +49,7 @@ def frames_in(folder, keys, added_bytes=BODY_AT + 16):
     return [np.frombuffer(stored[at:end], np.uint8) for at, end in zip(starts, ends, strict=True)]
 
 
+@pytest.mark.hard
 @pytest.mark.parametrize("algorithm", [AES, pytest.param("aes-128-gcm", marks=pytest.mark.slow)])
 def test_cryptography_reads_the_frames_of_the_threads_and_no_nonce_repeats(tmp_path, algorithm):
     place, options = KeyPlace(tmp_path), disks(tmp_path / "files")
@@ -68,6 +69,7 @@ def test_cryptography_reads_the_frames_of_the_threads_and_no_nonce_repeats(tmp_p
         assert [statuses_of(dpu, keys) for keys in batches * 2] == [{KeyStatus.OK}] * 6
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", ["lz4", "deflate,sha256", ALL_KINDS])
 def test_compressed_frames_outlast_demotion_deletes_and_a_restart(tmp_path, steps):
@@ -94,6 +96,7 @@ def test_compressed_frames_outlast_demotion_deletes_and_a_restart(tmp_path, step
         assert found(dpu) == [False, True] * 200
 
 
+@pytest.mark.hard
 @pytest.mark.parametrize("steps", [AES, pytest.param(ALL_KINDS, marks=pytest.mark.slow)])
 def test_a_destroyed_key_opens_and_seals_nothing_more(tmp_path, steps):
     place = KeyPlace(tmp_path)
@@ -106,6 +109,7 @@ def test_a_destroyed_key_opens_and_seals_nothing_more(tmp_path, steps):
         assert [statuses_of(dpu, keys) for keys in after] == [{KeyStatus.OK}] * 2
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [HEADER.size + 9, BODY_AT - 1, BODY_AT, -1])
 def test_a_changed_frame_sends_no_byte(tmp_path, at):
@@ -122,6 +126,7 @@ def test_a_changed_frame_sends_no_byte(tmp_path, at):
         assert statuses_of(dpu, keys) == {KeyStatus.NOT_FOUND}
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_another_tenant_cannot_read_with_the_threads_keys(tmp_path):
     options = KeyPlace(tmp_path).agent_options

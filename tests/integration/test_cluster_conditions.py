@@ -67,7 +67,6 @@ def firewall(passes: str) -> Iterator[list[str]]:
             relay.shutdown()
 
 
-@pytest.mark.long
 def test_each_blocked_port_and_a_missing_seed_are_named() -> None:
     with (
         firewall("tcp") as tcp_only,

@@ -43,6 +43,7 @@ def holders(agent, key):
     return set(ClusterClient(agent.control).locate(bytes(key)).holders)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
     secret = *KeyPlace(tmp_path).agent_options, f"--set=tenants.team-a={{pipeline: {AES}}}"

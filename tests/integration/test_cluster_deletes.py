@@ -183,9 +183,8 @@ def test_a_damaged_list_of_members_is_named(tmp_path: Path) -> None:
         cluster.add(*files_in(tmp_path))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("stale", [None, 0, 1])
+@pytest.mark.parametrize("stale", [None, 0, pytest.param(1, marks=pytest.mark.hard)])
 def test_a_forgotten_member_stays_forgotten_after_a_crash(tmp_path: Path, stale) -> None:
     """The crash comes at once, or between the writes of two copies of the list of members."""
     copies = [tmp_path / name / "members.json" for name in ("a", "b")]

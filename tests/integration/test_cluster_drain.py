@@ -33,7 +33,7 @@ PERSISTENT, PLAIN = keys_of(1, 40), keys_of(2, 30)
 LOSES_ALL = "--set=cluster.device_options={faults: drop=1}"
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["none", "giver restarted", "heir has copies", "heir has hbm"])
 def test_persistent_blocks_survive_a_crash_of_their_heir(tmp_path: Path, history: str) -> None:
@@ -206,7 +206,6 @@ def test_a_leave_takes_over_a_running_drain_and_a_cancellation_ends_both() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_a_repair_shows_its_time_and_restores_every_copy(tmp_path: Path) -> None:
     keys = keys_of(1, 640)
     with cluster_of(0, shared(copies=2, handover_bytes_per_s=4 << 20)) as cluster:

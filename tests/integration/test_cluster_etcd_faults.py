@@ -44,7 +44,6 @@ def setting(agent, name):
     return command(agent, "status", "--json")["settings"][name]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_files", "first_document"), [(2, "{}"), (1, "{copies: 2}")])
 def test_only_a_document_that_names_copies_lowers_them(tmp_path, address, in_files, first_document):
@@ -101,7 +100,6 @@ def test_a_member_whose_file_lacks_copies_keeps_those_of_others(tmp_path):
         assert figure(keeper, "copies") == 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("copies", [1, 2])
 def test_conversations_go_on_after_etcd_is_restored(tmp_path, address, copies):

@@ -38,7 +38,7 @@ BOUNDED = shared(call_timeout_ms=3000), "--set=cluster.network=wan"
 """A call gives a frozen member up long before the gossip declares it dead."""
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
     keys = keys_of(1, 4)
     with cluster_of(2, *BOUNDED) as cluster, host_of(cluster.agents[0]) as dpu:
@@ -61,6 +61,7 @@ def test_a_frozen_or_restarted_holder_costs_only_its_blocks() -> None:
             wait_until(lambda: retrieved(other, keys) == [True, True, True, False])
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_a_transfer_that_breaks_off_leaves_no_pin_and_no_slot() -> None:
     """The RETRIEVE has two pieces, and waits for the member only once."""

@@ -15,7 +15,6 @@ def recommended(cluster):
     return max(agent.figures()["recommended_members"] for agent in cluster.running())
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_files", [True, False])
 def test_only_leave_and_forget_lower_the_recommended_size(tmp_path, has_files):

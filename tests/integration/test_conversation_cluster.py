@@ -190,7 +190,6 @@ def test_with_etcd_two_clusters_that_never_met_cannot_both_commit(tmp_path, addr
         assert (two.process.wait(), counts(one)) == (0, [1])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mirror_members", [16, 0])
 def test_a_read_is_whole_before_the_directory_lists_its_blocks(tmp_path, mirror_members):

@@ -19,6 +19,7 @@ def members(cluster, folder, names):
     return agents
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_a_turn_right_after_a_crash_continues_the_copy(tmp_path):
     with cluster_of(0, *TWO_COPIES) as cluster:
@@ -35,7 +36,7 @@ def test_a_turn_right_after_a_crash_continues_the_copy(tmp_path):
             assert figure(agent, "forked") == 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_last_copy_outlives_a_namesake_that_began_while_it_was_away(tmp_path):
     with cluster_of(0, *TWO_COPIES) as cluster:
         lost, keeper = members(cluster, tmp_path, "ab")

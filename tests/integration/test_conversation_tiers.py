@@ -38,7 +38,7 @@ def tiers_of(agent, name):
     return command(agent, "show", name, "--json")[0]["blocks_by_tier"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("tiers", ["all", "memory", "reuse", "hbm", "files"])
 def test_a_held_conversation_loses_no_block_under_a_flood(tmp_path, tiers):
     options = {
@@ -87,9 +87,10 @@ def test_a_hold_beyond_a_limit_is_refused_with_both_figures():
         assert figure(agent, "refused_holds_total") == 6
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("pipeline", ["", f"zstd,{AES},crc32c"])
+@pytest.mark.parametrize(
+    "pipeline", ["", pytest.param(f"zstd,{AES},crc32c", marks=pytest.mark.hard)]
+)
 def test_versions_forks_and_holds_survive_a_kill(tmp_path, pipeline):
     options = *SMALL, *files(tmp_path), *KeyPlace(tmp_path).agent_options
     options += ("--set=tenants.chat={stored_bytes: 1GiB}",)  # which rewrites the keys

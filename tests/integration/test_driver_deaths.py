@@ -89,6 +89,7 @@ def gauge(stats: control_pb2.GetStatsResponse, name: str) -> int:
 # A driver dies
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("held", ["writing", "pinned"])
 def test_a_killed_driver_leaves_no_session_and_holds_no_block(
@@ -130,6 +131,7 @@ def test_a_killed_driver_leaves_no_session_and_holds_no_block(
 # An agent dies
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 async def test_an_agent_killed_while_blocks_move_ends_every_call_with_what_is_known(
     slow_agent: EmulatedAgent, slow_operator: ControlClient

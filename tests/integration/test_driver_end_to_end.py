@@ -139,6 +139,7 @@ async def test_calls_in_flight_end_when_the_connection_is_closed(
         assert isinstance(result, (SessionError, TransferError))
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 async def test_a_killed_agent_fails_what_is_in_flight_and_a_new_one_serves(
     mortal_agent: EmulatedAgent, namespace: Namespace

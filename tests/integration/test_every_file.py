@@ -128,7 +128,6 @@ def fault_after(machine, path, *, is_protected):
     return ""
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("harm", HARMS)
 def test_parity_loses_nothing_and_any_other_loss_is_reported(machine, harm):
     machine, parity = machine

@@ -33,7 +33,6 @@ def is_scrub_clean(agent):
         return False
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("part", "finder"), [("block", "scrub"), ("block", "read"), ("header", "start")]
 )
@@ -69,7 +68,6 @@ def test_the_last_backup_before_a_loss_outlasts_pruning_until_it_is_restored(
         assert run(agent, "backup prune --keep 1")["kept"] == 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 @pytest.mark.parametrize("part", ["block", "header"])
 def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, part, compression):
@@ -88,8 +86,10 @@ def test_a_scrub_writes_again_what_only_the_running_agent_still_has(tmp_path, pa
         assert run(agent, "backup restore --tenant team-a")["blocks"] == 18
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("loss", ["damaged block", "less room", "emptied catalogue"])
+@pytest.mark.parametrize(
+    "loss",
+    [pytest.param("damaged block", marks=pytest.mark.hard), "less room", "emptied catalogue"],
+)
 def test_a_loss_spares_its_backup_though_the_target_was_away_until_a_kill(tmp_path, loss):
     files, target = tmp_path / "files", tmp_path / "target"
     options = [*disks(files), "--nvme-segment=1MiB", target_in(target)]

@@ -174,7 +174,6 @@ def test_a_pool_hears_that_its_workers_were_forked(dpu: SyncDpu) -> None:
     _inherited.clear()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_workers_of_any_pool_connect_with_the_settings_of_the_parent(
@@ -197,7 +196,6 @@ with host_driver.connect_sync("emulated:?capacity=16MiB&link=" + sys.argv[1]) as
 """
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_a_child_that_exits_stops_neither_session_nor_private_agent(link: str) -> None:

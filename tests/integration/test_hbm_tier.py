@@ -76,7 +76,7 @@ async def count_right(dpu: Dpu, keys: list[bytes], blocks: np.ndarray) -> int:
     return came
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 async def test_more_blocks_than_both_memories_hold_come_back(tmp_path: Path, link: str) -> None:
     with agent_over(tmp_path / "nvme", link) as agent:

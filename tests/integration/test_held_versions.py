@@ -177,6 +177,7 @@ def test_a_drop_frees_the_held_version(agent, engine):
     assert (figure(agent, "held_bytes"), engine.dpu.exist(keys).any()) == (0, False)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_a_held_version_outlasts_a_crash(tmp_path):
     options = *SMALL, f"--nvme={tmp_path}", "--nvme-capacity=8MiB", "--nvme-segment=512KiB"

@@ -97,6 +97,7 @@ def test_a_client_waits_for_a_listener_that_is_late(
     server.wait()
 
 
+@pytest.mark.hard
 def test_rping_survives_loss(workspace: FixtureWorkspace) -> None:
     server = serve(new_device(workspace), f"{RPING} -C 20 -s")
     client = new_device(workspace, "drop=0.05").run(*f"{RPING} -C 20 -v -c".split())

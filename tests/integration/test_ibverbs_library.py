@@ -63,6 +63,7 @@ def test_verb(server: DeviceServer, program: Path, name: str) -> None:
     assert_all_released(server)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["bytes", "atomics_from_threads"])
 def test_faults_change_no_byte(program: Path, name: str) -> None:
@@ -80,7 +81,7 @@ def test_a_path_mtu_above_the_ports_is_lowered_with_one_warning(
     assert caplog.text.count("path_mtu 5 is out of range and counts as 3") == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_library_has_no_warning_and_passes_the_sanitizers(tmp_path: Path) -> None:
     sanitize = ("-O0", "-fsanitize=address,undefined")
     program = build_checks(tmp_path, *sanitize)

@@ -23,7 +23,6 @@ def present(agent, keys):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_a_backup_in_parts_is_built_on_pruned_checked_and_restored(tmp_path):
     keys, target = random_keys(BACKUP_PART_BLOCKS + 900), tmp_path / "target"
     is_left = np.arange(len(keys)) % 4 == 0

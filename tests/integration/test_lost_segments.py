@@ -106,6 +106,7 @@ def test_a_damaged_record_of_a_deletion_needs_consent_once(tmp_path):
             assert found(agent, EARLY[1:]) == EARLY[1:]
 
 
+@pytest.mark.hard
 def test_damage_to_the_last_block_before_a_kill_is_no_torn_write(tmp_path):
     options = disks(tmp_path / "files", capacity="8MiB")
     with running(*options) as agent:

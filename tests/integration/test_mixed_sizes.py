@@ -57,7 +57,6 @@ def test_a_block_that_a_pipeline_makes_too_long_is_refused_with_the_limit():
             assert f"a block has {length} bytes{words}, the limit is 2097152" in str(result)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
@@ -101,7 +100,7 @@ def test_hosts_of_mixed_sizes_lose_no_block_in_small_tiers_or_a_restart(tmp_path
         assert len(list(hosts.map(read, loads))) == 4
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("long", [MIB, 1600 * KIB, 3 * MIB])
 def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_badly(tmp_path, long):
     options = "--capacity=24MiB", f"--nvme={tmp_path}", "--nvme-capacity=24MiB"
@@ -116,7 +115,6 @@ def test_full_files_follow_a_change_of_size_even_to_blocks_that_fill_segments_ba
             assert counters["nvme_evicted"] > 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [MIB, 4 * MIB, 8 * MIB])
 def test_files_keep_persistent_long_blocks_under_a_flood_of_others(tmp_path, length):
@@ -142,7 +140,7 @@ def test_files_keep_persistent_blocks_of_mixed_sizes_under_a_flood_of_others(tmp
         assert dpu.stats().device_counters["nvme_evicted"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_start_that_would_lose_long_blocks_is_refused(tmp_path):
     target = f"emulated:?nvme={tmp_path}&nvme_capacity=256MiB&capacity="
     load = keys_of(1, 1), [bytes(3 * MIB)]

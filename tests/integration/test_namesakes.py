@@ -23,7 +23,7 @@ print(kvlane.their_module.NAME, emulator.their_module.NAME, host_driver.their_mo
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["", "import emulator, kvlane"], ids=["ours first", "theirs"])
 @pytest.mark.parametrize("is_package", [False, True])
 def test_both_work_in_one_program(first: str, is_package: bool, tmp_path: Path) -> None:

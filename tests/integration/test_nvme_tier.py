@@ -148,9 +148,8 @@ async def test_a_delete_that_finds_nothing_removes_nothing(
                 assert (await one.exist([key]))[0] == (deleted == KeyStatus.NOT_FOUND)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("is_killed", [False, pytest.param(True, marks=pytest.mark.hard)])
 async def test_files_are_found_again_after_a_restart(tmp_path: Path, is_killed: bool) -> None:
     folder = tmp_path / "nvme"
     with agent_over(folder) as agent:
@@ -169,7 +168,6 @@ async def test_files_are_found_again_after_a_restart(tmp_path: Path, is_killed: 
             assert await count_right(dpu, keys, blocks) >= least
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 async def test_blocks_lie_compressed_where_that_makes_them_shorter(
@@ -196,7 +194,7 @@ async def test_blocks_lie_compressed_where_that_makes_them_shorter(
             assert (await dpu.stats()).device_counters["nvme_decompressed"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_full_tier_keeps_what_came_last(tmp_path: Path) -> None:
     folder = tmp_path / "nvme"
     with agent_over(folder, "udp", "--nvme-capacity=16MiB") as agent:

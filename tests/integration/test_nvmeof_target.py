@@ -366,6 +366,7 @@ def test_a_wrong_remote_key_ends_only_its_rdma_connection(shared_agent):
         assert (other.retrieve(b"k"), other.delete(b"k")) == ((b"old", 3), True)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("direction", ["_outward", "_inward"])
 def test_a_short_rdma_queue_goes_on_while_acknowledgements_are_lost(
@@ -448,7 +449,6 @@ def test_a_namespace_has_its_tenants_quota_pipeline_and_metrics(tmp_path):
         assert '"team/kv"' in text
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("option", [PERSISTENT, "--set=hbm.capacity_bytes=1MiB"])
 def test_an_old_value_never_returns_from_the_files(tmp_path, option):
@@ -472,6 +472,7 @@ def test_an_old_value_never_returns_from_the_files(tmp_path, option):
         assert all(host.retrieve(key)[0] == key * 60_000 for key in left)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_compressed_values_outlive_a_crash_and_a_lost_ssd_under_a_write_budget(tmp_path):
     options = [*KeyPlace(tmp_path).agent_options, *disks(tmp_path / "files", 3, parity=1)]

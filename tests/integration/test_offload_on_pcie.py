@@ -142,6 +142,7 @@ def test_one_job_takes_shared_and_private_buffers(agent: AgentProcess) -> None:
         assert not result.on_host.any()
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", ["emulator", "bluefield-2"], ids=["agent", "host"])
 def test_a_target_never_holds_unverified_plain_text(profile: str) -> None:

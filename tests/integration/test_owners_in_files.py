@@ -68,7 +68,6 @@ def test_a_start_with_less_capacity_keeps_a_share(tmp_path: Path) -> None:
         assert dpu.exist(keys).all()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("policy", ["lru", "reuse"])
 def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) -> None:
     common = *options_in(tmp_path), f"--set=nvme.policy={policy}"
@@ -87,7 +86,6 @@ def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) ->
         assert dpu.stats().device_counters["nvme_evicted_persistent"] == 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_files_full_of_persistent_blocks_drop_new_cache(tmp_path: Path, compression: str) -> None:
     options = *options_in(tmp_path), f"--set=nvme.compression={compression}"

@@ -79,7 +79,6 @@ class Reader:
             log += line
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "heading"), [("README.md", "Install"), ("docs/getting-started.md", "")]

@@ -39,7 +39,6 @@ os.read(0, 1)
 """
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("when", ["starting", "serving"])
 def test_an_agent_ends_with_its_owner_and_not_with_his_workers(when: str, tmp_path: Path) -> None:
     # With an empty folder for kernels it compiles, for minutes.

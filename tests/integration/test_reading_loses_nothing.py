@@ -38,7 +38,6 @@ def connected(agent: AgentProcess) -> SyncDpu:
     return host_driver.connect_sync(agent.control, config=DriverConfig(staging_bytes=8 << 20))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("above", [(), (HBM,)], ids=["two tiers", "three tiers"])
 def test_hosts_that_each_move_more_than_the_memory_lose_nothing(
     tmp_path: Path, above: tuple[str, ...]

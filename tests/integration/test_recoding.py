@@ -41,7 +41,6 @@ def figure(agent, name="recoded_blocks"):
     return stats(agent).device_counters.get(f"offload_{name}", 0)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_hbm", [False, True])
 @pytest.mark.parametrize("has_files", [False, True])
@@ -78,6 +77,7 @@ def test_blocks_that_lie_in_files_since_a_restart_are_recoded_there(tmp_path):
             assert error_of(read(dpu, KEYS), BLOCKS) < 0.25
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_a_kill_during_recoding_leaves_each_persistent_block_in_one_form(tmp_path):
     options = *disks(tmp_path / "files"), *cold(tmp_path, cold_cores=0.3)

@@ -78,7 +78,6 @@ def simulated(trace: Path, memory: int, nvme: int, policy: str) -> Outcome:
     return run_hierarchy(flatten(read_trace(trace)), tiers)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("policy", ["lru", "mq"])
 def test_where_files_hold_all_the_same_blocks_are_found(
     trace: Path, tmp_path: Path, policy: str

@@ -35,9 +35,8 @@ def replay(*arguments: str) -> CompletedProcess[str]:
     return run_python([*command, *arguments], cwd=ROOT)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("faults", ["", FAULTS])
+@pytest.mark.parametrize("faults", ["", pytest.param(FAULTS, marks=pytest.mark.hard)])
 def test_hits_are_those_of_an_unbounded_cache(faults: str) -> None:
     done = replay(f"--requests={CHAT.limit}", f"--seed={CHAT.seed}", f"--faults={faults}")
     assert done.returncode == 0, done.stderr

@@ -43,7 +43,6 @@ def replayed(*options: str, requests: int = REQUESTS) -> dict[str, Any]:
     return said
 
 
-@pytest.mark.long
 def test_blocks_go_through_three_tiers_and_back(tmp_path: Path) -> None:
     tiers = ["--tier=hbm=32KiB", "--tier=dram=64KiB", f"--tier=nvme=16MiB:{tmp_path}"]
     counters = replayed(*tiers)["tier_counters"]
@@ -94,7 +93,6 @@ def chat_trace(path: Path) -> Path:
     return path
 
 
-@pytest.mark.long
 def test_small_memory_above_large_files_finds_what_virtual_time_says(tmp_path: Path) -> None:
     """Requests store more than is free in hbm, and most of it must pass three tiers."""
     trace = str(chat_trace(tmp_path / "trace.jsonl"))

@@ -136,7 +136,6 @@ def test_nvme_values_that_come_during_a_restore_stay(tmp_path):
         assert {key: nvme.retrieve(key)[0] for key in wanted} == wanted
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("held_bytes", ["8MiB", "4KiB"], ids=["hold fits", "hold exceeds limit"])
 def test_cache_that_comes_during_a_restore_displaces_nothing_of_more_worth(tmp_path, held_bytes):
     target = tmp_path / "target"

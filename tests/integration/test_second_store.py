@@ -63,6 +63,7 @@ def test_the_first_writer_wins_in_every_tier(tmp_path: Path, options: tuple, fil
         assert dpu.store(KEYS, OLD, persistent=files).statuses.tolist() == [KeyStatus.OK] * COUNT
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory", "files"])
 def test_a_block_that_is_stored_after_its_key_was_destroyed_survives_a_kill(

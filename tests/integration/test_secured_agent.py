@@ -149,7 +149,7 @@ def test_plain_text_is_refused(agent: SecuredAgent) -> None:
     agent.await_record(identity=HOST + "ann", action="OpenSession", outcome="permission_denied")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_hundred_replacements_fail_no_call(agent: SecuredAgent) -> None:
     done = threading.Event()
 

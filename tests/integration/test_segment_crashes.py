@@ -8,11 +8,13 @@ from tests.crash.segments import Expected, kill_rounds
 from tests.support.segment_torn import torn_round
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 def test_what_was_acknowledged_survives_a_kill() -> None:
     assert kill_rounds(3, seed=1) > 0
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_what_was_acknowledged_survives_power_failures(seed: int) -> None:

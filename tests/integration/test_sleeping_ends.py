@@ -33,9 +33,8 @@ async def _use(dpu: Dpu, task: int) -> None:
         assert not (await dpu.delete(keys)).any()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("link", ["pcie", "udp"])
+@pytest.mark.parametrize("link", ["pcie", pytest.param("udp", marks=pytest.mark.hard)])
 async def test_nobody_is_left_asleep(link: str) -> None:
     target = f"emulated:?capacity=8MiB&link={link}&spin_us=0"
     config = DriverConfig(spin_us=0, queue_depth=4)

@@ -77,7 +77,6 @@ async def test_without_a_share_the_same_blocks_are_gone() -> None:
     assert page.label_values("kvlane_tenant_blocks", "namespace") == set()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_written_down", [False, True])
 async def test_shares_hold_in_memory_and_in_files(tmp_path: Path, is_written_down: bool) -> None:

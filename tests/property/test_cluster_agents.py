@@ -46,7 +46,6 @@ pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_all_claims_hold(seed):
     verdict = run_seed(seed)
@@ -54,14 +53,12 @@ def test_all_claims_hold(seed):
     assert verdict.calls > 50
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.hard), *range(1, SEEDS)])
 def test_all_claims_hold_in_dense_stories(seed):
     verdict = run_seed(seed, is_dense=True)
     assert not verdict.faults, str(verdict)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [11, 2626])
 def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
     for module in (block_entries, checkpoint, known_blocks, repository):
@@ -144,7 +141,6 @@ def test_a_store_whose_block_an_offer_replaces_before_its_stamp_is_told_exists(m
     assert KeyStatus.OK not in answers
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_a_value_that_is_overwritten_during_a_slow_survey_is_found(seed, monkeypatch):
     search, locate, reading = Edge.search, ClusterValues.locate, ContextVar("reading")
@@ -182,18 +178,15 @@ def test_a_conversation_that_arrives_during_a_read_is_checked_before_it_is_liste
     assert answers == [None] * len(answers) != []
 
 
-@pytest.mark.sampled(1)
 def test_a_read_asks_the_members_that_an_empty_seed_meets_during_it():
     assert run_seed(7082).faults == []
 
 
-@pytest.mark.sampled(1)
 def test_the_heads_that_drops_leave_in_etcd_stop_no_commit(monkeypatch):
     monkeypatch.setattr(Agreement, "_delete_heads", do_nothing)
     assert run_seed(5130).faults == []
 
 
-@pytest.mark.sampled(1)
 def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(new_cluster, monkeypatch):
     seek, hand_over_all, steps = ConversationMembers._seek, Handover.hand_over_all, []
 
@@ -215,7 +208,6 @@ def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(new_cluster, m
     assert cluster.count_tokens(first) == 2
 
 
-@pytest.mark.long
 def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "12345")
     command = sys.executable, "-m", "kvlane_tools.world", "agents", "--seed", "1", "--seeds", "1"
@@ -328,7 +320,6 @@ PLANTED = {
 }
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("fault", PLANTED)
 def test_a_planted_fault_is_found_within_200_seeds(fault, monkeypatch):
     complaint, likely_seed, parts = PLANTED[fault]

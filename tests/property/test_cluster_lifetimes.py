@@ -120,8 +120,7 @@ class Lifetime:
         agent.kill()
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.hard), *range(1, 40)])
 def test_all_data_stays_exact_and_no_healthy_member_is_fenced(seed, new_cluster, monkeypatch):
     monkeypatch.setattr(roster, "FORGET_NS", 40 * SECOND)
     rng = Random(seed)

@@ -16,7 +16,6 @@ from kvlane.errors import KvlaneError
 from tests.support.operated_cluster import ADDRESSES, KEY, heal, part, retrieve_value, store_value
 
 ROUNDS, WITHIN_S = 40, 0.02
-SEEDS = [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.long) for n in range(24)]
 
 
 async def store_later(agent, value, delay_s):
@@ -53,7 +52,8 @@ def race_with_one_stamp(cluster, rng):
         return store_together(cluster, rng, rng.sample(cluster.running(), rng.randint(2, 3)), 0)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(24))
 @pytest.mark.parametrize("race", [race_freely, race_with_one_stamp])
 def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(race, seed, new_cluster):
     rng, cluster = Random(seed), new_cluster(ADDRESSES, 1 if seed % 4 == 3 else 2)

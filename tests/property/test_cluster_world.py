@@ -22,7 +22,6 @@ LIKELY_SEEDS = {"after its DELETE": 58, "membership": 18, "a deleted block is ba
 """These have found a rare planted bug before, and are tried first."""
 
 
-@pytest.mark.sampled(11)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(SEEDS), *RARE_SEEDS])
 def test_promises_hold(seed: int) -> None:
@@ -44,7 +43,6 @@ def believe_every_fetch(request: Any, answers: Any = search._answers) -> Any:
     return believed if request.packet.fetch else answers(request)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "bug", "complaint"),
@@ -85,7 +83,7 @@ def test_an_update_reaches_all_within_its_budget(loss: float, most_s: float) -> 
     assert figures["highest_kb_per_s"] <= 42
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_lifeguard_spares_healthy_members() -> None:
     plain, ours = (experiments.false_deaths(0, 40, 180, lifeguard=on) for on in (False, True))
     assert 20 * ours < plain

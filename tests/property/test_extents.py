@@ -52,7 +52,7 @@ def copier_without_overlap(callbacks):
     return callbacks.add(copy_apart)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("on_device", [False, True])
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_blocks_keep_their_bytes_while_they_are_moved(policy, on_device):

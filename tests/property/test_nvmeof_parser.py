@@ -6,7 +6,6 @@ from tests.support.nvme_fuzz import fuzz_cores
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", range(0, 600, 200))
 def test_a_damaged_stream_ends_at_most_its_own_controller(first, caplog):
     for seed in range(first, first + 200):

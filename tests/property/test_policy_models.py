@@ -97,7 +97,7 @@ def shared(name: str, capacity: int) -> EvictionPolicy:
 settings = pytest.mark.parametrize("make", [alone, shared])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings
 @pytest.mark.parametrize("name", sorted(POLICIES))
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -51,7 +51,8 @@ wild_plans = plans(0.2, LIGHT, TIGHT, endless=True)
 mild_plans = plans(0.02, LIGHT, TIGHT, HEAVY, endless=False)
 
 
-@pytest.mark.long
+@pytest.mark.hard
+@pytest.mark.slow
 def test_connected_operations_complete_once_in_order_with_the_right_bytes() -> None:
     """Over the worst links with endless retries, and over mild ones with 7 of either kind;
     and so often that windows close meanwhile."""

@@ -35,7 +35,7 @@ def other_way(kind: str, seed: int, count: int) -> list[str]:
     return result.stdout.splitlines()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "seed", "count"),
     [(FUZZ, 1, 400), (FUZZ, 2, 400), (WORKLOAD, 1, 12), (WORKLOAD, 2, 12)],

@@ -469,7 +469,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
         self.restart(hot, cold)
 
 
-TestTieredStore = pytest.mark.long(TieredStoreMachine.TestCase)
+TestTieredStore = pytest.mark.slow(TieredStoreMachine.TestCase)
 TestTieredStore.settings = settings(stateful_step_count=40)
 
 

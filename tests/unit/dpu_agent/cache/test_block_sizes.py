@@ -132,7 +132,6 @@ def test_an_idle_share_loses_nothing_to_larger_blocks_between_its_own():
     check_invariants(rig.store)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(POLICIES))
 def test_a_policy_with_spare_slots_hits_as_it_does_with_just_enough(name):

@@ -57,7 +57,6 @@ def test_more_hits_than_the_best_known_on_conversations(
     assert prefix_hits == hits
 
 
-@pytest.mark.sampled(10)
 @compiled_only
 @pytest.mark.parametrize("capacity", [300, 1_000, 3_000, 10_000])
 @pytest.mark.parametrize("kind", sorted(KINDS))
@@ -138,7 +137,7 @@ def test_what_was_not_saved_by_it_is_refused(damage: str) -> None:
         ReusePolicy(40, learnt=bytes(learnt))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @compiled_only
 def test_its_memory_is_bounded_whatever_is_asked_for() -> None:
     """More chains than it can remember, of which nothing is ever stored, and some that are."""

@@ -164,7 +164,6 @@ def folder() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_full_tier_takes_blocks_and_deletes(folder: Path, order: str) -> None:
@@ -259,7 +258,6 @@ def test_what_a_device_has_stays_when_it_takes_no_more(folder: Path) -> None:
     full.log.close()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("turns", [1, 8])
 def test_blocks_that_come_faster_than_few_files_are_emptied_wait(folder: Path, turns: int) -> None:

@@ -87,7 +87,6 @@ def test_a_rebuild_with_parity_left_reads_around_unreadable_pages(tmp_path):
     assert found_without(tmp_path / "log", (4, 5), tmp_path / "copy") == kept
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(3, 1), (6, 2)])
 @pytest.mark.parametrize("page", PAGES[:12:3])
@@ -105,7 +104,6 @@ def test_a_rebuild_with_unreadable_stripes_keeps_all_blocks_that_were_readable(
         assert readable(log).items() >= before.items()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(3, 1), (6, 2)])
 @pytest.mark.parametrize("meanwhile", ["nothing", "reads", "scrub"])

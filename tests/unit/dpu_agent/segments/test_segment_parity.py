@@ -60,9 +60,15 @@ def test_parity_is_raid_6_and_any_columns_can_be_lost(data, parity):
         assert (left == columns).all()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["stop", "kill", "power"])
+@pytest.mark.parametrize(
+    "end",
+    [
+        "stop",
+        pytest.param("kill", marks=pytest.mark.hard),
+        pytest.param("power", marks=pytest.mark.hard),
+    ],
+)
 def test_any_two_directories_may_be_lost(tmp_path, end):
     rng, folder = Random(end), tmp_path / "log"
     log, faults = with_faults(striped(folder))
@@ -79,6 +85,7 @@ def test_any_two_directories_may_be_lost(tmp_path, end):
         assert {n: version for n, version in found.items() if n < 100} == kept, lost
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("column", range(6))
 def test_opening_mends_a_torn_tail_so_that_it_survives_later_losses(tmp_path, column):
@@ -97,7 +104,7 @@ def test_opening_mends_a_torn_tail_so_that_it_survives_later_losses(tmp_path, co
     assert found_without(folder, lost, tmp_path / "copy") == {1: 1, 2: 1}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_scrub_repairs_1000_faults_and_no_read_is_wrong_meanwhile(tmp_path):
     rng, config, memory = Random(1), striped(tmp_path, segments=64), Memory(BLOCK_BYTES)
     with closing(SegmentLog.open(config)) as log:

@@ -108,6 +108,7 @@ def test_damaged_summaries_lose_nothing_and_the_start_writes_them_again(tmp_path
     assert Counter(scans) == {"SEALED": len(damaged), "OPEN": 2}
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("parity", [0, 1])
 def test_a_log_without_summaries_opens_whole_after_a_kill_at_any_write_of_its_migration(

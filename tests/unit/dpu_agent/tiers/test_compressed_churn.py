@@ -98,7 +98,6 @@ def block_of(number: int) -> np.ndarray:
     return kind(number, BLOCK_BYTES - 5_000 * (number % 20))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("compresses", [True, False])
 def test_churn(tmp_path: Path, compresses: bool) -> None:

@@ -120,6 +120,7 @@ def test_the_thread_wakes_for_timers() -> None:
         alone.expect(Unreachable)
 
 
+@pytest.mark.hard
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_every_connect_arrives_over_a_bad_link(seed: int) -> None:

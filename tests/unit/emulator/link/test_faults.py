@@ -193,7 +193,7 @@ def test_the_seed_decides(way: str, open_line: OpenLine) -> None:
     assert getattr(other, way)(PAYLOADS) != arrived
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 7, 50])
 def test_how_frames_are_batched_does_not_matter(batch: int, open_line: OpenLine) -> None:
     assert open_line(ALL_FAULTS).outward(PAYLOADS, batch) == open_line(ALL_FAULTS).outward(

@@ -142,7 +142,6 @@ def test_a_region_that_is_gone_is_not_reached(ends: Ends, opcode: WrOpcode) -> N
     assert ends.near.call("content", "local") == b"x" * 4096
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_nothing_lands_in_a_region_that_closes_meanwhile(ends: Ends, opcode: WrOpcode) -> None:

@@ -14,7 +14,7 @@ from tests.support.roce_script import (
 MTU = 256
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_bug_21_connections_that_come_and_go_leave_nothing_behind() -> None:
     """A connection manager stopped answering after some thousand (librxe-dev 14).
 

@@ -44,7 +44,6 @@ def test_a_fourfold_load_grows_the_cluster_and_its_end_shrinks_it_one_by_one(cau
     assert (advice.members, cause in advice.reason) == (3, True)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", SIGNALS)
 @pytest.mark.parametrize("members", [2, 5, 12])

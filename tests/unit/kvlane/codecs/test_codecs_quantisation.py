@@ -126,7 +126,7 @@ def digest_of_many_tensors() -> str:
     return digest.hexdigest()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "env",
     [

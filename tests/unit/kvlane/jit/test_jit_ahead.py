@@ -152,7 +152,6 @@ def test_unused_files_are_removed_with_the_marks_of_sets(
     assert os.listdir(folder.wanted()) == ["used.kernel"]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["No space left on device", "Not a directory"])
 def test_a_folder_that_refuses_costs_only_the_cache(cause: str, site: Path) -> None:

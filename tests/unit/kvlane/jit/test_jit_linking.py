@@ -83,7 +83,6 @@ def test_entries_work_when_compiled_loaded_damaged_and_edited(tmp_path: Path) ->
     assert "(224, 0)" in run(USE, tmp_path, KERNELS.replace("room(100)", "room(200)"))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "use",
     ["numba.njit(lambda x: pairs(x)[1]['a'])(4)", "pickle.loads(pickle.dumps(pairs))(4)[1]['a']"],

@@ -111,7 +111,6 @@ USABLE: dict[str, Kind] = {
 both_ends = pytest.mark.parametrize("of_agent", [True, False], ids=["agent", "host"])
 
 
-@pytest.mark.sampled(12)
 @pytest.mark.slow
 @both_ends
 @pytest.mark.parametrize("kind", UNUSABLE)

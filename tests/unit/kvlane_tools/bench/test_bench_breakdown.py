@@ -86,7 +86,7 @@ def test_all_forms_have_every_stage_and_the_whole_call() -> None:
         assert text.count("12.5%") == len(STAGES)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_retrieves_are_taken_apart_over_both_links() -> None:
     result = run(1, lambda _: None, BreakdownSize(block_bytes=16384, stored=2, calls=3))
     assert [stage.link for stage in result.stages] == ["pcie"] * 8 + ["udp"] * 8

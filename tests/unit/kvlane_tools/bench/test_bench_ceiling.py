@@ -44,7 +44,7 @@ def test_an_encrypted_command_takes_no_gil():
         assert round(row.takes) == 0, row
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [study.SSD, study.BOTH])
 def test_an_ssd_hit_takes_no_gil_and_the_meter_sees_that_of_demotions(path):
     *hits, store = rows_of(path)

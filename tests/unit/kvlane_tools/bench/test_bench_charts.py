@@ -71,7 +71,7 @@ def test_all_forms_have_every_point() -> None:
     assert "256 KiB" in text
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_small_sweep_is_measured_over_both_links() -> None:
     size = Size(block_bytes=16384, depth=2, stored=4, repeat=1)
     sweep = Sweep("block-size", "bytes", (size,), lambda size: size.block_bytes, lambda _: "16 KiB")

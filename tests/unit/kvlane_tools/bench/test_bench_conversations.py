@@ -9,7 +9,7 @@ from kvlane_tools.bench import agent_sessions, conversations
 from kvlane_tools.bench.workload import MIB
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_all_rows_are_measured(tmp_path):
     turns = [
         {"t": t, "in": 900 * t, "hash_ids": list(range(14 * t)), "stop": "tool_use"} for t in (1, 2)

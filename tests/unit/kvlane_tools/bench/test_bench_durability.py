@@ -5,7 +5,7 @@ import pytest
 from kvlane_tools.bench import durability
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_all_rows_are_measured():
     results = durability.run(1, lambda _: None, blocks=16).results
     assert [each.target for each in results if each.ratio > 0 and each.target] == [

@@ -17,7 +17,7 @@ def request(at_ms, *blocks):
     return Request(at_ms, 512 * len(blocks), 1, blocks)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(not JIT_ENABLED, reason="plain Python would take minutes")
 def test_every_claim_has_a_row_and_a_name_stays_text(tmp_path):
     line = {"timestamp": 0, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]}

@@ -17,7 +17,7 @@ from kvlane_tools.bench.offload_references import OPENSSL, direct_call, openssl_
 from kvlane_tools.bench.peers.interface import PeerFailedError
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_all_targets_are_reported_even_without_openssl(monkeypatch: pytest.MonkeyPatch) -> None:
     def absent(*_: object) -> float:
         raise PeerFailedError(OPENSSL, "install it")

@@ -7,7 +7,7 @@ import pytest
 from kvlane_tools.bench import packing
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_small_agents_are_mostly_full_in_every_mix():
     report = packing.run(1, lambda _: None, capacity_bytes=128 << 20, requests=200)
     ratios = {each.name.removeprefix("packing-"): each.ratio for each in report.results}

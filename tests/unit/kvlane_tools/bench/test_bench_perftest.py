@@ -11,7 +11,7 @@ from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_program_gets_a_ratio_and_no_target() -> None:
     require_headers()
     if not shutil.which("ib_write_bw"):

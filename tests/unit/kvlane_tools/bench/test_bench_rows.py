@@ -43,7 +43,7 @@ def test_concurrent_calls_have_a_goal_and_an_absent_store_has_no_row() -> None:
     assert [(row.name, row.met) for row in rows] == [("x", True), ("x-concurrent", False)]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_latency_has_rows_for_the_echo_and_for_match(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(latency, "start_nixl", lambda *_: None)
     report = latency.run(1, lambda _: None, "pcie", calls=3)

@@ -21,7 +21,7 @@ def test_a_sparse_log_has_its_keys_and_passes_a_scrub(tmp_path):
     assert counts["damaged_blocks"] == counts["damaged_pages"] == 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_figure_has_a_target_and_a_restart_keeps_the_hits():
     results = scale.run(1, lambda _: None, [2000], [10, 20]).results
     assert [each.target is not None for each in results] == [True] * 13

@@ -7,7 +7,7 @@ import pytest
 from kvlane_tools.bench import security
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_ratio_is_measured_and_has_its_target() -> None:
     size = security.SecuritySize(seconds=0.02, least_calls=3, batches=1, repeat=1, connects=1)
     report = security.run(1, lambda _: None, "pcie", size)

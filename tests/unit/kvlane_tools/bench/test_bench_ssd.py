@@ -7,7 +7,7 @@ from kvlane_tools.bench.peers import fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_rates_and_the_flood_are_reported_without_fio(monkeypatch):
     def absent(name, needs):
         raise PeerUnavailableError(f"no {name}; {needs}")

@@ -47,7 +47,7 @@ def test_a_retrieve_that_moves_nothing_ends_the_benchmark():
         serve([store], CHAINS, 0, 256)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(not JIT_ENABLED, reason="plain Python would take minutes")
 def test_each_link_and_the_cluster_have_a_row_with_a_target(monkeypatch):
     monkeypatch.setattr(trace, "_CALLS", 3)

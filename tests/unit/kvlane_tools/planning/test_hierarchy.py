@@ -31,7 +31,6 @@ def test_one_tier_is_the_cache_that_plan_simulates(policy: str) -> None:
         assert hits_in_one_tier(policy, accesses, capacity) == hits_of(policy, accesses, capacity)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.skipif(not JIT_ENABLED, reason="takes minutes by the interpreter")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 @pytest.mark.slow

@@ -94,7 +94,6 @@ def test_on_a_zipf_trace(name: str, exponent: float, capacity: int) -> None:
     assert hits_of(name, accesses, capacity)[0] == expected
 
 
-@pytest.mark.sampled(15)
 @every_policy
 @every_capacity
 @pytest.mark.slow
