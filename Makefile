@@ -28,7 +28,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/nat
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-slow test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -48,8 +48,16 @@ demo: .venv/.core ## Replay a workload through driver, NIC and agent; TRACE=file
 demo-cluster: .venv/.core ## Replay over four agents and kill one; TRACE=file REQUESTS=n
 	$(BIN)/python -m kvlane_tools.cluster $(if $(TRACE),'$(TRACE)') $(if $(REQUESTS),--requests $(REQUESTS))
 
-test: lint ## Check lint, types and layers, then run the quick cases; ARGS=...
-	$(BIN)/pytest -n auto --dist=worksteal -m 'not slow and not long' $(ARGS)
+# Lint runs beside the tests, and its output follows theirs. A failure of either fails the target.
+test: setup ## Run the quick cases, and check lint, types and layers; ARGS=...
+	@log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
+	$(MAKE) --no-print-directory lint >"$$log" 2>&1 & \
+	$(MAKE) --no-print-directory test-quick || status=$$?; \
+	wait $$! || status=$$?; \
+	cat "$$log"; exit $$status
+
+test-quick: setup ## Run the quick cases without lint; ARGS=...
+	$(PYTEST) -m 'not slow and not long' $(ARGS)
 
 test-slow: setup ## Run the cases with the marker slow; ARGS=--rotate-for-s=n for a part
 	$(PYTEST) -m 'slow and not long' $(ARGS)

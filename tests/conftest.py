@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import compiled_ahead, left_out, rotation, time_limit
+from tests.support import compiled_ahead, left_out, quick_collection, rotation, time_limit
 from tests.support.ports import held_address
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.
@@ -65,6 +65,7 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins, of which one compiles before the first test and its time limit."""
+    config.pluginmanager.register(quick_collection)
     config.pluginmanager.register(time_limit)
     if compiled_ahead.is_wanted(config):
         config.pluginmanager.register(compiled_ahead)
