@@ -187,6 +187,7 @@ async def read_whole(dpu: Dpu, keys: list[bytes]) -> list[int]:
     return listed
 
 
+@pytest.mark.slow
 async def test_who_reads_beside_writers_has_whole_blocks_or_none(tmp_path: Path) -> None:
     """LMCache#4385, #207, #2517: another's text came from files; of two equal stores one failed."""
     with agent_over(tmp_path) as agent:

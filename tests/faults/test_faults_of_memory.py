@@ -55,6 +55,7 @@ def test_a_region_is_told_as_long_as_it_is_registered(device: Any) -> None:
     memory.close()
 
 
+@pytest.mark.slow
 def test_memory_is_told_once_and_never_twice_freed(
     agent: EmulatedAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

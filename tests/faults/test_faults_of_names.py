@@ -96,6 +96,7 @@ def stored(agent: EmulatedAgent) -> EmulatedAgent:
     return agent
 
 
+@pytest.mark.slow
 def test_a_process_with_another_hash_seed_has_the_same_names(
     agent: EmulatedAgent, tmp_path: Path
 ) -> None:
@@ -111,6 +112,7 @@ def test_a_process_with_another_hash_seed_has_the_same_names(
         assert [bytes(each) for each in into] == [b"block %d" % number for number in range(4)]
 
 
+@pytest.mark.slow
 def test_ranks_agree_on_names_of_blocks_without_adapter_or_salt(tmp_path: Path) -> None:
     """LMCache#2979, LMCache#2136: a hash of None was an address, which differs between ranks."""
     assert run_python(["-c", NAME_THINGS], cwd=tmp_path).stdout == GOLDEN
@@ -136,6 +138,7 @@ def test_bytes_of_another_dtype_or_geometry_are_a_miss(
         assert found(dpu) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [

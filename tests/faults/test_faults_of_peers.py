@@ -62,6 +62,7 @@ def fetches(link: AgentLink, keys: list[bytes], into: np.ndarray) -> bool:
 # Agents that freeze
 
 
+@pytest.mark.slow
 def test_no_byte_comes_after_a_load_was_given_up() -> None:
     """vllm#32255, vllm#45357, sglang#35049: a late write hit pages that were another request's."""
     # Over pcie the agent writes without the host's help, as RDMA does.
@@ -83,6 +84,7 @@ def test_no_byte_comes_after_a_load_was_given_up() -> None:
         link.close()
 
 
+@pytest.mark.slow
 def test_a_frozen_agent_costs_a_deadline_and_the_log_says_so(
     agent: EmulatedAgent, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -95,6 +97,7 @@ def test_a_frozen_agent_costs_a_deadline_and_the_log_says_so(
     link.close()
 
 
+@pytest.mark.slow
 def test_a_stalled_agent_is_left_alone_until_it_answers(agent: EmulatedAgent) -> None:
     """nixl#2047, Mooncake#3688: every transfer waited anew for a peer that had stalled."""
     link, keys = link_to(agent.control, "stalled")
@@ -109,6 +112,8 @@ def test_a_stalled_agent_is_left_alone_until_it_answers(agent: EmulatedAgent) ->
 # Agents that come back
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_an_agent_that_restarts_at_once_is_noticed(request: pytest.FixtureRequest) -> None:
     """LMCache#4642, #4069, #4795, #3206: memory of a server that had restarted was still used."""
     request.addfinalizer((holding := ExitStack()).close)
@@ -136,6 +141,7 @@ def has_exactly(count: int) -> Callable[[BlockDirectory], bool]:
     return lambda blocks: len(blocks) == count
 
 
+@pytest.mark.slow
 async def test_a_router_forgets_what_an_agent_had_before_its_restart(tmp_path: Path) -> None:
     """Mooncake#1336, #2246, #1871: after a restart directory and memory told different things."""
     endpoints = Endpoints(tmp_path)
@@ -154,6 +160,7 @@ async def test_a_router_forgets_what_an_agent_had_before_its_restart(tmp_path: P
 # Files that are damaged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_there", [False, True], ids=["missing", "damaged"])
 def test_damaged_files_are_missing_blocks_and_nothing_else(tmp_path: Path, are_there: bool) -> None:
     """vllm#39732, llm-d-kv-cache#514, sglang#38428: a file that was missing ended a worker."""

@@ -108,6 +108,8 @@ def test_blocks_of_a_preempted_request_stay_held_until_they_are_saved(agent: Emu
         assert arrived(engine, 4)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_every_load_and_save_ends_once_when_the_agent_is_lost(agent: EmulatedAgent) -> None:
     """vllm#46283, vllm#41269, vllm#46240, vllm-ascend#16662: blocks were held, or freed twice."""
     requests = [f"request {number}" for number in range(8)]
@@ -147,6 +149,7 @@ def test_a_prompt_is_looked_up_in_one_question_a_rank(agent: EmulatedAgent) -> N
         assert engine.ask(lambda dpu: sum(dpu.stats().commands.values())) == before + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tokens", "local", "promised"),
     [(16, 0, 12), (17, 0, 16), (15, 0, 12), (17, 4, 12), (17, 16, 0), (16, 12, 0), (3, 0, 0)],

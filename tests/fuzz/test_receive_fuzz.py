@@ -25,6 +25,7 @@ def test_nothing_that_arrives_breaks_the_engine(seed: int, frames: int) -> None:
     attack(seed, frames)
 
 
+@pytest.mark.slow
 @given(bodies=st.lists(st.binary(max_size=5000), max_size=10))
 def test_raw_bytes_break_nothing(bodies: list[bytes]) -> None:
     world = FuzzWorld(1)
@@ -48,6 +49,7 @@ def counts(seeds: range, make: str) -> dict[str, int]:
     return total
 
 
+@pytest.mark.slow
 def test_the_frames_are_good_enough_to_reach_every_outcome() -> None:
     """Otherwise the tests above would show little."""
     total = counts(range(40 if JIT_ENABLED else 15), "almost_right")

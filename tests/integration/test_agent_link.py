@@ -68,6 +68,7 @@ def test_an_engine_moves_from_a_draining_agent_with_its_memory(agent: AgentProce
         assert link.figures.connects == 2
 
 
+@pytest.mark.slow
 def test_heartbeats_find_a_frozen_agent_without_a_call(agent: AgentProcess) -> None:
     with linked(agent.control, deadline_ms=500) as link:
         wait_until(lambda: link.is_up)
@@ -85,6 +86,7 @@ def test_heartbeats_appear_in_no_counter(agent: AgentProcess) -> None:
         assert link.call(lambda dpu: dict(dpu.stats().commands), ()) == before
 
 
+@pytest.mark.slow
 def test_a_call_that_fails_late_costs_only_its_own_session(agent: AgentProcess) -> None:
     with linked(agent.control, deadline_ms=1000) as link:
         wait_until(lambda: link.is_up)

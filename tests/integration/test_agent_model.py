@@ -11,7 +11,7 @@ from tests.support.chat_model import CHAT_CALLS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("half", [0, 1])
+@pytest.mark.parametrize("half", [pytest.param(0, marks=pytest.mark.hard), 1])
 def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     tmp_path: Path, half: int
 ) -> None:

@@ -142,6 +142,7 @@ def test_a_host_whose_control_channel_dies_loses_its_session(
         stub.CloseSession(closed, timeout=LIMIT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT])
 def test_a_signal_ends_it_and_tells_the_watchers(number: signal.Signals, host: CapsuleHost) -> None:
     with AgentProcess(*SMALL_STORE) as agent, grpc.insecure_channel(agent.control) as channel:

@@ -72,6 +72,7 @@ def copy(saved, tmp_path):
     return shutil.copytree(saved[0], tmp_path / "target")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["parity", "three tiers", "memory"])
 def test_a_new_agent_of_another_layout_recovers_at_its_start(saved, tmp_path, layout):
     options = {

@@ -39,6 +39,7 @@ def agent(tmp_path_factory):
         yield agent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pipeline", "least_saved", "most_error"),
     [("fast", 0.7, 0.2), (f"strong,zstd,{AES},crc32c", 0.81, 0.2), ("strong:9", 0.68, 0.05)],
@@ -142,6 +143,7 @@ def test_blocks_without_their_tables_miss_with_a_condition_until_these_return(tm
         wait_until(lambda: "tables_missing" not in stats(agent).conditions)
 
 
+@pytest.mark.slow
 def test_new_tables_code_new_blocks_and_the_former_ones_still_decode_theirs(tmp_path):
     with running(tables_in(tmp_path, tables_of())) as agent:
         with connect(agent, "fast") as dpu:
@@ -179,6 +181,7 @@ def test_backups_carry_the_tables_for_good_and_send_damaged_ones_again(tmp_path)
     assert [each.stem for each in (tmp_path / "b").iterdir()] == [kept.name]
 
 
+@pytest.mark.slow
 def test_a_backup_takes_removed_tables_from_memory_and_names_damaged_ones(tmp_path):
     tables, target = tables_in(tmp_path / "a", tables_of()), target_in(tmp_path / "target")
     with running(tables, target) as agent:

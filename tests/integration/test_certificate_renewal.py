@@ -43,6 +43,7 @@ def stats_of(agent: AgentProcess, host: Path) -> Any:
         return client.stats()
 
 
+@pytest.mark.slow
 def test_an_unusable_renewal_is_named_and_the_old_files_serve_on(tmp_path: Path) -> None:
     host = write_directory(tmp_path / "host", GOOD)
     renewals = {

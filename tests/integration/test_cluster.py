@@ -42,6 +42,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_a_prefix_is_found_over_all_agents_and_fetched_once(cluster: LocalCluster) -> None:
     keys, (first, second, third) = keys_of(1, 100), cluster.agents
     with host_of(first) as one, host_of(second) as two, host_of(third) as dpu:
@@ -59,6 +60,7 @@ def test_a_prefix_is_found_over_all_agents_and_fetched_once(cluster: LocalCluste
     assert scrape(third.metrics).value("kvlane_cluster_fetched_blocks_total") == before + 90
 
 
+@pytest.mark.slow
 def test_parts_short_buffers_and_repeated_keys_work_as_on_one_agent(cluster: LocalCluster) -> None:
     keys = keys_of(2, 3)
     with host_of(cluster.agents[0]) as one, host_of(cluster.agents[1]) as dpu:
@@ -71,6 +73,7 @@ def test_parts_short_buffers_and_repeated_keys_work_as_on_one_agent(cluster: Loc
     assert (part, twice) == (bytes(range(100, 104)), [bytes(range(200))] * 2)
 
 
+@pytest.mark.slow
 def test_a_delete_removes_every_copy(cluster: LocalCluster) -> None:
     keys, (first, second, third) = keys_of(3, 3), cluster.agents
     name = keys[0].tobytes().hex()
@@ -85,6 +88,7 @@ def test_a_delete_removes_every_copy(cluster: LocalCluster) -> None:
     assert "none" in command(third, "where", name, exit_code=1)
 
 
+@pytest.mark.slow
 def test_a_copy_is_evicted_like_any_block(cluster: LocalCluster) -> None:
     keys, (first, second, _) = keys_of(4, 1), cluster.agents
     with host_of(first) as one, host_of(second) as dpu:
@@ -99,6 +103,7 @@ def test_a_copy_is_evicted_like_any_block(cluster: LocalCluster) -> None:
             assert len(command(first, "where", keys.tobytes().hex(), "--json")["holders"]) == copies
 
 
+@pytest.mark.slow
 def test_operators_see_the_cluster(cluster: LocalCluster) -> None:
     agent = cluster.agents[0]
     members = command(agent, "members", "--json")["members"]

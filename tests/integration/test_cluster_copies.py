@@ -172,6 +172,7 @@ def test_a_conversation_goes_on_while_its_member_restarts_and_is_dropped_for_goo
         )
 
 
+@pytest.mark.slow
 def test_a_drop_is_refused_while_fewer_journals_than_copies_can_note_it(tmp_path):
     with cluster_of(0, *TWO_COPIES) as cluster:
         one, two = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
@@ -325,6 +326,8 @@ def test_racing_nvme_stores_leave_one_value_on_all_members_also_after_their_rest
         assert values(agents) == found
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tcp", "rdma"])
 def test_a_member_reads_its_encrypted_nvme_values_without_python_also_from_ssd(transport, tmp_path):
     namespaces = "--set=nvmeof.namespaces={kv: {id: 1, hosts: any, persistent: true}}"

@@ -164,6 +164,7 @@ def test_a_member_that_has_left_without_files_holds_no_delete_up() -> None:
         assert delete_at(cluster.agents[0]) == NOT_FOUND
 
 
+@pytest.mark.slow
 def test_a_confirmed_delete_leaves_no_copy_of_a_block_that_others_are_fetching() -> None:
     with cluster_of(3) as cluster, ThreadPoolExecutor(1) as threads:
         writer, reader, deleter = map(host_of, cluster.agents)
@@ -177,6 +178,7 @@ def test_a_confirmed_delete_leaves_no_copy_of_a_block_that_others_are_fetching()
                 assert not reader.exist(keys).any()
 
 
+@pytest.mark.slow
 def test_a_damaged_list_of_members_is_named(tmp_path: Path) -> None:
     (tmp_path / "members.json").write_text('{"format": 1, "members": [[1]]}')
     with cluster_of(0) as cluster, pytest.raises(AgentUnreachableError, match=r"members\.json is"):

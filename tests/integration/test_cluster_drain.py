@@ -59,6 +59,8 @@ def test_persistent_blocks_survive_a_crash_of_their_heir(tmp_path: Path, history
             assert all(retrieved(dpu, PERSISTENT))
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("heir_joins", ["before the first drain", "between two drains"])
 def test_an_heir_serves_alone_after_a_crash_at_the_end_of_a_drain(tmp_path, heir_joins):
     heirs = files_in(tmp_path / "heir")
@@ -79,6 +81,7 @@ def test_an_heir_serves_alone_after_a_crash_at_the_end_of_a_drain(tmp_path, heir
             store(dpu, PERSISTENT, persistent=True)
 
 
+@pytest.mark.slow
 def test_a_drain_fails_for_blocks_that_no_member_can_persist(tmp_path: Path) -> None:
     with cluster_of(1) as cluster:
         heir, giver = cluster.agents[0], cluster.add(*files_in(tmp_path))

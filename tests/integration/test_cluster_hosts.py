@@ -61,6 +61,7 @@ def test_hosts_spread_to_a_newcomer_and_leave_a_member_without_a_failed_call():
             dpu.free(buffer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["while it lists the members", "after a missed heartbeat"])
 def test_a_host_moves_without_an_outage_whenever_a_drain_begins(monkeypatch, moment):
     fallback = FallbackConfig(heartbeat_ms=20, missed_beats=10_000)
@@ -143,6 +144,7 @@ def test_a_commit_whose_session_is_given_up_says_that_it_may_have_lasted(monkeyp
         assert heard(dpu.conversation("a")) == said
 
 
+@pytest.mark.slow
 def test_a_member_of_another_cluster_is_refused_and_one_without_a_name_is_not():
     with cluster_of(1, "--set=cluster.name=blue", "--set=metrics.listen=127.0.0.1:0") as cluster:
         blue, green = cluster.agents[0], cluster.add("--set=cluster.name=green")

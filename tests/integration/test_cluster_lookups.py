@@ -57,6 +57,7 @@ def await_compiled(agent, dpu):
     wait_until(is_compiled)
 
 
+@pytest.mark.slow
 def test_long_chains_are_looked_up_without_python(cluster):
     (agent, first, second), keys = cluster.agents, keys_of(1, 1500)
     with host_of(first) as one, host_of(second) as other, host_of(agent) as dpu:

@@ -318,6 +318,7 @@ def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path:
             assert agent.figures()["wants_total"] > 0
 
 
+@pytest.mark.slow
 def test_a_want_brings_the_blocks_of_a_holders_files(tmp_path: Path) -> None:
     files = (f"--nvme={tmp_path}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
     keys = keys_of(6, 2 * SLOTS)

@@ -131,6 +131,7 @@ async def test_stats_carry_every_part(core: FakeCore, client: ControlClient) -> 
     assert stats.device == core.device_name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [cls for cls in GRPC_STATUS if cls is not NamespaceMismatchError])
 async def test_error_of_the_core_is_raised_as_itself(
     core: FakeCore, client: ControlClient, cls: type[KvlaneError]

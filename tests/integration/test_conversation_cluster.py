@@ -75,6 +75,7 @@ def test_writers_at_all_members_lose_no_commit():
         assert (sorted(said), sum(counts(*cluster.agents))) == (sorted(wanted), 1)
 
 
+@pytest.mark.slow
 def test_a_drain_hands_conversations_to_a_member_with_files(tmp_path):
     with cluster_of(0) as cluster:
         giver, _ = cluster.add(*files_in(tmp_path / "giver")), cluster.add()

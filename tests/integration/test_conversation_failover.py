@@ -81,6 +81,7 @@ def dpu():
         yield connection
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("terms", [{}, {"window_tokens": 32, "drop_middle": True}], ids=len)
 @pytest.mark.parametrize("later", [0, 3, 300])
 @pytest.mark.parametrize("unanswered", [3, 20, 300])

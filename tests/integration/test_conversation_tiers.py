@@ -116,6 +116,7 @@ def test_versions_forks_and_holds_survive_a_kill(tmp_path, pipeline):
         assert command(agent, "list", "--json") == []
 
 
+@pytest.mark.slow
 def test_a_drop_spares_the_blocks_of_a_persistent_store(tmp_path):
     with AgentProcess(*SMALL, *files(tmp_path)) as agent, host(agent) as dpu:
         assert not (tmp_path / FILE).exists()
@@ -129,6 +130,7 @@ def test_a_drop_spares_the_blocks_of_a_persistent_store(tmp_path):
         assert (tmp_path / FILE).stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [(), (HBM,)])
 def test_a_window_demotes_and_compresses_the_middle_and_prefetch_brings_it_back(tmp_path, more):
     with AgentProcess(*SMALL, *more, *files(tmp_path)) as agent, host(agent) as dpu:
@@ -142,6 +144,7 @@ def test_a_window_demotes_and_compresses_the_middle_and_prefetch_brings_it_back(
         assert heard(chat) == said
 
 
+@pytest.mark.slow
 def test_a_lossy_pipeline_rounds_rows_and_never_tokens():
     with AgentProcess(*SMALL) as agent, host(agent, pipeline="int8") as dpu:
         chat, tokens = dpu.conversation("a"), tokens_of(0, 50)

@@ -56,6 +56,7 @@ def sent_bytes(agent):
     return stats(agent).traffic.stored_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("block_tokens", "increment"), [(16, 256), (1, 3), (64, 10), (256, 256)])
 def test_turns_of_any_length_send_each_row_once(agent, tenant, block_tokens, increment):
     with host(agent, tenant, block_tokens=block_tokens) as dpu:
@@ -103,6 +104,7 @@ def test_a_caller_may_reuse_its_buffers_and_pass_any_form_of_rows(dpu):
     assert np.shares_memory(read.rows, into)
 
 
+@pytest.mark.slow
 def test_an_append_of_more_blocks_than_one_call_lists_arrives_whole(agent, tenant):
     with host(agent, tenant, block_tokens=1) as dpu:
         said = say(chat := dpu.conversation("a"), 0, limits.MAX_WRITTEN_BLOCKS + 5)
@@ -183,6 +185,7 @@ def test_a_setting_bounds_the_versions_and_a_revert_goes_back(dpu):
     assert heard(chat, 6) == said[5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 3, 16, 20, 32, 35, 37, 39, 40])
 def test_a_rewind_goes_on_from_any_token(dpu, length):
     chat = dpu.conversation("a")
@@ -221,6 +224,7 @@ def test_a_read_returns_the_prefix_that_is_left_and_the_writer_goes_on_there(dpu
     assert heard(chat) == said
 
 
+@pytest.mark.slow
 def test_a_window_drops_the_middle_but_not_the_blocks_of_another_conversation(dpu):
     shared = say(other := dpu.conversation("other"), 0, 64)
     chat = dpu.conversation("a", window_tokens=32, drop_middle=True)
@@ -306,6 +310,7 @@ def test_metrics_and_status_count_conversations(agent, dpu):
     assert " held with " in CliRunner().invoke(main, ["status", agent.control]).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
@@ -447,6 +452,7 @@ def test_a_commit_of_options_keeps_the_tokens_of_lost_rows(dpu):
     assert said[:16] + say(chat, 1, 5) == heard(chat)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [5, 256, 300])
 @pytest.mark.parametrize("before", [0, 16, 21])
 def test_a_commit_whose_answer_was_lost_counts_once(dpu, before, count):
@@ -490,6 +496,7 @@ def lose_to_another_writer(chat, other):
         chat.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("discard", [rewind_and_append, lose_to_another_writer])
 def test_a_drop_frees_the_blocks_of_discarded_appends(dpu, discard):
     said = say(chat := dpu.conversation("a"), 0, 16)

@@ -166,6 +166,8 @@ async def test_an_agent_killed_while_blocks_move_ends_every_call_with_what_is_kn
 # An agent hangs
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_driver_that_gives_an_agent_up_waits_for_no_word_of_it(
     agent: EmulatedAgent, operator: ControlClient
 ) -> None:
@@ -177,6 +179,7 @@ def test_a_driver_that_gives_an_agent_up_waits_for_no_word_of_it(
     wait_until(lambda: operator.stats().sessions == 0)
 
 
+@pytest.mark.slow
 async def test_closing_does_not_wait_for_every_region_of_an_agent_that_hangs(
     agent: EmulatedAgent,
 ) -> None:
@@ -248,6 +251,7 @@ async def test_a_fault_while_the_agent_is_told_of_memory_ends_the_call(
         assert await dpu.match(chain(dpu, 1)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing_works", [True, False])
 @pytest.mark.parametrize("error", [OSError("too many open files"), VerbsError("no queue pair")])
 def test_an_opening_that_fails_late_says_why_and_closes_the_session(

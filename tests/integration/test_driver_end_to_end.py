@@ -71,6 +71,8 @@ async def dpu(agent: EmulatedAgent, namespace: Namespace) -> AsyncIterator[Dpu]:
         yield connected
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 async def test_a_lossy_link_loses_nothing(namespace: Namespace) -> None:
     target = "emulated:?capacity=16MiB&faults=drop=0.02,dup=0.02,reorder=0.02&seed=7"
     config = DriverConfig(verify_checksums=True)
@@ -125,6 +127,7 @@ async def test_a_closed_connection_refuses_everything(
             call()
 
 
+@pytest.mark.slow
 async def test_calls_in_flight_end_when_the_connection_is_closed(
     mortal_agent: EmulatedAgent,
 ) -> None:
@@ -165,6 +168,7 @@ async def test_a_killed_agent_fails_what_is_in_flight_and_a_new_one_serves(
         assert await again.match(keys) == 200
 
 
+@pytest.mark.slow
 async def test_an_agent_that_hangs_costs_a_deadline_and_not_for_ever(
     mortal_agent: EmulatedAgent,
 ) -> None:
@@ -205,6 +209,7 @@ async def test_a_cancelled_call_keeps_its_buffer_until_the_transfer_has_ended(
         assert alive() is None
 
 
+@pytest.mark.slow
 async def test_draining_is_told_and_stops_newcomers(mortal_agent: EmulatedAgent) -> None:
     operator = ControlClient(mortal_agent.control)
     async with await host_driver.connect(mortal_agent.control) as dpu:

@@ -53,6 +53,7 @@ def dpu(agents: Agents, request: pytest.FixtureRequest) -> Iterator[SyncDpu]:
         yield connection
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", CASES)
 async def test_random_jobs_match_the_libraries(agents: Agents, profile: str) -> None:
     async with await connect(*agents[profile]) as dpu:
@@ -100,6 +101,8 @@ def test_more_capsules_than_are_in_flight(dpu: SyncDpu) -> None:
     assert rows.tobytes() == hashlib.sha256(bytes(32)).digest() * 2600
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("is_registered", [True, False])
 def test_a_wrong_tag_is_wiped_and_not_retried(dpu: SyncDpu, is_registered: bool) -> None:
     sealed = dpu.encrypt(data := payload(3, 100), key=KEY)
@@ -191,6 +194,7 @@ async def test_cancel_and_close_end_all_writes(agents: Agents, profile: str) -> 
     await cancel_and_close(*agents[profile], random.Random(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes", [True, False])
 async def test_the_host_finishes_only_the_begun_buffer(
     agents: Agents, monkeypatch: pytest.MonkeyPatch, closes: bool
@@ -231,6 +235,7 @@ async def test_a_modelled_device_under_cancels_and_kills(tmp_path: Path) -> None
         await kill_agent(agent, "pcie", rng)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_call_that_waits_for_staging_is_never_sent() -> None:
     with agent_on("pcie") as agent:
         async with await connect(agent.control, "pcie", staging_bytes=4096) as dpu:

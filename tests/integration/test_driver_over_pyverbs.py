@@ -93,6 +93,7 @@ async def test_registered_memory_serves_both_ways(dpu: Dpu) -> None:
     await dpu.free(own)
 
 
+@pytest.mark.slow
 async def test_more_keys_than_a_send_queue_holds(dpu: Dpu) -> None:
     keys, blocks = chain(dpu, 1500), payload(1500, 128)
     assert (await dpu.store(keys, blocks)).ok.all()
@@ -101,6 +102,7 @@ async def test_more_keys_than_a_send_queue_holds(dpu: Dpu) -> None:
     assert np.array_equal(into, blocks)
 
 
+@pytest.mark.slow
 async def test_many_calls_at_once(dpu: Dpu) -> None:
     keys, blocks = chain(dpu, 300), payload(300)
     into = np.zeros_like(blocks)
@@ -139,6 +141,7 @@ def test_blocks_ask_for_relaxed_ordering_and_capsules_do_not(
     assert DRIVER.queue_depth * MAX_CAPSULE_BYTES in relaxed[False]
 
 
+@pytest.mark.slow
 def test_the_agent_names_its_device(foreign_agent: ForeignAgent) -> None:
     assert "kvlane0 port 1, GID 0: " in foreign_agent.device
     assert "(RoCE v2)" in foreign_agent.device
@@ -177,6 +180,7 @@ def test_a_driver_that_dies_leaves_no_session_and_no_block_in_use(control: str) 
         assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
 
 
+@pytest.mark.slow
 def test_an_agent_elsewhere_than_at_the_roce_port_is_refused_with_what_to_do() -> None:
     agent = start_agent()  # on the emulator's own backend, at any port
     try:

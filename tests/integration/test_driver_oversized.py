@@ -61,6 +61,7 @@ async def test_one_call_may_have_more_blocks_than_a_session_has_regions(
         assert [bytes(block) for block in into] == [block.tobytes() for block in mixed]
 
 
+@pytest.mark.slow
 async def test_many_such_calls_at_once_beside_small_ones(
     agent: EmulatedAgent, namespace: Namespace
 ) -> None:
@@ -78,6 +79,7 @@ async def test_many_such_calls_at_once_beside_small_ones(
         assert await dpu.match(keys) == 800
 
 
+@pytest.mark.slow
 def test_every_region_of_a_caller_can_be_used_beside_large_blocks(
     agent: EmulatedAgent, namespace: Namespace
 ) -> None:

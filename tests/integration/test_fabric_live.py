@@ -72,6 +72,7 @@ def exchange(dpu):
     assert (into == BLOCKS).all()
 
 
+@pytest.mark.slow
 @pytest.mark.kvlane_agent(faults="drop=0.005")
 def test_the_fixtures_of_agent_and_host_attach(dpu, kvlane_switch):
     exchange(dpu)
@@ -87,6 +88,7 @@ def test_encrypted_packets_with_dcqcn_pass_in_their_priority(tmp_path, kvlane_sw
         assert ((into == blocks).all(), dpu.counters()["tx_prio3_packets"] > 16) == (True, True)
 
 
+@pytest.mark.slow
 def test_an_agent_whose_switch_has_ended_shows_a_condition():
     with ExitStack() as undo:
         with closing(LiveSwitch(LiveSwitchSettings())) as switch:

@@ -130,6 +130,7 @@ def test_memory_is_checked_without_an_agent(address: str) -> None:
             dpu.free(memory)
 
 
+@pytest.mark.slow
 def test_a_handover_over_tls_ends_under_load_and_counts_refusals(
     address: str, tmp_path: Path
 ) -> None:
@@ -215,6 +216,7 @@ def test_a_child_connects_that_is_forked_while_a_handshake_waits(tmp_path: Path)
     assert "skipping fork() handlers" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_host_whose_member_dies_hands_its_pool_to_the_cluster() -> None:
     with cluster_of(2) as cluster:
         first, second = cluster.agents

@@ -55,6 +55,7 @@ def stores_and_retrieves(dpu: SyncDpu, seed: int) -> bool:
     return bool((into == blocks).all() and (copied == blocks).all())
 
 
+@pytest.mark.slow
 def test_every_call_in_a_child_names_the_fork_and_the_parent_goes_on(dpu: SyncDpu) -> None:
     keys, blocks = chain(dpu, 4), payload(4)
     into = dpu.alloc(4 * BLOCK).reshape(4, BLOCK)
@@ -128,6 +129,7 @@ def test_children_are_forked_while_other_threads_are_inside_calls(dpu: SyncDpu) 
     assert not wrong
 
 
+@pytest.mark.slow
 def test_an_asynchronous_connection_is_left_to_the_parent_too(
     agent: EmulatedAgent, config: DriverConfig
 ) -> None:
@@ -165,6 +167,7 @@ def attach(control: str, config: DriverConfig) -> int:
         return dpu.match(chain(dpu, 8, first_token=4000))
 
 
+@pytest.mark.slow
 def test_a_pool_hears_that_its_workers_were_forked(dpu: SyncDpu) -> None:
     _inherited[:] = [dpu]
     with ProcessPoolExecutor(1, get_context("fork")) as pool:

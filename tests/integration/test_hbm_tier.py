@@ -92,6 +92,7 @@ async def test_more_blocks_than_both_memories_hold_come_back(tmp_path: Path, lin
             assert counters["memory_dropped"] == counters["nvme_dropped"] == 0
 
 
+@pytest.mark.slow
 async def test_one_retrieve_spans_three_tiers(tmp_path: Path) -> None:
     with agent_over(tmp_path / "nvme") as agent:
         async with await connected(agent) as dpu:
@@ -134,6 +135,8 @@ async def test_what_is_deleted_is_gone_from_every_tier(tmp_path: Path) -> None:
             assert await count_right(dpu, keys[gone], blocks[gone]) == 0
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 async def test_what_was_acknowledged_as_persistent_survives_a_kill(tmp_path: Path) -> None:
     folder = tmp_path / "nvme"
     count = HBM_BLOCKS // 2
@@ -166,6 +169,7 @@ async def test_an_agent_that_stops_writes_both_memories_out(
     assert (came == count) == (write_out_ms > 0)
 
 
+@pytest.mark.slow
 def test_a_gpu_is_out_of_reach_of_the_emulated_nic() -> None:
     with pytest.raises(AssertionError, match="the emulated NIC cannot access GPU memory"):
         agent_over(None, "udp", "--set=hbm.memory=cuda").__enter__()

@@ -98,6 +98,7 @@ async def test_more_keys_than_a_capsule_holds(dpu: Dpu) -> None:
     assert (~await dpu.exist(keys)).nonzero()[0].tolist() == [1200]
 
 
+@pytest.mark.slow
 async def test_many_calls_at_once(dpu: Dpu) -> None:
     keys, blocks = chain(dpu, 300), payload(300)
     into = np.zeros_like(blocks)
@@ -154,6 +155,7 @@ async def test_without_keys_there_is_nothing_to_do(dpu: Dpu) -> None:
     assert len(await dpu.exist(np.zeros((0, 32), np.uint8))) == 0
 
 
+@pytest.mark.slow
 async def test_two_hosts_see_each_others_blocks(target: KvTarget, namespace: Namespace) -> None:
     async with (
         await target.connect(namespace) as writer,
@@ -175,6 +177,7 @@ async def test_another_tenant_cannot_name_a_block(
         assert await other.match(chain(other, 4)) == 0
 
 
+@pytest.mark.slow
 async def test_another_namespace_has_other_keys_but_may_use_a_known_one(
     target: KvTarget, namespace: Namespace, dpu: Dpu
 ) -> None:
@@ -192,6 +195,7 @@ async def test_another_layout_under_the_same_name_is_refused(
     assert caught.value.field == "kv_dtype"
 
 
+@pytest.mark.slow
 async def test_blocks_of_another_size_than_the_namespaces_are_refused(
     target: KvTarget, namespace: Namespace
 ) -> None:
@@ -244,6 +248,7 @@ def test_the_blocking_client_does_the_same(target: KvTarget, namespace: Namespac
         dpu.match(keys)
 
 
+@pytest.mark.slow
 def test_threads_share_a_blocking_client(target: KvTarget, namespace: Namespace) -> None:
     with target.connect_sync(namespace) as dpu:
         wrong: list[object] = []

@@ -80,6 +80,7 @@ async def test_a_block_that_goes_to_the_files_is_not_removed_and_a_restart_is_no
                 assert reader.blocks.match(KEYS[1:]) == len(KEYS) - 1
 
 
+@pytest.mark.slow
 async def test_a_replay_is_asked_for_as_engines_are_asked(endpoints: Endpoints) -> None:
     with AgentProcess(*SIZES, *endpoints.options) as agent, zmq.Context() as context:
         async with await connected(agent) as dpu:

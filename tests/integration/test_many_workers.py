@@ -93,6 +93,7 @@ def test_hosts_on_all_workers_share_one_store(link: str) -> None:
         assert stats.commands["RETRIEVE"] == HOSTS * ROUNDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["udp", "pcie"])
 def test_one_thread_has_several_connections_at_work(link: str) -> None:
     """Begun calls of one connection overlap, and stand beside ordinary ones of other threads."""

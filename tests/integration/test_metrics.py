@@ -69,6 +69,7 @@ async def test_figures_agree_with_what_was_done_and_outlive_the_session(link: st
     assert list(after.fallen_since(during)) == []
 
 
+@pytest.mark.slow
 async def test_what_lies_in_files_is_told_apart(tmp_path: Path) -> None:
     count = 2 * HOT_BLOCKS
     tier = (f"--nvme={tmp_path}", "--nvme-capacity=32MiB", "--nvme-segment=2MiB")
@@ -138,6 +139,7 @@ async def test_scrapes_while_sessions_come_and_go() -> None:
     ) == pytest.approx(40)
 
 
+@pytest.mark.slow
 async def test_a_scraper_that_hangs_delays_neither_data_nor_the_end() -> None:
     with AgentProcess(METRICS, *SIZES) as agent:
         host, _, port = agent.metrics.rpartition(":")
@@ -152,6 +154,7 @@ async def test_a_scraper_that_hangs_delays_neither_data_nor_the_end() -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.slow
 async def test_scrapes_go_on_until_the_agent_has_ended() -> None:
     with AgentProcess(METRICS, *SIZES) as agent:
         before = await page_of(agent)

@@ -209,6 +209,7 @@ async def test_a_full_tier_keeps_what_came_last(tmp_path: Path) -> None:
             assert there[-count // 4 :].sum() > HOT_BLOCKS
 
 
+@pytest.mark.slow
 def test_two_agents_do_not_share_a_directory(tmp_path: Path) -> None:
     with agent_over(tmp_path / "nvme"), pytest.raises(AssertionError, match="did not start"):
         agent_over(tmp_path / "nvme").__enter__()

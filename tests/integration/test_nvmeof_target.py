@@ -66,6 +66,7 @@ def host(request, shared_agent):
             host.delete(key)
 
 
+@pytest.mark.slow
 def test_values_of_any_length_are_stored_and_overwritten(host):
     for nbytes in 1, 0, 0, 8192, 8193, 0, (16 << 20) - 1, 5:
         host.store(b"key", value := Random(nbytes).randbytes(nbytes))
@@ -206,6 +207,7 @@ def test_a_lost_value_is_turned_back_only_on_request(tmp_path):
             assert host.retrieve(b"key")[0] == b"old"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "member"])
 def test_a_backup_has_the_keys_that_a_host_keeps_overwriting(kind, tmp_path):
     """The second pass lists more than a pack of new values, and the rate delays its last reads.
@@ -276,6 +278,7 @@ def test_keys_have_1_to_16_bytes_and_are_listed_in_pages(host):
         assert status_of(host.store, key, b"v") == Status.INVALID_KEY_SIZE
 
 
+@pytest.mark.slow
 def test_readers_see_whole_values_while_others_overwrite(shared_agent):
     def work(number):
         with NvmeHost(shared_agent.nvmeof[number % 2], buffer_bytes=1 << 18) as host:
@@ -306,6 +309,7 @@ def test_a_value_that_grows_during_a_retrieve_comes_whole(shared_agent, monkeypa
         writer.delete(b"growing")
 
 
+@pytest.mark.slow
 def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
     queues = [host.open_queue(number, 100, 4096) for number in (2, 3)]
     for number, queue in enumerate(queues):
@@ -320,6 +324,7 @@ def test_several_queues_carry_more_commands_than_a_session_has_credits(host):
     assert host.retrieve(b"\1\7")[0] == b"\7" * 4096
 
 
+@pytest.mark.slow
 def test_the_queues_of_all_lanes_share_one_session_and_keep_the_order_of_a_key():
     with target(RDMA, "--set=sessions.max_sessions=2") as agent, ExitStack() as undo:
         hosts = [undo.enter_context(NvmeHost(each, buffer_bytes=4096)) for each in agent.nvmeof]
@@ -393,6 +398,7 @@ def test_a_short_rdma_queue_goes_on_while_acknowledgements_are_lost(
     assert len(lost) == 4
 
 
+@pytest.mark.slow
 def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
     with target("--set=nvmeof.profile=cmx") as agent, NvmeHost(agent.nvmeof[0]) as host:
         for value in b"first", bytes(8 << 20):
@@ -405,6 +411,7 @@ def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
         assert struct.unpack_from("<HI", page, 8) == (16, 8 << 20)
 
 
+@pytest.mark.slow
 def test_namespaces_are_apart_and_only_for_their_hosts():
     namespaces = {"a": {"hosts": [HOST_NQN]}, "b": {"id": 7, "hosts": [HOST_NQN, OTHER]}}
     with target(f"--set=nvmeof.namespaces={json.dumps(namespaces)}") as agent:
@@ -429,6 +436,7 @@ def test_namespaces_are_apart_and_only_for_their_hosts():
             assert (first.retrieve(b"k")[0], dpu.exist([padded]).all()) == (b"of a", True)
 
 
+@pytest.mark.slow
 def test_a_namespace_has_its_tenants_quota_pipeline_and_metrics(tmp_path):
     options = [*KeyPlace(tmp_path).agent_options, *files_in(tmp_path / "files")]
     options += (f"--set=tenants.team={{stored_bytes: 1MiB, share: 0.5, pipeline: '{AES}'}}",)
@@ -532,6 +540,7 @@ def test_only_the_right_key_connects_and_a_refusal_is_audited(tmp_path):
     assert [sum(word in line for line in lines) for word in ("WRONG_KEY", '"STORE"')] == [2, 2]
 
 
+@pytest.mark.slow
 def test_a_draining_agent_refuses_new_hosts_and_a_stopping_one_ends_its_queues():
     with target(RDMA) as agent, NvmeHost(agent.nvmeof[1]) as host:
         host.store(b"k", b"v")

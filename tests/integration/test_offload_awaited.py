@@ -66,6 +66,7 @@ async def test_the_call_gives_its_result(dpu: Dpu, form: type) -> None:
     assert dpu.counters()["offload_agent_buffers"] == 4
 
 
+@pytest.mark.slow
 async def test_each_call_uses_its_own_key_and_direction(dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
     for key in (KEY, KEY[::-1], KEY[:16], KEY):
@@ -90,6 +91,7 @@ async def test_unregistered_memory_is_staged(dpu: Dpu) -> None:
     require_sealed(sources, targets)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_call_ends_after_its_last_write(agent: Linked, dpu: Dpu) -> None:
     sources, targets = await registered(dpu)
     with frozen(agent[0].process.pid):
@@ -129,6 +131,7 @@ async def test_closing_ends_the_call(agent: Linked, dpu: Dpu) -> None:
             await call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_announced", [True, False], ids=["known region", "new region"])
 async def test_a_call_that_has_begun_writes_nothing_after_free(
     dpu: Dpu, is_announced: bool
@@ -147,6 +150,7 @@ async def test_a_call_that_has_begun_writes_nothing_after_free(
     assert not memory.any()
 
 
+@pytest.mark.slow
 async def test_several_loops_share_a_client(dpu: Dpu) -> None:
     async def work() -> None:
         for _ in range(30):

@@ -64,6 +64,8 @@ def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_share
         assert dpu.stats().device_counters["viewed_bytes"] == 0
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_destroyed_key_leaves_no_byte_in_the_host(agent: AgentProcess, place: KeyPlace) -> None:
     with connected(agent, "gone") as dpu:
         keys, into = (

@@ -69,6 +69,8 @@ def test_rows_are_encrypted_with_their_nonces(
     assert dpu.counters()["offload_agent_buffers"] == before + 4
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @FORMS
 def test_a_wrong_tag_is_wiped(dpu: SyncDpu, monkeypatch: pytest.MonkeyPatch, form: Any) -> None:
     plain, sealed = registered(dpu, 3, 128)

@@ -17,6 +17,8 @@ def states(agent, exit_code=1):
     return [each["state"] for each in run(agent, "storage status", exit_code)["directories"]]
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_blocks_and_conversations_outlast_all_disks_in_turn(tmp_path):
     options, said = disks(folder := tmp_path / "files", 6, 2, "16MiB"), []
     with running(*options) as agent, host(agent) as dpu:

@@ -88,6 +88,8 @@ def agent(place: KeyPlace) -> Iterator[AgentProcess]:
         assert "Traceback" not in running.end()[2]
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_rotation_keeps_and_destroy_ends_every_tier(agent: AgentProcess, place: KeyPlace) -> None:
     many, late, kept = sample(1, 3 * SLOTS), sample(2), sample(3)
     with host(agent, "leaves") as dpu, host(agent, "stays") as other:
@@ -150,6 +152,8 @@ def test_a_session_learns_the_slot_size_that_encryption_needs(agent: AgentProces
         host(agent, "tight", block_bytes=SLOT_BYTES)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_files_survive_kills_while_encryption_goes_on_and_off(tmp_path: Path) -> None:
     place, folder, (keys, blocks) = KeyPlace(tmp_path), tmp_path / "nvme", sample(7, 8)
     with three_tiers(folder) as agent, host(agent, "a") as dpu:
@@ -177,6 +181,8 @@ def test_files_survive_kills_while_encryption_goes_on_and_off(tmp_path: Path) ->
         assert statuses(dpu, keys, blocks[:, 9:99], offset=9) == statuses(dpu, keys, blocks) == OK
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_cluster_members_share_blocks_and_their_destruction(tmp_path: Path) -> None:
     place, fetched, remote = KeyPlace(tmp_path), sample(8), sample(9)
     large = keys_of(10, 2), tensors(2, 2 * SLOT_BYTES)

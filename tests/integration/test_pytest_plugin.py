@@ -186,6 +186,7 @@ def test_a_template_that_cannot_start_is_reported(
         workspace.launcher.launch([], log, {"PYTHONHASHSEED": "no number"})
 
 
+@pytest.mark.slow
 def test_no_port_is_given_twice(workspace: FixtureWorkspace) -> None:
     assert len({workspace.free_port() for _ in range(300)}) == 300
 

@@ -86,6 +86,7 @@ def kinds(host: Host) -> dict[str, str]:
     return {"ipv4": host.ipv4, "link-local": host.link_local, "ipv6": host.ipv6}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ipv4", "link-local", "ipv6"])
 def test_frames_arrive_in_order_with_all_their_fields(hosts: Hosts, kind: str) -> None:
     """Also the first ones, which have to wait until the peer's MAC is known."""

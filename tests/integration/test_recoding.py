@@ -162,6 +162,7 @@ def test_recoding_keeps_its_budget(tmp_path):
         assert spent_s < 2 * 0.01 * (time.monotonic() - began_s) + 0.02
 
 
+@pytest.mark.slow
 def test_a_layout_that_the_cold_step_does_not_fit_is_refused(tmp_path):
     with running(*cold(tmp_path)) as agent:
         with pytest.raises(errors.ConfigError, match="strong needs all 4 heads"):

@@ -34,6 +34,7 @@ from kvlane_tools.testing.workspace import FixtureWorkspace
 OVER_IPV4 = IP(src="127.0.0.1", dst="127.0.0.1", id=0, flags="DF")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ip", [OVER_IPV4, IPv6(src="::1", dst="::1", fl=5)], ids=["4", "6"])
 @pytest.mark.parametrize("opcode", list(Opcode))
 def test_every_opcode_has_the_bytes_of_our_codecs(opcode: Opcode, ip: IP) -> None:
@@ -84,6 +85,7 @@ def test_a_mad_is_read_from_an_ethernet_capture_with_a_trailer(tmp_path: Path) -
     assert read[BTH].has_valid_icrc()
 
 
+@pytest.mark.slow
 def test_damaged_packets_keep_their_bytes() -> None:
     rng = random.Random(1)
     command = CommandCapsule(keys=[b"k"], descriptors=[ours.CapsuleDescriptor()])

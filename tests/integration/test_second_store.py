@@ -83,6 +83,7 @@ def test_a_block_that_is_stored_after_its_key_was_destroyed_survives_a_kill(
         assert np.array_equal(read(dpu), NEW)
 
 
+@pytest.mark.slow
 def test_a_store_that_cannot_check_its_keys_is_aborted(tmp_path: Path) -> None:
     keys = KeyPlace(tmp_path)
     with agent_in(tmp_path, *keys.agent_options, files=False) as agent, host(agent) as dpu:

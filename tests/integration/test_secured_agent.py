@@ -108,6 +108,7 @@ def test_the_manual_leads_to_a_protected_agent(
     assert "mutual TLS; PSP required; no policy" in done.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ann", "foreign", "expired", "absent"])
 def test_only_a_valid_certificate_gets_in(agent: SecuredAgent, kind: str, tmp_path: Path) -> None:
     make_certificates(tmp_path, [], ["ann"])
@@ -360,6 +361,7 @@ def test_tenants_stay_apart_over_a_restart(tmp_path: Path) -> None:
         assert other.match(keys_of(8)) == 0
 
 
+@pytest.mark.slow
 def test_events_beside_a_policy_cause_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -396,6 +398,8 @@ def test_a_list_of_ciphers_turns_the_older_tls_off(
             assert root.stats().sessions == 0
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_rejected_packets_are_audited(agent: SecuredAgent) -> None:
     nic = re.findall(r"127\.0\.0\.1:\d+", agent.device)[0]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:

@@ -84,6 +84,7 @@ def test_a_small_call_makes_no_operation(connect: Callable[..., SyncDpu]) -> Non
         wait_until(lambda call=call: ends_directly(dpu, call))
 
 
+@pytest.mark.slow
 def test_both_paths_agree(connect: Callable[..., SyncDpu]) -> None:
     """A tuple of keys takes the general path."""
     dpu, rng = connect(), np.random.default_rng(0)
@@ -168,6 +169,7 @@ def after_the_kernel(monkeypatch: pytest.MonkeyPatch, handler: Callable[[], None
     monkeypatch.setattr(queue, "call_directly", call)
 
 
+@pytest.mark.slow
 def test_an_interrupted_call_keeps_its_staging(
     connect: Callable[..., SyncDpu], agent: EmulatedAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -64,6 +64,7 @@ async def test_a_tenant_keeps_its_share_of_memory(link: str, policy: str) -> Non
         assert page.value("kvlane_tenant_evicted_blocks_total", namespace=name, **MEMORY) == lost
 
 
+@pytest.mark.slow
 async def test_without_a_share_the_same_blocks_are_gone() -> None:
     """So the test above can fail."""
     with AgentProcess(*SIZES) as agent:

@@ -73,6 +73,7 @@ def test_a_hybrid_lists_its_last_window_and_its_states(agent):
     assert (found.versions[0].tokens, found.blocks_by_tier) == (20, [2 * (5 + 3 + 1)])
 
 
+@pytest.mark.slow
 def test_leases_hold_until_their_release_and_are_never_shortened(agent):
     def request(number, *actions, **more):
         return FakeRequest(str(number), 9, kv_hints=hints(*actions), **more)
@@ -121,6 +122,7 @@ def side_requests(count):
     return [FakeRequest(f"side {n}", 5, session_id="s") for n in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hint",
     [
@@ -136,6 +138,7 @@ def test_side_requests_leave_the_held_version_and_a_renewal_moves_the_hold(agent
     assert kept_numbers(run_requests(agent, requests)) == [19, *range(21, 37)]
 
 
+@pytest.mark.slow
 def test_each_lease_of_a_request_keeps_its_blocks_until_its_own_release(agent):
     both = hints(("cpu.retain", {"lease_id": "a"}), ("cpu.retain", {"lease_id": "b"}))
     release = hints(("cpu.release", {"lease_id": "a"}))

@@ -139,6 +139,7 @@ def test_each_outcome_is_told_apart(tmp_path: Path) -> None:
     assert "part=1" in found["Mixed.test_fails_in_a_part"].detail
 
 
+@pytest.mark.slow
 def test_a_seed_makes_a_test_draw_the_same_again(tmp_path: Path) -> None:
     drawn = [
         by_test(run_fake(tmp_path, MIXED, seed=seed))["Mixed.test_draws"].detail

@@ -17,6 +17,7 @@ def lint(folder: Path) -> tuple[int, str]:
     return result.returncode, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_every_contract_is_kept() -> None:
     code, report = lint(ROOT)
     assert code == 0, report

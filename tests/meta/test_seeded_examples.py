@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.repository import ROOT
 
 _DRAW = """
@@ -24,9 +26,11 @@ def _examples(*modules: str) -> str:
     return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
+@pytest.mark.slow
 def test_an_import_does_not_change_the_examples() -> None:
     assert _examples("tests.conftest") == _examples("tests.conftest", "kvlane.limits")
 
 
+@pytest.mark.slow
 def test_control_without_our_settings_it_does() -> None:
     assert _examples("hypothesis") != _examples("hypothesis", "kvlane.limits")

@@ -78,6 +78,7 @@ def test_former_names_import(tmp_path: Path) -> None:
         import_module("host_driver.never_was")
 
 
+@pytest.mark.slow
 def test_modules_of_former_packages_are_todays_modules(tmp_path: Path) -> None:
     lines = []
     for old, new in MOVED_PACKAGES.items():
@@ -99,6 +100,7 @@ def test_released_programs_start(module: str, tmp_path: Path) -> None:
     assert (done.returncode, "usage" in done.stdout.lower()) == (0, True), done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["config", "trace.stored", "report.axes", "hardware.region"])
 def test_former_shared_module_is_found_without_driver_or_agent(name: str, tmp_path: Path) -> None:
     program = f"from importlib.util import find_spec; assert find_spec('kvlane.{name}')"

@@ -49,6 +49,7 @@ def flipped(data, raw):
     return damaged
 
 
+@pytest.mark.slow
 @given(st.data(), st.booleans())
 def test_cut_or_damaged_tables_are_refused(data, cuts):
     raw = tables_of(reach=0).raw
@@ -56,6 +57,7 @@ def test_cut_or_damaged_tables_are_refused(data, cuts):
         parse_tables(raw[: place_in(data, raw)].copy() if cuts else flipped(data, raw))
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(["layers", "heads", "head_dim", "turned_pairs", "reach", "unknown"]),
     st.integers(-2, 1 << 70) | st.text(max_size=3) | st.none() | st.floats() | st.booleans(),
@@ -71,6 +73,7 @@ def test_a_false_header_with_a_right_hash_is_refused(name, value):
             parse_tables(np.frombuffer(start + body, np.uint8))
 
 
+@pytest.mark.slow
 @given(st.data(), st.sampled_from(CALIBRATED))
 def test_a_cut_frame_is_refused(data, step):
     pipeline, frame = framed(step, "")
@@ -85,6 +88,7 @@ def test_a_damaged_frame_with_a_checksum_is_refused(data, step):
         pipeline.decode(KEY, flipped(data, frame), np.empty(BLOCK_BYTES, np.uint8))
 
 
+@pytest.mark.slow
 @given(st.data(), st.sampled_from(CALIBRATED))
 def test_a_damaged_frame_that_passes_its_slots_checksum_writes_only_its_block(data, step):
     pipeline, frame = framed(step, "")

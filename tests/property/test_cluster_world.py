@@ -30,6 +30,7 @@ def test_promises_hold(seed: int) -> None:
     assert verdict.calls > 0
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_story_each_time() -> None:
     assert run_seed(1) == run_seed(1) != run_seed(2)
 
@@ -76,6 +77,7 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
     assert told in replayed.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "most_s"), [(0, 1.5), (0.25, 2.0)])
 def test_an_update_reaches_all_within_its_budget(loss: float, most_s: float) -> None:
     figures = experiments.spread(0, 100, loss, updates=10)

@@ -46,6 +46,7 @@ YAML_PIECES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(text=st.one_of(st.text(), st.lists(YAML_PIECES).map("".join)))
 @example(text="number: !!bool x\n")
 @example(text="number: !!int ''\n")
@@ -68,6 +69,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     size=st.integers(0, 1 << 50).map(lambda size: size & ~0xFFF if size % 2 else size),
     text=TEXT,

@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -118,6 +119,7 @@ def test_counts_are_those_of_the_model(
                 assert (np.diff(array[name], axis=0) >= 0).all()
 
 
+@pytest.mark.slow
 @given(chains=prefix_chains(), sizes=sizes)
 def test_blocks_are_conserved(chains: list[list[int]], sizes: list[tuple[int, bool]]) -> None:
     accesses = accesses_of(chains)

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from unittest.mock import Mock, patch
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -42,6 +43,8 @@ def repeats(history: list[tuple[str, int]]) -> int:
     return len(frames) - len({frame[-32:-16].tobytes() for frame in frames})
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(
     st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 7)), max_size=8),

@@ -37,12 +37,14 @@ def model_hits(name: str, names: list[int], capacity: int) -> int:
     return sum(access(block) for block in names)
 
 
+@pytest.mark.slow
 @every_model
 @given(names=st.lists(st.integers(0, 14), min_size=1, max_size=120), capacity=st.integers(1, 12))
 def test_like_the_model(name: str, names: list[int], capacity: int) -> None:
     assert hits_of(name, as_accesses(names), capacity)[0] == model_hits(name, names, capacity)
 
 
+@pytest.mark.slow
 @every_exact_model
 @pytest.mark.parametrize("capacity", [10, 50])
 def test_like_the_model_for_longer(name: str, capacity: int) -> None:
@@ -75,6 +77,7 @@ def test_lru_k_for_every_k(names: list[int], capacity: int, k: int, retained: in
     assert simulated_hits(policy, as_accesses(names), capacity)[0] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(POLICIES))
 @pytest.mark.parametrize("capacity", [10, 50])
 def test_a_policy_plans_with_what_it_is_told(name: str, capacity: int) -> None:

@@ -66,6 +66,7 @@ class PlainGhosts:
             del self.lists[which][next(iter(self.lists[which]))]
 
 
+@pytest.mark.slow
 @given(steps=steps)
 def test_ghosts_like_dictionaries(steps: list[tuple[str, int, int]]) -> None:
     memory, plain = GhostMemory(KEPT, CAPACITY), PlainGhosts()
@@ -90,6 +91,7 @@ def test_ghosts_like_dictionaries(steps: list[tuple[str, int, int]]) -> None:
             assert count_in(ghosts, each) == len(plain.lists[each])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lfu", "lfu_decay", "lru", "lru_k", "mq"])
 @given(
     accessed=st.lists(st.integers(0, 11), max_size=60),

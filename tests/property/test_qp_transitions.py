@@ -191,6 +191,7 @@ def test_a_legal_transition_works_with_what_it_needs(
     assert again.state == after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RULES, ids=case_name)
 def test_each_attribute_is_needed_or_allowed_or_refused(
     case: tuple[QpState, QpState, QpType],
@@ -223,6 +224,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(kind=st.sampled_from(QpType), steps=STEPS)
 def test_any_sequence_of_modifies_follows_the_rules(
     kind: QpType, steps: list[tuple[QpState, int, bool]]

@@ -87,6 +87,7 @@ def test_its_records_hold_together(steps: list[tuple[list[int], int, str]]) -> N
     check_reuse(policy)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(turns=st.lists(st.tuples(paths, st.integers(0, 90)), max_size=40))
 def test_eviction_makes_no_orphan(turns: list[tuple[list[int], int]]) -> None:

@@ -77,6 +77,8 @@ def test_connected_operations_complete_once_in_order_with_the_right_bytes() -> N
     assert sum(run.read_closings for run in runs) >= LEAST_CLOSINGS
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @settings(max_examples=DATAGRAM_EXAMPLES)
 @given(plan=wild_plans, kind=st.sampled_from([QpType.UC, QpType.UD]))
 def test_what_arrives_unreliably_is_right(plan: Plan, kind: QpType) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -41,6 +42,7 @@ def table_of(rows: Rows) -> np.ndarray:
     return entries
 
 
+@pytest.mark.slow
 @given(ENTRIES)
 def test_batch_round_trip(rows: Rows) -> None:
     entries = table_of(rows)

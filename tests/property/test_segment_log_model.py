@@ -8,6 +8,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -123,5 +124,5 @@ class SegmentLogMachine(RuleBasedStateMachine):
         assert usage.live_bytes + usage.dead_bytes + usage.free_bytes == usage.capacity_bytes
 
 
-TestSegmentLogMachine = SegmentLogMachine.TestCase
+TestSegmentLogMachine = pytest.mark.hard(pytest.mark.slow(SegmentLogMachine.TestCase))
 TestSegmentLogMachine.settings = settings(max_examples=25, stateful_step_count=30)

@@ -218,6 +218,6 @@ class NothingLeftMachine(SharesMachine):
     parts = (0.4, 0.6)
 
 
-TestStoreMachine = StoreMachine.TestCase
+TestStoreMachine = pytest.mark.slow(StoreMachine.TestCase)
 TestNothingLeftMachine = pytest.mark.slow(NothingLeftMachine.TestCase)
 TestSharesMachine = pytest.mark.slow(SharesMachine.TestCase)

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def _payloads(burst: Burst) -> list[bytes]:
     return [burst.payload(index) for index in range(burst.count)]
 
 
+@pytest.mark.slow
 @given(_FRAMES, st.sampled_from(BATCHING), st.integers(1, 80))
 def test_frames_arrive_as_they_were_sent(
     frames: list[tuple[int, int]], receiving: str, max_frames: int

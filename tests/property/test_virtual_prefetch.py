@@ -158,6 +158,7 @@ def check_limits(
         assert moved <= prefetch.bytes_per_s * seconds
 
 
+@pytest.mark.slow
 @given(users=users, sizes=tiers)
 def test_without_guesses_from_think_times_nothing_is_prefetched(
     users: list[User], sizes: list[tuple[int, bool]]
@@ -172,6 +173,7 @@ def test_without_guesses_from_think_times_nothing_is_prefetched(
     assert outcomes[0].total("prefetched") == 0
 
 
+@pytest.mark.slow
 @given(users=users, size=st.integers(1, 24), prefetch=prefetches)
 def test_one_tier_has_nothing_to_prefetch_from(
     users: list[User], size: int, prefetch: VirtualPrefetch

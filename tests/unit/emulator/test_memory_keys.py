@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from emulator.backend import EmulatedDevice
 from kvlane.verbs.enums import QpState, WcStatus
 from tests.support.udp_ends import ALL_ACCESS, MEMORY_BYTES, UdpEnd, udp_ends
@@ -28,6 +30,7 @@ def test_every_bit_varies_whatever_the_seed() -> None:
     assert all({key >> bit & 1 for key in first} == {0, 1} for bit in range(32))
 
 
+@pytest.mark.slow
 def test_one_wrong_bit_ends_the_queue_pair() -> None:
     with udp_ends() as (first, second):
         for bit in range(32):

@@ -100,6 +100,7 @@ def test_an_agent_that_dies_at_start_takes_its_last_words_along(emulator: Write)
         EmulatedAgent(EmulatedOptions(), start_timeout_ms=60_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["ready!", "{}", "[]", "7"])
 def test_an_agent_that_says_something_else_is_none(emulator: Write, line: str) -> None:
     emulator(f"import sys\nprint({line!r}, flush=True)\n" + UNTIL_EOF)
@@ -135,6 +136,8 @@ def test_an_agent_that_ignores_everything_is_killed(
         os.kill(agent.pid, 0)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_an_agent_ends_with_a_parent_that_is_killed(emulator: Write) -> None:
     emulator(READY + UNTIL_EOF)
     parent = (
@@ -151,6 +154,7 @@ def test_an_agent_ends_with_a_parent_that_is_killed(emulator: Write) -> None:
     assert has_ended(int(died.stdout))
 
 
+@pytest.mark.slow
 def test_a_start_outlasts_its_time_limit_while_kernels_compile(
     emulator: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,7 @@ def test_adopted_key_is_pinned() -> None:
     assert plain.hexdigest() == ADOPTED_HEX
 
 
+@pytest.mark.slow
 def test_keys_do_not_depend_on_the_process(tmp_path: Path) -> None:
     program = (
         "from kvlane.keys import *; from kvlane.namespace import Namespace\n"

@@ -21,6 +21,7 @@ def folders(tmp_path):
     return made
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_changes_the_content(folders):
     file = opened(folders[:2])
     assert file.write(CONTENT)

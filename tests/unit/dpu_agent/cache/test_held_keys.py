@@ -46,6 +46,7 @@ def test_the_table_counts_as_a_dictionary_does_while_it_grows_and_shrinks():
     assert not counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
 def test_held_blocks_stay_under_every_policy_also_if_they_come_after_their_hold(policy):
     store = new_store(policy)

@@ -96,6 +96,7 @@ def test_more_changes_than_there_is_room_for_come_in_parts() -> None:
     assert told(blocks, known) == names(second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_whatever_happens_the_last_look_is_right(seed: int) -> None:
     rng = np.random.default_rng(seed)

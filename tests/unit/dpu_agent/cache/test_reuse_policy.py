@@ -97,6 +97,7 @@ def test_hits_are_prefixes() -> None:
     assert hits == prefix_hits > 0
 
 
+@pytest.mark.slow
 @compiled_only
 def test_what_was_learnt_helps_at_the_next_start() -> None:
     """Most documents are asked about once, which is not what it expects at first."""

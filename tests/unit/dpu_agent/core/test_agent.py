@@ -396,6 +396,7 @@ async def test_figures_are_the_sums_over_lanes_and_outlive_sessions() -> None:
         assert (figures.sessions, figures.data.in_flight, figures.nvme) == (0, 0, None)
 
 
+@pytest.mark.slow
 async def test_figures_are_to_be_had_while_sessions_come_and_go_and_at_the_end() -> None:
     pages: list[AgentFigures] = []
     over = threading.Event()

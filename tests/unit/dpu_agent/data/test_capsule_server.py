@@ -455,6 +455,7 @@ def test_executed_commands_are_counted_by_name_and_refused_ones_are_not() -> Non
     assert rig.server.executed == {"MATCH": 1, "STORE": 1}
 
 
+@pytest.mark.slow
 def test_stores_that_kernels_write_to_live_as_long_as_the_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

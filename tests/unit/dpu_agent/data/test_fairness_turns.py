@@ -38,6 +38,7 @@ def flood(rig: SharedLane, hosts: list[CapsuleHost]) -> list[int]:
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [1, 3])
 def test_tenants_share_by_weight_and_gain_nothing_by_sessions(weight: int) -> None:
     rig = SharedLane(limited(weight=weight))
@@ -75,6 +76,7 @@ def test_a_slow_host_delays_others_only_if_shares_are_asked_for(
     assert len(other.responses()) == (0 if waits else 1)
 
 
+@pytest.mark.slow
 def test_a_higher_class_gets_more_and_none_starves() -> None:
     rig = SharedLane(Fairness(FairnessConfig(yielding_gap_us=0)))
     hosts = [rig.host(name, service_class=name) for name in ("realtime", "batch", "background")]

@@ -67,6 +67,7 @@ def test_without_regions_nothing_is_inside() -> None:
 addresses = st.one_of(st.integers(0, 300), st.integers(TOP - 300, TOP - 1))
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.integers(0, 5), st.tuples(addresses, st.integers(1, 300)), max_size=4),
     st.lists(

@@ -32,6 +32,7 @@ def abandon(lane):
     lane.server.close(lane.host.session)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("directories", "parity"), [(1, 0), (3, 0), (3, 1), (5, 2)])
 def test_blocks_of_any_length_are_read_without_python(tmp_path, directories, parity):
     lengths = [1, 4095, 4096, 4097, 5 * 4096, (128 << 10) + 1, 97 * 4096, LONGEST_BYTES - 1]
@@ -46,6 +47,7 @@ def test_blocks_of_any_length_are_read_without_python(tmp_path, directories, par
         lane.require_no_leak()
 
 
+@pytest.mark.slow
 def test_a_retrieve_larger_than_memory_evicts_its_own_pieces_also_after_a_restart(tmp_path):
     numbers = list(range(2 * MEMORY_BYTES // (256 << 10)))
     with ReadingLane(tmp_path) as first:
@@ -76,6 +78,7 @@ def test_a_match_prefetches_and_its_retrieve_reads_nothing_again(lane):
     assert lane.tiers.noticed == []
 
 
+@pytest.mark.slow
 def test_prefetch_keeps_to_its_rate_and_to_an_eighth_of_memory(tmp_path):
     numbers = list(range(12))
     for rate, expected in ((1, 1), (0, MEMORY_BYTES // 8 // (128 << 10))):
@@ -118,6 +121,7 @@ def test_a_store_during_a_read_gets_the_key_because_the_ssd_may_evict_it(lane):
     assert lane.found([1]) == [1]
 
 
+@pytest.mark.slow
 def test_a_stall_sends_queued_and_new_reads_to_the_tier_thread(lane):
     lane.put_on_ssd(stuck := list(range(100, 100 + QUEUE_DEPTH)), 100)
     other = lane.attach(2)
@@ -165,6 +169,7 @@ def test_a_segment_that_compaction_frees_during_a_read_is_not_trusted(tmp_path):
         lane.require_no_leak()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["a changed byte", "a short file"])
 def test_a_failed_read_sends_no_byte_and_goes_to_the_tier_thread(lane, damage):
     path = max(segment_files(lane.paths[0]), key=lambda each: any(each.read_bytes()[FIRST_BATCH:]))

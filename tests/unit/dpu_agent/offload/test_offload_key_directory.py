@@ -45,6 +45,8 @@ def test_rotations_keep_blocks_readable(place: KeyPlace) -> None:
     assert {decoded(p, frame) for p in (running, place.start()) for frame in frames} == {PLAIN}
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_members_with_their_own_master_file_work_in_each_step(place: KeyPlace) -> None:
     old, there = (shutil.copy(place.master, f"{place.master}.{n}") for n in ("old", "there"))
     frames = {"a": encoded(place.start())}
@@ -116,6 +118,8 @@ def failing_after(syncs: int):
     return patch.object(os, "fsync", side_effect=results)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("syncs", range(12))
 def test_an_interrupted_master_rotation_loses_nothing(place: KeyPlace, syncs: int) -> None:
     frame = encoded(place.start())

@@ -46,6 +46,8 @@ def keys(tmp_path):
     return Keys(tmp_path)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @either
 def test_any_flipped_bit_is_found_and_changes_no_key(keys, which):
     keys.run("destroy", "a", "--yes")
@@ -61,6 +63,7 @@ def test_any_flipped_bit_is_found_and_changes_no_key(keys, which):
         assert reader.files.is_behind
 
 
+@pytest.mark.slow
 @either
 @pytest.mark.parametrize("content", [b"", b"[]", None])
 @pytest.mark.parametrize("repair", ["start", "scrub", "init"])

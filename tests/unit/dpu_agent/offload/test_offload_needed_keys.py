@@ -49,6 +49,7 @@ def files(tmp_path: Path) -> Files:
     return Files(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["directory", "content", "foreign", "file", "backup"])
 def test_an_agent_without_its_keys_does_not_start(files: Files, loss: str) -> None:
     backup = files.file.read_bytes()

@@ -41,6 +41,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> KeyPlace:
     return KeyPlace(tmp_path_factory.mktemp("keys"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LOSSLESS)
 def test_a_session_without_steps_decodes_every_chain(place: KeyPlace, text: str) -> None:
     writer, reader = place.start(text), place.start("")
@@ -55,6 +56,7 @@ def test_a_session_without_steps_decodes_every_chain(place: KeyPlace, text: str)
                 writer.encode(KEY, noise, np.empty(room, np.uint8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lossy", ["fp8-e4m3", "fp8-e5m2", "int8", "int4"])
 @pytest.mark.parametrize("nbytes", [6, 258, 4096])
 def test_later_steps_add_no_loss(place: KeyPlace, lossy: str, nbytes: int) -> None:

@@ -120,6 +120,7 @@ def test_malformed_jobs_are_answered(rig: OffloadRig) -> None:
     assert refusal.status is CommandStatus.BAD_OPCODE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [WrOpcode.RDMA_READ, None, WrOpcode.RDMA_WRITE])
 def test_an_ended_session_gets_no_write_and_keeps_no_workspace(
     rig: OffloadRig, held: WrOpcode | None
@@ -197,6 +198,8 @@ def test_modelled_accelerators_are_shared(tmp_path: Path, monkeypatch: pytest.Mo
         Accelerators(str(path), model_rates=False)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [None, 0, 1, 2])
 def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
     rig: OffloadRig, tmp_path: Path, damaged: int | None

@@ -77,6 +77,8 @@ def known_host(rig, steps, tenant="a"):
     return host
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", PIPELINES)
 def test_each_side_reads_the_frames_of_the_other(rig, place, steps):
     host, pythons, threads = rig.host(steps), keys_from(1), keys_from(100)
@@ -102,6 +104,8 @@ def test_each_side_reads_the_frames_of_the_other(rig, place, steps):
     assert counts["encoded_bytes"] == 2 * sum(len(rig.stored(key)) for key in threads)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", SOME)
 @pytest.mark.parametrize("at", [16, 22, 24, 40, -5, -1])
 def test_a_changed_frame_costs_only_its_block(rig, steps, at):
@@ -113,6 +117,8 @@ def test_a_changed_frame_costs_only_its_block(rig, steps, at):
     assert rig.offload.counts["decoded_blocks"] == len(keys) - 1
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", SOME)
 @pytest.mark.parametrize("block", [NOISE, EVEN], ids=["noise", "even"])
 def test_a_frame_of_another_length_sends_no_byte(rig, steps, block):
@@ -166,6 +172,7 @@ def test_a_frame_outlasts_its_pipeline_but_opens_only_for_its_tenant(rig):
     assert retrieve(rig, known_host(rig, f"zstd,{AES}", "b"), keys_from(100)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", KINDS[0][1:])
 def test_python_fills_the_trimmed_slots_after_a_rotation(rig, place, compression):
     host = known_host(rig, f"{compression},{AES}")
@@ -179,6 +186,7 @@ def test_python_fills_the_trimmed_slots_after_a_rotation(rig, place, compression
     assert set(retrieve(rig, host, keys_from(200))) == {KeyStatus.NOT_FOUND}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [None, 0, 1, 2, 3])
 def test_a_session_may_end_at_any_stage(rig, waits):
     for _ in range(5):  # more than there are tasks

@@ -91,6 +91,7 @@ def by_python(steps, sources):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", CHAINS, ids=name_of)
 def test_outputs_are_those_of_python_in_both_directions(jobs, steps):
     outputs = jobs.run(steps, SOURCES)
@@ -113,6 +114,7 @@ def test_random_nonces_differ(jobs):
     assert (len({each[:12] for each in outputs}), jobs.rig.python_commands) == (40, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", CHAINS[::2], ids=name_of)
 def test_a_target_needs_the_length_of_its_output_and_no_more(jobs, steps):
     (output,) = by_python(steps, [source := SOURCES[-1]])
@@ -185,6 +187,7 @@ def test_jobs_need_no_view_of_the_slots():
     jobs.rig.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [WrOpcode.RDMA_READ, None, WrOpcode.RDMA_WRITE])
 def test_an_ended_session_gets_no_write_and_keeps_no_task(jobs, held):
     rig = jobs.rig

@@ -38,6 +38,7 @@ def test_a_store_with_shares_passes_too(colder: bool, caplog: pytest.LogCaptureF
     assert caplog.records == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [WrOpcode.SEND, WrOpcode.RDMA_READ, WrOpcode.RDMA_WRITE])
 def test_a_device_that_carries_nothing_is_reported_in_the_end(
     lost: WrOpcode, caplog: pytest.LogCaptureFixture

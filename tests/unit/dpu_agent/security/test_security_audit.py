@@ -118,6 +118,7 @@ def test_verify_names_the_record(edit: Callable[[Lines], Lines], expected: tuple
     assert found() == [expected]
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_noticed() -> None:
     write_run(1)
     whole, rng = LOG.read_bytes(), Random(1)
@@ -177,6 +178,8 @@ def test_text_stays_text() -> None:
     assert "\\x1b[2J[red]" in shown
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_the_chain_continues_after_kill_9() -> None:
     program = (
         "import os; from dpu_agent.security.audit import *\n"
@@ -279,6 +282,7 @@ def test_the_agent_follows_a_rename() -> None:
     assert warnings() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".1", "-20270101", ".old", ".1.gz"])
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_the_chain_continues_after_a_rotation_while_stopped(suffix: str, has_crashed: bool) -> None:

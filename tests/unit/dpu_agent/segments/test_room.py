@@ -189,6 +189,7 @@ def test_a_full_tier_takes_blocks_and_deletes(folder: Path, order: str) -> None:
     full.log.close()
 
 
+@pytest.mark.slow
 def test_deletes_in_files_full_of_persistent_blocks_evict_none(folder: Path) -> None:
     """Deletes are spread evenly, so no segment is worth compacting for a long time."""
     full = FullTier(folder)
@@ -224,6 +225,7 @@ def test_few_files_refuse_a_delete_and_evict_no_persistent_block(folder: Path) -
     full.log.close()
 
 
+@pytest.mark.slow
 def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None:
     full, count = FullTier(folder), BLOCKS // 3 // BATCH * BATCH
     for first in range(0, count, BATCH):
@@ -241,6 +243,7 @@ def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None
     full.log.close()
 
 
+@pytest.mark.slow
 def test_what_a_device_has_stays_when_it_takes_no_more(folder: Path) -> None:
     """However many more blocks come; they would evict readable blocks for nothing."""
     full = FullTier(folder)

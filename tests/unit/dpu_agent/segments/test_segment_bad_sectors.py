@@ -57,6 +57,7 @@ def readable(log):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "parity"), [(3, 1), (6, 2)])
 def test_bad_sectors_of_all_directories_in_different_stripes_cost_no_block(tmp_path, count, parity):
     log, faults = with_faults(striped(tmp_path, count, parity))
@@ -80,6 +81,7 @@ def test_a_bad_sector_does_not_spread_the_damage_of_another_stripe(tmp_path, unr
         assert contents(log, BLOCK_BYTES) == {1: 1}
 
 
+@pytest.mark.slow
 def test_a_rebuild_with_parity_left_reads_around_unreadable_pages(tmp_path):
     with degraded(tmp_path / "log", 1) as (log, faults, kept):
         faults.bad_pages = frozenset(PAGES[::3])

@@ -116,6 +116,7 @@ def test_the_descriptor_is_readable_while_there_are_completions(tmp_path: Path) 
     log.close()
 
 
+@pytest.mark.slow
 def test_a_full_log_takes_deletes_and_compaction_makes_room(tmp_path: Path) -> None:
     log = SegmentLog.open(config_for(tmp_path))
     locations = fill(log)
@@ -361,6 +362,7 @@ def test_compaction_does_not_go_through_the_entries_of_full_segments(
     log.close()
 
 
+@pytest.mark.slow
 def test_a_full_log_finds_its_emptiest_segments_without_a_look_into_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

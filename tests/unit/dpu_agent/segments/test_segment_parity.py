@@ -162,6 +162,7 @@ def test_a_directory_that_has_failed_returns_as_stale(tmp_path, fault):
         assert (lost_of(log), contents(log, BLOCK_BYTES)) == ({2: "is stale"}, kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", [{1}, {0, 1, 2}])
 def test_disks_that_are_full_at_a_start_stay_sound(tmp_path, monkeypatch, full):
     config, kept = filled(tmp_path, 20, count=3, parity=1, segments=24)
@@ -186,6 +187,7 @@ def test_disks_that_are_full_at_a_start_stay_sound(tmp_path, monkeypatch, full):
     assert min(each.generation for each in manifests) >= old["generation"] + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", ["idle", "writes", "crash"])
 def test_an_absent_directory_is_stale_only_if_it_has_missed_a_stripe(tmp_path, history):
     config = striped(tmp_path / "log", 4, 2 if history == "writes" else 1, 24)
@@ -208,6 +210,7 @@ def test_an_absent_directory_is_stale_only_if_it_has_missed_a_stripe(tmp_path, h
         assert contents(log, BLOCK_BYTES) == kept
 
 
+@pytest.mark.slow
 def test_an_older_copy_of_a_directory_is_stale(tmp_path):
     config, kept = filled(folder := tmp_path / "log")
     shutil.copytree(folder / "disk-1", tmp_path / "old")
@@ -346,6 +349,7 @@ def test_another_parity_or_number_of_directories_is_refused_with_nothing_changed
         assert contents(log, BLOCK_BYTES) == kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 5])
 def test_a_directory_of_another_log_is_named(tmp_path, at):
     (config, _), (other, _) = filled(tmp_path / "log", 1), filled(tmp_path / "other", 1)
@@ -355,6 +359,7 @@ def test_a_directory_of_another_log_is_named(tmp_path, at):
         SegmentLog.open(replace(config, directories=tuple(paths)))
 
 
+@pytest.mark.slow
 def test_three_missing_directories_stop_the_opening_and_may_return(tmp_path):
     config, kept = filled(tmp_path)
     for path in config.directories[:3]:

@@ -17,6 +17,7 @@ from tests.support.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for, f
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("times", [1, 1 << 30])
 @pytest.mark.parametrize("fault", ["fail_writes", "fail_syncs"])

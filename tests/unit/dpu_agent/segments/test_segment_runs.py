@@ -58,6 +58,7 @@ def test_a_run_longer_than_a_batch_and_a_segment(tmp_path):
     require_contents(log, config, {0: 1, 1: 2, 2: 3}, 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_repeated_keys_and_deletes_in_overlapping_runs(tmp_path, seed):
     rng, config = random.Random(seed), config_of(tmp_path, segment_bytes=1 << 19)

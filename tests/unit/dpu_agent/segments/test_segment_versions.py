@@ -90,6 +90,7 @@ def test_files_of_version_1_open_whole_and_take_new_records(tmp_path: Path) -> N
     assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dying", [range(1, 9), range(9, 36), range(1, 36)], ids=str)
 def test_tenants_and_marks_outlive_the_compaction_of_any_segment(
     tmp_path: Path, dying: range
@@ -108,6 +109,7 @@ def test_tenants_and_marks_outlive_the_compaction_of_any_segment(
     assert [key for key in before if before[key][1]] == [key_of(0), key_of(36)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dying", [range(1, 9), range(9, 36), range(1, 36)], ids=str)
 def test_the_highest_stamp_outlives_the_compaction_of_any_segment(
     tmp_path: Path, dying: range

@@ -77,6 +77,7 @@ def scans(monkeypatch):
     return states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parity", [0, 1])
 def test_a_start_scans_only_open_segments_and_keeps_no_key_of_the_others(tmp_path, scans, parity):
     with closing(SegmentLog.open(written(tmp_path, parity))) as log:
@@ -97,6 +98,7 @@ def test_a_start_after_a_clean_stop_reads_no_unused_room(tmp_path, monkeypatch):
     assert sum(nbytes) <= 32 << 10
 
 
+@pytest.mark.slow
 def test_damaged_summaries_lose_nothing_and_the_start_writes_them_again(tmp_path, scans):
     config = written(tmp_path)
     for path, made in (damaged := summarized(tmp_path)).items():
@@ -137,6 +139,7 @@ def test_a_log_without_summaries_opens_whole_after_a_kill_at_any_write_of_its_mi
         assert len(summarized(root)) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["summary", "header"])
 def test_listing_scrubbing_and_compaction_need_only_summary_or_headers(tmp_path, part):
     with closing(SegmentLog.open(config := written(tmp_path))) as log:
@@ -154,6 +157,7 @@ def test_listing_scrubbing_and_compaction_need_only_summary_or_headers(tmp_path,
         require_whole(log)
 
 
+@pytest.mark.slow
 def test_a_record_without_summary_and_header_is_a_loss_but_is_still_served(tmp_path):
     with closing(SegmentLog.open(written(tmp_path))) as log:
         told, first = [], next(each for each in log.records() if each.key == key_of(0))
@@ -201,6 +205,7 @@ def test_a_copy_of_a_segment_is_refused_by_name(tmp_path):
         SegmentLog.open(config)
 
 
+@pytest.mark.slow
 def test_a_rebuild_fills_the_summaries_too(tmp_path, scans):
     config = written(tmp_path, parity=1)
     for lost in range(3):

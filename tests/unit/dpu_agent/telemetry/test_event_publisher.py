@@ -74,6 +74,7 @@ async def test_changes_that_a_failure_has_lost_follow_the_restart(config, monkey
     await watching
 
 
+@pytest.mark.slow
 def test_a_reader_that_cannot_ask_learns_what_is_new(config: EventsConfig, rig: Rig) -> None:
     with EventReader(config.endpoint) as reader:
         # A sign of life shows that the subscription has arrived.
@@ -82,6 +83,7 @@ def test_a_reader_that_cannot_ask_learns_what_is_new(config: EventsConfig, rig: 
         follow(reader, lambda: reader.blocks.match(NAMES) == 2)
 
 
+@pytest.mark.slow
 def test_a_reader_knows_when_the_publisher_has_stopped(config: EventsConfig) -> None:
     rig = Rig()
     rig.put(0, 2)
@@ -93,6 +95,7 @@ def test_a_reader_knows_when_the_publisher_has_stopped(config: EventsConfig) -> 
         follow(reader, lambda: len(reader.blocks) == 0)
 
 
+@pytest.mark.slow
 def test_maps_serve_a_subscriber_of_the_first_release(config: EventsConfig) -> None:
     """Its manual had batches as maps, and answers to a replay as number and batch."""
     rig, fields = Rig(as_maps=True), ["ts", "events", "data_parallel_rank"]
@@ -117,6 +120,7 @@ def test_maps_serve_a_subscriber_of_the_first_release(config: EventsConfig) -> N
         publisher.close()
 
 
+@pytest.mark.slow
 def test_news_and_replays_are_unpacked_alike(config: EventsConfig) -> None:
     """Three parts, as vLLM's example of a subscriber takes them from a SUB and a REQ socket."""
     rig, topic = Rig(), "kv-événements <b>"

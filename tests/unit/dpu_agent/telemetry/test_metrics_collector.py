@@ -198,6 +198,7 @@ def test_the_causes_of_evictions_add_up_for_every_tier() -> None:
         assert sum(of_tier) == store.stats.evicted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ['x"\\{}=,äö\u4e2d', *(text for text, _ in USER_TEXTS)])
 def test_any_name_of_a_namespace_is_a_label(name: str) -> None:
     page = page_for(replace(IDLE, tenants={5: name}))

@@ -96,6 +96,7 @@ def test_an_address_of_another_machine_is_said() -> None:
         MetricsServer("192.0.2.1:0", lambda: BUSY)
 
 
+@pytest.mark.slow
 def test_scrapers_that_do_not_read_keep_nobody_waiting() -> None:
     with serving() as server, contextlib.ExitStack() as slow:
         for _ in range(module._MOST_SCRAPES - 1):
@@ -104,6 +105,7 @@ def test_scrapers_that_do_not_read_keep_nobody_waiting() -> None:
         assert scrape(server.address).samples
 
 
+@pytest.mark.slow
 def test_too_many_connections_are_closed_and_make_room_again() -> None:
     with serving() as server:
         with contextlib.ExitStack() as all_of_them:
@@ -144,6 +146,7 @@ def test_a_failure_is_logged_and_the_next_scrape_served(caplog: pytest.LogCaptur
         assert scrape(server.address).samples
 
 
+@pytest.mark.slow
 def test_the_end_waits_for_a_snapshot_and_for_no_scraper() -> None:
     inside, unpin_held, closed = threading.Event(), threading.Event(), threading.Event()
     asked: list[int] = []

@@ -45,6 +45,7 @@ def test_a_contradictory_entry_is_refused_with_its_cause(text, cause):
         config(text)
 
 
+@pytest.mark.slow
 def test_the_number_of_entries_is_limited():
     entries = [f"t{number}: {{weight: 2}}" for number in range(MAX_TENANT_ENTRIES + 1)]
     assert not config(f"tenants: {{{', '.join(entries[1:])}}}").tenant_table().shares

@@ -53,6 +53,7 @@ class Bench:
         return self.memory.content(0, length) if good else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [1, 3, 19])
 @pytest.mark.parametrize("element_bytes", ELEMENT_BYTES)
 @pytest.mark.parametrize("nbytes", [8193, 65536, LONG, BLOCK_BYTES])

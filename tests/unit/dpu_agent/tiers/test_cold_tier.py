@@ -158,6 +158,7 @@ def test_many_blocks_take_as_many_calls_of_the_stores_as_two() -> None:
     assert store_calls_to_bring(40) == store_calls_to_bring(2)
 
 
+@pytest.mark.slow
 def test_millions_that_do_not_fit_are_forgotten_a_part_at_a_time() -> None:
     rig = Rig(cold=8)
     count = 20_000

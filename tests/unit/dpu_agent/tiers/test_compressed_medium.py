@@ -108,6 +108,7 @@ def close(rig: Rig) -> None:
     rig.log.close()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compresses", [True, False])
 def test_blocks_of_any_length_and_kind_come_back(tmp_path: Path, compresses: bool) -> None:
     rig = Rig(open_log(tmp_path), compresses=compresses)
@@ -157,6 +158,7 @@ def test_deleted_blocks_are_not_found(rig: Rig) -> None:
     assert statuses == (ItemStatus.NOT_FOUND, OK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compresses", [True, False])
 def test_both_kinds_are_read_after_a_restart_with_any_setting(
     tmp_path: Path, compresses: bool
@@ -178,6 +180,7 @@ def test_both_kinds_are_read_after_a_restart_with_any_setting(
     close(again)
 
 
+@pytest.mark.slow
 def test_blocks_that_were_compacted_are_read_where_they_are_now(rig: Rig) -> None:
     blocks = [numbers(n, 400_000) for n in range(40)]
     done = rig.append(*blocks)
@@ -193,6 +196,7 @@ def test_blocks_that_were_compacted_are_read_where_they_are_now(rig: Rig) -> Non
         assert rig.read((place, 400_000)) == [(OK, blocks[number].tobytes())]
 
 
+@pytest.mark.slow
 def test_a_full_log_is_told_and_takes_no_harm(tmp_path: Path) -> None:
     rig = Rig(open_log(tmp_path, segments=4))
     there: dict[int, int] = {}
@@ -210,6 +214,7 @@ def test_a_full_log_is_told_and_takes_no_harm(tmp_path: Path) -> None:
     close(rig)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [noise, numbers])
 def test_blocks_that_found_no_room_are_not_counted_as_stored(
     tmp_path: Path, kind: Callable[[int, int], np.ndarray]
@@ -239,6 +244,7 @@ def test_a_device_that_fails_is_told(tmp_path: Path) -> None:
     close(rig)
 
 
+@pytest.mark.slow
 def test_bytes_that_rot_in_the_file_are_bad(tmp_path: Path) -> None:
     rig = Rig(open_log(tmp_path))
     block = numbers(1, 65536)
@@ -284,6 +290,7 @@ def crafted(rig: Rig, payload: bytes) -> int:
     return done.locations[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "payload",
     [
@@ -398,6 +405,7 @@ def test_the_log_sees_appends_in_the_order_in_which_they_were_asked_for(tmp_path
     close(rig)
 
 
+@pytest.mark.slow
 def test_few_blocks_are_compressed_before_those_are_written() -> None:
     rig = Rig(PolledMedium())
     assert isinstance(rig.log, PolledMedium)

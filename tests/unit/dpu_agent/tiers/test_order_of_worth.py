@@ -100,6 +100,7 @@ class Files:
             self._log.compact_once(1 << 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_shares", [False, True])
 @pytest.mark.parametrize("limit", SLOTS)
 @pytest.mark.parametrize(("old", "new"), list(product(KINDS, KINDS)))
@@ -115,6 +116,7 @@ def test_each_kind_displaces_only_its_equals_and_lower_ones(tmp_path, old, new, 
             assert (taken, files.count(olds) < before) == (24, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("limit", SLOTS)
 def test_a_flood_of_cache_costs_nothing_and_leaves_room_to_be_made(tmp_path, limit, seed):
@@ -125,6 +127,7 @@ def test_a_flood_of_cache_costs_nothing_and_leaves_room_to_be_made(tmp_path, lim
         assert files.put(PERSISTENT, 8)[1] == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_shares", [False, True])
 @pytest.mark.parametrize("limit", SLOTS)
 def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, limit, has_shares):
@@ -136,6 +139,7 @@ def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, 
             assert (files.put(PERSISTENT, 8)[1], files.count(kept)) == (8, len(kept))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks", [64, 76, 84])
 def test_deletes_of_cache_cost_no_persistent_block(tmp_path, blocks):
     with closing(Files(tmp_path, "bytes")) as files:

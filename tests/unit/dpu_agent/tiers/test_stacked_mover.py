@@ -95,6 +95,7 @@ def fill_middle(rig: StackRig, keys: Sequence[int]) -> None:
     assert [rig.places(key) for key in keys] == ["w"] * len(keys)
 
 
+@pytest.mark.slow
 @ANY_MIDDLE
 def test_more_is_kept_than_the_middle_holds(warm: int) -> None:
     rig = StackRig(hot=48, warm=warm, cold=128)
@@ -152,6 +153,7 @@ def test_what_files_have_already_pushes_nothing_out_of_the_middle() -> None:
     assert [rig.places(key) for key in others] == ["w"] * len(others)
 
 
+@pytest.mark.slow
 @ANY_MIDDLE
 def test_more_comes_up_than_the_middle_holds(warm: int) -> None:
     rig = StackRig(hot=64, warm=warm, cold=128)

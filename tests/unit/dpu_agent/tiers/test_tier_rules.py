@@ -35,5 +35,6 @@ def test_a_changed_rule_changes_agent_and_simulator(
     assert changed[rule] == ["agent", "simulator"]
 
 
+@pytest.mark.slow
 def test_control_unchanged_rules_change_neither(changed: dict[str, list[str]]) -> None:
     assert changed["none"] == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dpu_agent.tiers.lower_tiers import WriteOut, WrittenOut, published_keys
 from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.capsule_host import key_array
@@ -76,6 +78,7 @@ def test_the_memory_below_goes_first_so_that_nothing_is_pushed_out_of_it() -> No
     assert all("c" in rig.places(key) for key in range(1, 7))
 
 
+@pytest.mark.slow
 def test_there_may_be_any_number_of_blocks_that_are_in_files_already() -> None:
     rig = Rig(hot=4000, cold=8000)
     rig.store(1, 2)

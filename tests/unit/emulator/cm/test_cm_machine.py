@@ -478,6 +478,7 @@ def test_what_is_alive_is_not_driven_out() -> None:
     assert all(one.states == (CmState.ESTABLISHED,) * 2 for one in made)
 
 
+@pytest.mark.slow
 def test_a_flood_of_requests_fills_no_more_than_the_backlog() -> None:
     pair = CmPair()
     for index in range(1000):

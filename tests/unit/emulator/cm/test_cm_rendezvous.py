@@ -78,6 +78,7 @@ def test_releasing_twice_takes_nothing_from_the_next(book: Rendezvous) -> None:
     assert book.resolve(TCP, IP, 7471) == bytes(16)
 
 
+@pytest.mark.slow
 def test_the_note_of_a_process_that_died_is_ignored(tmp_path: Path) -> None:
     book = Rendezvous(tmp_path / "notes")
     code = (

@@ -172,6 +172,7 @@ def test_more_mads_than_a_queue_holds_are_lost_without_an_error() -> None:
         gsi.send([OutgoingMad(second.gids[0], bytes(256))])
 
 
+@pytest.mark.slow
 def test_communications_leave_nothing_behind(two: tuple[Listening, Listening]) -> None:
     a, b = two
     b.listen(SERVICE)

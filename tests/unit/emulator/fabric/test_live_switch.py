@@ -48,6 +48,7 @@ def received(link, room=16):
     return [(burst.payload(at), int(burst.frames.tos[at])) for at in range(burst.count)]
 
 
+@pytest.mark.slow
 def test_frames_arrive_whole_and_in_order_also_in_small_bursts(undo):
     switch, got = started(undo), []
     a, b = attached(undo, switch), attached(undo, switch)
@@ -100,6 +101,7 @@ def test_a_frame_for_nobody_is_counted_and_returns_its_credit(undo):
     wait_until(lambda: switch.totals()["drops"] == 40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pfc", ["off", "0,3", list(range(8))])
 def test_the_largest_switch_starts_without_more_settings(undo, pfc):
     assert started(undo, ports=64, pfc=pfc).totals()["nics"] == 0

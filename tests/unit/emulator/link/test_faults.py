@@ -86,6 +86,7 @@ def drain(link: FaultLink | MemoryLink, now: int) -> list[bytes]:
 both_ways = pytest.mark.parametrize("way", ["outward", "inward"])
 
 
+@pytest.mark.slow
 @both_ways
 def test_without_faults_nothing_changes(way: str, open_line: OpenLine) -> None:
     line = open_line(FaultPlan())
@@ -117,6 +118,8 @@ def test_duplicate(way: str, open_line: OpenLine) -> None:
     assert arrived == sorted(arrived)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @both_ways
 def test_reorder(way: str, open_line: OpenLine) -> None:
     line = open_line(FaultPlan(reorder=0.1))
@@ -131,6 +134,8 @@ def test_reorder(way: str, open_line: OpenLine) -> None:
     assert 1 <= late <= 3 * MAX_OVERTAKING_FRAMES
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @both_ways
 def test_corrupt_spoils_as_many_frames_as_it_says(way: str, open_line: OpenLine) -> None:
     line = open_line(FaultPlan(corrupt=0.1))

@@ -118,6 +118,7 @@ def test_frames_arrive_as_they_were_sent(pair: Pair, sizes: list[int]) -> None:
     assert receiver.lost_receiving == 0
 
 
+@pytest.mark.slow
 def test_many_frames_keep_their_order(pair: Pair) -> None:
     sender, receiver = pair
     payloads = numbered(list(islice(cycle([1040, 1040, 1040, 300, 16, 4116]), 3000)))
@@ -292,6 +293,7 @@ def fill_up(tcp: socket.socket) -> None:
             time.sleep(SETTLE_S)
 
 
+@pytest.mark.slow
 def test_a_full_socket_ends_the_burst_and_what_it_did_not_take_goes_later(pair: Pair) -> None:
     """Loopback never fills a UDP socket, so for a while a TCP socket that is full has its place:
     it takes no notice of the peer's name, and its errors are as real."""

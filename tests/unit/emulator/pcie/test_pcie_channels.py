@@ -52,6 +52,7 @@ def pattern(nbytes: int, seed: int) -> np.ndarray:
     return np.random.default_rng(seed).integers(0, 256, nbytes, np.uint8)
 
 
+@pytest.mark.slow
 def test_copies_of_every_length_are_whole_and_nothing_beside_them(channels: Channels) -> None:
     source = pattern(ROOM, 1)
 

@@ -47,6 +47,7 @@ def content_of(nbytes: int) -> bytes:
     return np.random.default_rng(nbytes).integers(0, 256, nbytes, np.uint8).tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("nbytes", [0, 1, 4095, 65_537, (5 << 20) + 3])
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])

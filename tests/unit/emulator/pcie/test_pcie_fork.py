@@ -21,6 +21,7 @@ from tests.support.verbs_backends import ALL_ACCESS, Pair
 _PATIENCE_S = 60.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [False, True])
 def test_what_a_child_does_with_it_the_parent_does_not_see(held: bool) -> None:
     device = PcieDevice()

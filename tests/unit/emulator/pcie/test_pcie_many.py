@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
+import pytest
 
 from emulator.pcie.device import PcieDevice
 from kvlane.verbs.enums import QpState, SendFlags, WcStatus, WrOpcode
@@ -23,6 +24,7 @@ _BLOCK_BYTES = 1 << 20
 HOUR_MS = 3_600_000.0
 
 
+@pytest.mark.slow
 def test_no_queue_pair_starves_while_one_floods() -> None:
     with device_of("pcie") as device:
         flooding = Pair(device).connect()

@@ -106,6 +106,7 @@ def test_huge_pages_of_the_pool_are_used_first(
     assert asked == [descriptors.MFD_HUGETLB, 0]
 
 
+@pytest.mark.slow
 def test_more_allocations_than_peers_can_map_are_refused(device: Device) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     enough = MAP_CAPACITY + 1024

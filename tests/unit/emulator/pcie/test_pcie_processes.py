@@ -5,6 +5,8 @@ from __future__ import annotations
 import multiprocessing
 from multiprocessing.connection import Connection
 
+import pytest
+
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.verbs_backends import ALL_ACCESS, Pair, device_of
 
@@ -24,6 +26,8 @@ def _peer(link: Connection) -> None:
         link.recv()
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_killed_peer_fails_the_queue_pair_and_flushes_it() -> None:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()

@@ -31,6 +31,7 @@ def lies_inside(addr: int, length: int, start: int, room: int) -> bool:
     return exists and length >= 0 and start <= addr and addr + length <= start + room
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(addr=WORDS, length=WORDS, start=WORDS, room=WORDS)
 def test_any_four_words(addr: int, length: int, start: int, room: int) -> None:
@@ -38,6 +39,7 @@ def test_any_four_words(addr: int, length: int, start: int, room: int) -> None:
     assert bool(access.is_inside(addr, length, start, room)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(
     start=st.integers(0, 1 << 47),
@@ -50,6 +52,7 @@ def test_ranges_about_the_edges(start: int, room: int, before: int, length: int)
     assert bool(access.is_inside(start + before, length, start, room)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(addr=WORDS, length=WORDS, key=st.sampled_from([0, -1, 7, 7 | 1 << 20]), flags=WORDS)
 def test_a_key_of_this_device_opens_its_range(addr: int, length: int, key: int, flags: int) -> None:

@@ -105,6 +105,8 @@ def test_others_go_on_beside_a_peer_that_is_stopped(
     assert kept() is None
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_peer_that_is_killed_in_mid_copy_holds_no_memory(victim: End, writer: EndProcess) -> None:
     gc.collect()
     victim.alloc("before", 4096)
@@ -125,6 +127,8 @@ def test_a_peer_that_is_killed_in_mid_copy_holds_no_memory(victim: End, writer: 
     assert mapped_memories() == before + 1
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_an_owner_that_is_killed_ends_what_it_was_to_copy(opcode: WrOpcode) -> None:
     near, far = EndProcess(cannot_reach), EndProcess(cannot_be_reached)

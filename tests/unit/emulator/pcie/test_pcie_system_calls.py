@@ -100,6 +100,8 @@ def test_a_dead_process_is_not_reached_even_if_its_number_is_taken(bench: Bench)
     bench.peer.pidfd = pidfd_open(os.getpid())
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_a_request_on_a_dead_peer_fails_before_the_death_is_noticed(opcode: WrOpcode) -> None:
     far, near = EndProcess(), End(PcieDevice())
@@ -121,6 +123,7 @@ def test_a_request_on_a_dead_peer_fails_before_the_death_is_noticed(opcode: WrOp
         far.end()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_a_peer_that_is_no_longer_reached_is_bounced(opcode: WrOpcode) -> None:
     near, far = EndProcess(), EndProcess()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 _CHECK = """
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.device import PcieDevice
@@ -17,5 +19,6 @@ assert not late, late
 """
 
 
+@pytest.mark.slow
 def test_what_only_failures_need_is_compiled_with_the_device() -> None:
     assert subprocess.run([sys.executable, "-c", _CHECK], check=False).returncode == 0

@@ -88,6 +88,7 @@ def test_read_and_write() -> None:
     assert writable.read(SIZE, 0) == b"r" * SIZE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["client", "server"])
 def test_disconnect(first: str) -> None:
     made = Connection()
@@ -371,6 +372,7 @@ child.disconnect()
 """
 
 
+@pytest.mark.slow
 def test_another_process_is_found_by_address_and_port() -> None:
     server = subprocess.Popen(
         [sys.executable, "-m", "emulator.pyverbs", "-c", SERVER],

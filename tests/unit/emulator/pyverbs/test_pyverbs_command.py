@@ -59,6 +59,7 @@ def test_a_program_finds_its_arguments_and_neighbours(tmp_path: Path) -> None:
     assert (code, out.strip()) == (3, "['--mtu', '-x'] 7 2"), errors
 
 
+@pytest.mark.slow
 def test_a_text_and_a_module_run_as_the_interpreter_runs_them(tmp_path: Path) -> None:
     code, out, errors = run("-c", "import sys, pyverbs.cq; print(sys.argv, __name__)", "-v")
     assert (code, out.strip()) == (0, "['-c', '-v'] __main__"), errors
@@ -67,6 +68,7 @@ def test_a_text_and_a_module_run_as_the_interpreter_runs_them(tmp_path: Path) ->
     assert "usage" in out
 
 
+@pytest.mark.slow
 def test_options_override_the_file(tmp_path: Path) -> None:
     path = tmp_path / "devices.yaml"
     path.write_text("devices: 3\nmtu_bytes: 512\n", encoding="utf-8")
@@ -186,6 +188,7 @@ def test_two_programs_in_two_processes_reach_each_other_by_gid(options: list[str
             assert each.returncode == 0
 
 
+@pytest.mark.slow
 def test_two_forked_children_reach_each_other_by_gid(tmp_path: Path) -> None:
     """Both have inherited the import hook and an open device, which stays with the parent."""
     program = tmp_path / "family.py"

@@ -372,6 +372,7 @@ def test_a_child_can_close_what_it_has_inherited(device: RdmaDevice) -> None:
     assert context.query_port(1).state
 
 
+@pytest.mark.slow
 def test_forking_while_the_device_works_hangs_nobody(device: RdmaDevice) -> None:
     port = device.open()
     stop = threading.Event()

@@ -154,6 +154,7 @@ def test_closing_what_it_needs_closes_it(device: str, parent: str) -> None:
     endpoint.close()
 
 
+@pytest.mark.slow
 def test_a_queue_pair_that_nobody_holds_is_destroyed(device: str) -> None:
     context = Context(name=device)
     pd, cq = PD(context), CQ(context, 10)

@@ -222,6 +222,7 @@ def histories(draw: st.DrawFn) -> list[tuple[int, str, int]]:
     return history
 
 
+@pytest.mark.slow
 @given(history=histories(), line_mbps=st.sampled_from([1, 10, 1_000, 100_000]))
 def test_it_does_what_its_plain_twin_does(
     history: list[tuple[int, str, int]], line_mbps: int
@@ -239,6 +240,7 @@ def test_it_does_what_its_plain_twin_does(
         assert (int(cc.rate), int(cc.target)) == (twin.rate, twin.target)
 
 
+@pytest.mark.slow
 @given(history=histories(), looks=st.lists(st.integers(0, 50_000_000), max_size=20))
 def test_looking_more_often_changes_nothing(
     history: list[tuple[int, str, int]], looks: list[int]

@@ -168,6 +168,7 @@ def modifies(draw: st.DrawFn) -> tuple[QpType, QpState, QpAttributes, QpMask]:
     return kind, before, new, mask
 
 
+@pytest.mark.slow
 @given(modifies())
 def test_a_refused_modify_leaves_all_as_it_was(
     case: tuple[QpType, QpState, QpAttributes, QpMask],

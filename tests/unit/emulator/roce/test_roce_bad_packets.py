@@ -194,6 +194,7 @@ def test_a_runt_is_dropped_and_counted(length: int, counter: str) -> None:
     victim.assert_untouched()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", range(32))
 def test_runts_are_dropped_whatever_their_opcode(length: int) -> None:
     victim = Victim()
@@ -214,6 +215,7 @@ def test_a_frame_with_a_bad_icrc_is_dropped_and_counted(index: int) -> None:
     victim.assert_untouched()
 
 
+@pytest.mark.slow
 @named(DROPPED)
 def test_a_damaged_frame_is_dropped_and_counted(damage: Damage, fate: str) -> None:
     victim = Victim()
@@ -372,6 +374,7 @@ def test_bit_7_and_the_credits_of_a_syndrome_are_ignored(syndrome: int) -> None:
     assert [wc.status for wc in script.port.poll()] == [WcStatus.SUCCESS] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", range(5, 32))
 def test_a_reserved_nak_code_ends_the_connection(code: int) -> None:
     """The peer refuses for an unknown reason, so continuing would be unsafe."""
@@ -389,6 +392,7 @@ def test_the_vectors_of_this_file_use_zlib_crc() -> None:
     assert icrc(headers, body) != zlib.crc32(headers + body), "the ICRC masks what routers change"
 
 
+@pytest.mark.slow
 @given(
     body=st.binary(min_size=12, max_size=400),
     opcode=st.sampled_from([int(op) for op in Opcode]),
@@ -413,6 +417,7 @@ def test_sealed_garbage_never_raises_and_never_writes_outside(
     assert all(region.guards_hold() for region in victim.regions)
 
 
+@pytest.mark.slow
 @given(body=st.binary(max_size=200))
 def test_raw_garbage_never_raises(body: bytes) -> None:
     victim = Victim()

@@ -110,6 +110,7 @@ def syndrome(opcode: Opcode, fault: str) -> int:
     return NAK_INVALID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", PAIRS, ids="+".join)
 @pytest.mark.parametrize("opcode", OPCODES, ids=lambda opcode: Opcode(opcode).name)
 def test_the_first_fault_counts(opcode: Opcode, faults: tuple[str, str]) -> None:

@@ -21,6 +21,7 @@ def statuses(completions: list) -> list[WcStatus]:
     return [WcStatus(int(wc.status)) for wc in completions]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mtu", [256, 1024, 4096])
 @pytest.mark.parametrize("size", SIZES)
 def test_write_moves_the_bytes_and_only_those(size: int, mtu: int) -> None:
@@ -38,6 +39,7 @@ def test_write_moves_the_bytes_and_only_those(size: int, mtu: int) -> None:
     assert target.guards_hold()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mtu", [256, 1024, 4096])
 @pytest.mark.parametrize("size", SIZES)
 def test_read_fetches_the_bytes_and_only_those(size: int, mtu: int) -> None:

@@ -113,6 +113,7 @@ def test_events_come_in_the_order_in_which_things_happen() -> None:
     assert [e.event for e in events(pair.b)] == [EventType.COMM_EST, EventType.QP_ACCESS_ERR]
 
 
+@pytest.mark.slow
 def test_nobody_fetching_them_harms_nobody() -> None:
     """More than are kept: the later ones are lost and counted, and the queue pairs go on."""
     pair = Pair()

@@ -43,6 +43,7 @@ def frame_of(pair: Pair, flow_label: int) -> Frame:
     return frame
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gid", [mapped_gid, ipv6_gid], ids=["IPv4", "IPv6"])
 @pytest.mark.parametrize("flow_label", SOURCE_PORTS)
 @pytest.mark.parametrize("kind", list(QpType))

@@ -321,6 +321,7 @@ HEADERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", HEADERS)
 def test_bug_14_a_runt_is_measured_from_its_own_first_byte(opcode: Opcode) -> None:
     """From the UDP header it looked 8 bytes longer (linux 9a3763e87379)."""
@@ -402,6 +403,7 @@ def test_bug_18_a_second_connection_knows_nothing_of_the_first() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_bug_19_a_storm_of_rnr_naks_stalls_nobody() -> None:
     """With 0.01 ms and rnr_retry 7 a sender came to a standstill (slaclab Simple-10GbE 15)."""
     script = Script(options=QpOptions(rnr_retry_count=7, ack_timeout_code=8))

@@ -63,6 +63,7 @@ class Pending:
 OUTCOME = [(1, WcStatus.SUCCESS), (2, WcStatus.LOC_PROT_ERR), (3, WcStatus.WR_FLUSH_ERR)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faulty", GATHERED)
 @pytest.mark.parametrize("older", OLDER)
 def test_bug_16_also_when_memory_goes_in_the_midst_of_its_message(
@@ -83,6 +84,7 @@ def test_bug_16_also_when_memory_goes_in_the_midst_of_its_message(
     assert pending.done() == OUTCOME
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faulty", [*GATHERED, WrOpcode.ATOMIC_WRITE])
 @pytest.mark.parametrize("older", OLDER)
 def test_bug_16_also_when_memory_goes_before_a_retransmission(

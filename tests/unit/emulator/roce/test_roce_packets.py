@@ -66,6 +66,7 @@ def cases() -> list[tuple[QpType, WrOpcode]]:
     return [(QpType.RC, op) for op in NAMES] + [(QpType.UC, op) for op in on_uc]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mtu", MTUS)
 @pytest.mark.parametrize(("kind", "opcode"), cases())
 def test_a_message_is_cut_at_the_path_mtu(kind: QpType, opcode: WrOpcode, mtu: int) -> None:

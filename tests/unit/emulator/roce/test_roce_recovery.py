@@ -78,6 +78,8 @@ def transfer(pair: Pair, opcode: WrOpcode, nbytes: int = 5000) -> None:
 OPERATIONS = [WrOpcode.SEND, WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ]
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["to_a", "to_b"])
 @pytest.mark.parametrize("act", [drop, twice])
 @pytest.mark.parametrize("index", [0, 1, 7, 18, 19])

@@ -50,6 +50,7 @@ def reads() -> set[tuple[str, str]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RECORDS)
 def test_every_field_is_read_somewhere(name: str) -> None:
     dtype: np.dtype[np.void]

@@ -118,6 +118,7 @@ def test_published_packets_by_the_kernel(frame: Any, rest: bytes, wire: str) -> 
     assert int(kernel_icrc(frame, rest)).to_bytes(4, "little").hex() == wire
 
 
+@pytest.mark.slow
 @given(frame=frames(), rest=st.binary(min_size=12, max_size=300), lead=st.integers(0, 15))
 def test_kernel_and_twin_agree(frame: Any, rest: bytes, lead: int) -> None:
     headers = emit_headers(frame, len(rest) + ICRC_BYTES)

@@ -229,6 +229,7 @@ def test_news_of_another_thread_need_not_wait_for_a_driver_who_never_rests(
     assert isinstance(mine.error, TransferError)
 
 
+@pytest.mark.slow
 def test_a_signal_handler_of_who_drives_may_stop_the_poller(
     rig: Rig, device: DeepSleeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:

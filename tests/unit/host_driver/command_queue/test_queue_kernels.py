@@ -78,6 +78,7 @@ def test_spans_are_as_few_as_fit(count: int, spans: list[tuple[int, int]]) -> No
     assert [tuple(span) for span in full_spans(count).tolist()] == spans
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
     st.lists(st.integers(1, 5), min_size=1, max_size=20),

@@ -46,6 +46,7 @@ def replace(path, text):
     path.write_text(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("download", [snapshot, local_dir])
 @pytest.mark.parametrize("edit", [write_in_place, replace])
 @pytest.mark.parametrize("name", FILES[:3])

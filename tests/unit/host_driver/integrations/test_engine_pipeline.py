@@ -47,6 +47,7 @@ def test_a_pipeline_turns_loading_by_layer_off(caplog: pytest.LogCaptureFixture)
     assert "by_layer is off" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kv_dtype", ["bfloat16 of torch.bfloat16", "float16 auto", "bfloat16 "])
 @pytest.mark.parametrize("pipeline", ["zstd", "int8"])
 def test_an_engine_has_its_connections_root(target: str, kv_dtype: str, pipeline: str) -> None:

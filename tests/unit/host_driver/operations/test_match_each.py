@@ -38,6 +38,7 @@ def match_each(rig: Rig, chains: list[KeyArray]) -> MatchEachOperation:
     return operation
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(
     st.lists(

@@ -112,6 +112,7 @@ def test_a_stop_of_all_may_last_longer_than_deletions_are_remembered():
     assert [cluster.served(number) for number in range(3)] == [{*KEYS, *OTHERS}] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["time", "count", "forgotten"])
 def test_a_member_whose_deletions_are_not_all_known_withholds_over_restarts(cause, monkeypatch):
     monkeypatch.setattr(deletions, "MAX_DELETIONS", 2)
@@ -138,6 +139,7 @@ def test_a_deletion_is_aborted_if_no_member_with_files_can_note_it():
     assert cluster.delete(3) == ABORTED
 
 
+@pytest.mark.slow
 def test_a_deletion_is_aborted_if_fewer_journals_than_copies_can_note_it():
     cluster = Cluster(copies=2)
     cluster.stop(2)
@@ -153,6 +155,7 @@ def forget(cluster, number):
     cluster.run(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 3], ids=["with files", "without files"])
 @pytest.mark.parametrize("own_rumors", [0, 9])
 def test_a_member_that_is_forgotten_while_cut_off_withholds_until_admitted(number, own_rumors):

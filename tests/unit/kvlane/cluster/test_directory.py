@@ -85,6 +85,7 @@ def slow_moves(monkeypatch):
     monkeypatch.setattr("kvlane.cluster.sweep._KEYS_PER_STEP", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_moves")
 @pytest.mark.parametrize(
     ("nodes", "replicas", "mirror_members", "newcomers"),
@@ -92,8 +93,8 @@ def slow_moves(monkeypatch):
         (3, 1, 0, 1),
         (3, 2, 16, 1),
         (3, 2, 3, 2),
-        pytest.param(LARGE, 1, 0, 1, marks=pytest.mark.slow),
-        pytest.param(LARGE, 2, 0, LARGE, marks=pytest.mark.slow),
+        (LARGE, 1, 0, 1),
+        (LARGE, 2, 0, LARGE),
     ],
 )
 def test_a_join_hides_no_block(nodes, replicas, mirror_members, newcomers):
@@ -116,8 +117,9 @@ def test_a_drain_of_the_only_home_hides_no_block(nodes):
     assert_settles(world)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_moves")
-@pytest.mark.parametrize("nodes", [4, pytest.param(LARGE, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("nodes", [4, LARGE])
 def test_a_restart_of_a_home_hides_no_block(nodes):
     world, (holder, asker, home, *_) = cluster(nodes)
     hold(world, holder)
@@ -129,6 +131,7 @@ def test_a_restart_of_a_home_hides_no_block(nodes):
     assert_settles(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "mirror_members"), [(3, 16), (3, 0), (LARGE, 0)])
 def test_a_member_that_still_announces_is_asked_for_its_blocks(nodes, mirror_members):
     world, (asker, *_) = cluster(nodes, mirror_members=mirror_members)
@@ -147,6 +150,7 @@ def test_a_member_that_still_announces_is_asked_for_its_blocks(nodes, mirror_mem
     assert answered(world, asker, Search.exist, chain_of(1, 1)).questions <= 1
 
 
+@pytest.mark.slow
 def test_a_start_of_all_members_at_once_hides_no_block_and_bounds_the_questions():
     world, (asker, *holders) = cluster(LARGE)
     for each in holders:
@@ -193,6 +197,7 @@ def test_a_holder_that_has_missed_a_return_is_asked_for_a_run():
     assert_settles(world)
 
 
+@pytest.mark.slow
 def test_a_join_moves_only_the_newcomers_part():
     figures = scale.join(0, 5, 8192)
     assert (figures["misses"], figures["moved_to_newcomers_part"]) == (0, 1)
@@ -227,6 +232,7 @@ def test_digests_mend_only_the_buckets_that_differ(mirror_members):
     assert [*directory_faults(world)] == []
 
 
+@pytest.mark.slow
 def test_a_match_asks_few_members_however_long_the_chain_is():
     figures = scale.long_calls(0, LARGE, 3000)
     assert (figures["match_found_part"], figures["match_round_trips"]) == (1, 3)
@@ -237,6 +243,7 @@ def test_a_match_asks_few_members_however_long_the_chain_is():
     assert figures["delete_requests"] == 2 * LARGE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_match_is_exact_wherever_the_blocks_lie(seed):
     world, (asker, *holders) = cluster(16)
@@ -259,6 +266,8 @@ def test_a_match_is_exact_wherever_the_blocks_lie(seed):
     assert fetched == exists
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "duplication"), [(0.03, 0), (0, 0.5)])
 def test_lost_and_repeated_datagrams_change_no_answer_of_a_lane(loss, duplication):
     world, (asker, holder, *_) = cluster(16)

@@ -95,6 +95,7 @@ def test_fields_and_kinds_of_a_later_version_pass_through() -> None:
     assert third.node.roster.members[newer.address].raw.endswith(unknown_field)
 
 
+@pytest.mark.slow
 def test_each_side_of_a_partition_serves_its_blocks_and_they_meet_again() -> None:
     world = World(0, settings=PLACED)
     machines = world.start_settled(8)
@@ -177,6 +178,7 @@ def test_a_holder_that_delivers_too_slowly_is_asked_again() -> None:
     assert not asker.node.requests.is_shunned(holder.node.mail.boot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [Search.count_keepers, Search.survey_holders])
 def test_a_repair_floods_no_slow_member(way) -> None:
     world, keys, ended = World(0), key_rows(KEYS * 25), []
@@ -202,6 +204,7 @@ def test_shunning_ends_without_another_search() -> None:
     assert not asker.node.requests.is_shunned(holder.node.mail.boot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [Opcode.MATCH, Opcode.DELETE])
 def test_a_new_home_without_its_entries_hides_no_block(opcode: Opcode) -> None:
     world = World(0, settings=PLACED)
@@ -254,6 +257,7 @@ def test_a_delete_is_aborted_until_a_member_that_is_away_is_written_off(
     assert set(call(world, newcomer, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_files", [0, 8])
 def test_files_stay_away_while_their_member_runs_without_them(other_files: int) -> None:
     world = World(0)
@@ -300,6 +304,7 @@ def test_an_empty_seed_is_a_cluster_only_if_no_other_seed_runs(other_refuses: bo
     assert set(call(world, first, Opcode.DELETE).values()) == {status}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_new_members_with_copies_confirm_no_delete_until_all_seeds_are_met(restarts: bool) -> None:
     world = World(0, settings=SharedSettings(copies=2))
@@ -346,6 +351,8 @@ def test_a_delete_reaches_a_member_whose_files_could_bring_the_block_back() -> N
     assert not unburied
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_long_stream_survives_loss_changes_and_newcomers() -> None:
     world = World(0, settings=PLACED)
     holder, _ = world.start_settled(2, capacity_blocks=9000)

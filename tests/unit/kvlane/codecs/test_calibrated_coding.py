@@ -43,6 +43,7 @@ def test_a_step_has_its_nominal_size_and_a_small_error(step, adjacent, dtype):
     assert np.std(as_floats(decoded, dtype) - as_floats(block, dtype)) < 0.2
 
 
+@pytest.mark.slow
 def test_prediction_saves_bits_without_a_larger_error():
     block = as_bytes(states(2, TOKENS, 160))
     (fast, fast_bits), (strong, strong_bits) = trip("fast", block, quality=3), trip("strong", block)

@@ -27,6 +27,7 @@ def by_tool(algorithm: str, option: str, data: bytes) -> bytes:
     return subprocess.run([tool, "-c", option], input=data, capture_output=True, check=True).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [0, 1, 140_000])
 @pytest.mark.parametrize("level", [1, 6])
 def test_tools_read_our_frames_and_we_read_theirs(algorithm: str, nbytes: int, level: int) -> None:

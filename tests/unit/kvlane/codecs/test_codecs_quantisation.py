@@ -55,6 +55,7 @@ def test_scaled_fp8_equals_ml_dtypes(algorithm: str, dtype: str) -> None:
     assert there_and_back(Step(algorithm, dtype=dtype), rows)[0][16:] == expected
 
 
+@pytest.mark.slow
 @every_format
 @pytest.mark.parametrize("option", ["group", "channels"])
 def test_documented_error_bounds(algorithm: str, dtype: str, option: str) -> None:

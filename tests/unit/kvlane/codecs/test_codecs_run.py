@@ -37,6 +37,7 @@ def test_an_exact_output_fits_and_a_smaller_one_is_refused(algorithm: str, nbyte
                 output_of(steps, source, room)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_damaged_input_raises_only_codec_errors(algorithm: str) -> None:
     steps = [step_of(algorithm)]
@@ -86,6 +87,7 @@ def test_no_steps_copy_and_a_digest_has_no_inverse() -> None:
         inverse([Step("sha256", digest_only=True)])
 
 
+@pytest.mark.slow
 def test_the_import_loads_no_library(tmp_path: Path) -> None:
     done = run_python(["-c", "import sys, kvlane.codecs.run; print(*sys.modules)"], cwd=tmp_path)
     names = {"numpy", "numba", "cryptography", "zstandard", "lz4", "deflate", "google_crc32c"}

@@ -33,6 +33,7 @@ print([name for name in sys.modules if name.startswith(("emulator", "dpu_agent",
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verbs", HARDWARE_BACKENDS)
 def test_without_libibverbs_options_are_known_and_opening_says_what_to_install(
     verbs: str, tmp_path: Path

@@ -222,6 +222,7 @@ def test_serial_numbers_wrap_around(device: HardwareDevice) -> None:
         assert pair.completions(5).wr_id.tolist() == wr_ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "told"),
     [

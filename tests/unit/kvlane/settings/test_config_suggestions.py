@@ -28,6 +28,7 @@ def test_a_misplaced_key_is_sent_to_its_section(text: str, advice: str) -> None:
         load_text(AgentConfig, text, "agent.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["run", "true"], ["emulate"], ["replay"]])
 def test_a_wrong_fault_names_its_option_once(words: list[str]) -> None:
     done = CliRunner().invoke(main, [words[0], "--faults", "loss=0.01", *words[1:]])

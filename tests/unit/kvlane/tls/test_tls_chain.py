@@ -34,6 +34,7 @@ def pem_in(folder: Path) -> list[bytes]:
     return [files.authorities, files.chain, files.key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", SAVED)
 def test_a_way_of_saving_changes_nothing(tmp_path: Path, way: str) -> None:
     assert pem_in(write_directory(tmp_path, [SAVED[way](pem.decode()) for pem in PLAIN])) == PLAIN

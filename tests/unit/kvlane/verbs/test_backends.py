@@ -69,6 +69,7 @@ def test_every_listed_backend_offers_what_is_asked_of_it(name: str) -> None:
     assert load_mapping(options_type(name), {}) == options_type(name)()
 
 
+@pytest.mark.slow
 def test_table_imports_no_backend(tmp_path: Path) -> None:
     program = (
         "import sys; from kvlane.verbs.backends import BACKENDS\n"

@@ -175,6 +175,7 @@ def test_polling_takes_no_more_than_asked_and_loses_none(pair: Pair) -> None:
 # Sums
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [0, 1, 3, 64, 4096, 4097, 9000, Pair.NBYTES])
 def test_a_read_continues_the_sums_that_it_is_given(pair: Pair, nbytes: int) -> None:
     if not pair.device.calls.sums_reads:

@@ -137,6 +137,7 @@ def test_a_receiver_that_is_killed_ends_the_blast(monkeypatch: pytest.MonkeyPatc
             blast.gigabytes_per_second(WHOLE)
 
 
+@pytest.mark.slow
 def test_a_receiver_that_stands_still_does_not_hold_the_blast_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from kvlane_tools.bench import compression
 from kvlane_tools.bench.kv_blocks import kv_block
 
 
+@pytest.mark.slow
 def test_it_reports_ratio_and_rates_without_a_goal() -> None:
     report = compression.run(1, lambda _: None, turn_blocks=2)
     names = [result.name.removeprefix("compression-") for result in report.results]

@@ -37,6 +37,7 @@ def test_it_reports_what_the_process_grew_by(monkeypatch: pytest.MonkeyPatch) ->
     assert (result.value, result.unit, result.met) == (61.0, "bytes", True)
 
 
+@pytest.mark.slow
 def test_a_full_store_is_resident(tmp_path: Path) -> None:
     """In a process that has no freed memory to use again; compiled, for there are many blocks."""
     code = f"from kvlane_tools.bench import index; print(index.bytes_per_block({MANY}))"

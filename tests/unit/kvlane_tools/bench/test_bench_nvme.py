@@ -9,6 +9,7 @@ from kvlane_tools.bench.peers import fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 
 
+@pytest.mark.slow
 def test_without_fio_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def absent(name: str, needs: str) -> str:
         raise PeerUnavailableError(f"no {name}; {needs}")

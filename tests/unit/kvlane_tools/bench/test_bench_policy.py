@@ -32,6 +32,7 @@ def trace(tmp_path: Path) -> Path:
     return trace
 
 
+@pytest.mark.slow
 def test_every_policy_is_compared_over_the_trace_that_is_given(trace: Path) -> None:
     arguments = ["policy", "--trace", str(trace), "--rounds", "1", "--json"]
     result = CliRunner().invoke(cli.bench, arguments)
@@ -46,6 +47,7 @@ def test_every_policy_is_compared_over_the_trace_that_is_given(trace: Path) -> N
     assert all((bench["ratio"] is None) == is_alone for bench in report["benches"])
 
 
+@pytest.mark.slow
 def test_without_a_trace_it_is_synthetic_chat() -> None:
     report = policy.run(1, lambda _: None, None, (200,), requests=10)
     assert [result.name for result in report.results] == [
@@ -53,6 +55,7 @@ def test_without_a_trace_it_is_synthetic_chat() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_libcachesim_replays_what_it_is_given() -> None:
     try:
         peer = LibCacheSim(np.array([0, 1, 0, 2, 1, 0]))

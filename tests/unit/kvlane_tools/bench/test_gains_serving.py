@@ -42,6 +42,7 @@ def serve(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 def test_all_sides_serve_the_same_sessions_and_a_missing_peer_names_its_remedy(serve, tmp_path):
     found = serve(session_rounds=2)["sessions"]
     computed = {

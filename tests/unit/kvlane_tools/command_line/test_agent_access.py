@@ -79,6 +79,7 @@ def reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_form_names_the_agent(name: str, reached: list[tuple[str, str]]) -> None:
     for form, (words, expected) in FORMS.items():

@@ -68,6 +68,7 @@ def test_help_imports_no_subcommand() -> None:
     assert run.stdout.strip() == "[]", run.stderr
 
 
+@pytest.mark.slow
 def test_status_imports_neither_agent_nor_nic() -> None:
     script = "import sys, kvlane_tools.command_line.status; print(*sys.modules)"
     modules = run_python(["-c", script], cwd=ROOT).stdout.split()

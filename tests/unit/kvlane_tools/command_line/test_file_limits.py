@@ -110,6 +110,7 @@ def test_the_limit_holds_to_the_byte(pack: Callable[[bytes], bytes], tmp_path: P
         read_text(path, 4999)
 
 
+@pytest.mark.slow
 def test_a_tightly_packed_file_is_not_unpacked_whole(tmp_path: Path) -> None:
     with zstandard.open(path := tmp_path / "file", "wb") as file:
         for _ in range(512):

@@ -195,6 +195,7 @@ def test_details_leave_out_parts_that_are_empty() -> None:
     assert [table.title for table in idle.to_tables()] == ["agent", "store"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "seen"), USER_TEXTS)
 def test_a_users_text_stays_text(text: str, seen: str) -> None:
     of = report(namespaces=[attached(Namespace(name="n", model=text, kv_dtype=text))])

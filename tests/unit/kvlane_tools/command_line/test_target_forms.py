@@ -35,6 +35,7 @@ def target() -> Iterator[str]:
         yield agent.control
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [[], ["--target"]])
 @pytest.mark.parametrize("command", COMMANDS)
 def test_both_forms_name_the_agent(
@@ -46,6 +47,7 @@ def test_both_forms_name_the_agent(
     assert "left out status.json" not in output
 
 
+@pytest.mark.slow
 def test_q_ends_top_and_leaves_the_terminal_as_it_was(target: str) -> None:
     ours, theirs = pty.openpty()
     modes = termios.tcgetattr(theirs)

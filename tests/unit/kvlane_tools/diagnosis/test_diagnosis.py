@@ -63,6 +63,7 @@ def test_each_named_port_is_checked(tmp_path: Path) -> None:
     assert finding_of("RDMA devices", root, device=f"{name},absent").level == "problem"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "file", "text", "level", "remedy"),
     [

@@ -86,6 +86,7 @@ def test_all_missing_files_are_named_at_once() -> None:
     assert findings("offload.profile=bluefeld-3").keys() == {*START_CHECKS, "nvme"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_used_files")
 @pytest.mark.parametrize(
     ("changes", "check", "cause"),

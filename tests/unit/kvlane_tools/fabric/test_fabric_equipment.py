@@ -38,6 +38,7 @@ def test_a_mistyped_mask_is_refused(mask):
         read_scenario("incast", {"switch.pfc": mask})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dscp", "is_lossless"), [(3, True), (26, False), (63, False)])
 def test_a_dscp_map_holds_in_switches_and_nics(dscp, is_lossless):
     run = played("incast", SHORT | {"switch.dscp_map": SONIC_MAP, "nic.dscp": dscp})
@@ -119,6 +120,7 @@ def test_the_connections_of_a_host_use_all_its_links():
     assert "tor-a>hub" not in ports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_us", [0, 300])
 @pytest.mark.parametrize("host", ["gpu-01", "Store.1"])
 def test_flows_move_to_the_other_link_of_a_host_while_one_fails(host, for_us):
@@ -155,6 +157,7 @@ def test_a_late_start_shows_the_same_queue():
     assert late.figures()["settled_queue_bytes"] == early.figures()["settled_queue_bytes"] > 10**6
 
 
+@pytest.mark.slow
 def test_the_chart_of_queues_keeps_a_short_peak_in_a_long_run():
     later = flow("h0", "h1", start_us=100_000, flow_bytes=1)
     run = played("incast", {"traffic": [{"incast": {"flow_bytes": "16KiB"}}, later]})

@@ -72,6 +72,7 @@ def test_the_files_of_hpcc_run_without_a_scenario(simulate):
     assert found["flows"][2]["slowdown"] == pytest.approx(1, abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("traffic", ["flows", "sizes"])
 def test_the_example_files_run(simulate, traffic):
     folder = ROOT / "examples" / "fabric"
@@ -81,6 +82,7 @@ def test_the_example_files_run(simulate, traffic):
     assert all(each["completion_ms"] for each in flows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "note"),
     [
@@ -167,6 +169,7 @@ def test_entries_beyond_the_count_are_ignored_with_a_note(simulate):
     assert re.search(r"flows[ │]+2 ", said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TEXTS)
 def test_a_report_replaces_no_input(simulate, tmp_path, name):
     assert "uses the file already" in simulate(f"--report={name}.txt", exit_code=2, **TEXTS)
@@ -214,6 +217,7 @@ def test_the_json_names_the_flows_that_are_not_counted(simulate):
     assert "line 4" in note
 
 
+@pytest.mark.slow
 def test_connections_are_open_only_around_their_flows(tmp_path, monkeypatch):
     monkeypatch.setattr("emulator.fabric.simulation._OPENED_AT_ONCE", 8)
     monkeypatch.setattr("emulator.fabric.simulation.MAX_FABRIC_CONNECTIONS", 60)

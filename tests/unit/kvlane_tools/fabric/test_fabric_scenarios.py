@@ -52,6 +52,7 @@ def test_a_victim_is_named_and_dcqcn_or_another_priority_frees_it():
     assert (apart.flow_times_ms()[-1] < 1.5, told(apart)) == (True, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flow_bytes", "start_us", "is_victim"),
     [(1, 1000, True), ("1MiB", 1000, True), (1, 20_000, False)],
@@ -68,6 +69,7 @@ def test_a_short_flow_is_a_victim_only_beside_the_incast(flow_bytes, start_us, i
     assert list(found) == ["victim"] * is_victim
 
 
+@pytest.mark.slow
 def test_a_longer_queue_at_another_time_is_not_blamed_for_a_victim():
     first = {"sources": [f"h{n}" for n in range(6)], "target": "h_busy"}
     later = {"sources": [f"h{n}" for n in range(8)], "target": "h_idle", "start_us": 50_000}
@@ -84,6 +86,7 @@ def test_a_block_of_kv_traffic_can_be_a_victim_and_without_pauses_none_is():
     assert told(played("kv-cache", changes | {"switch.buffer_bytes": "1GiB"})) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "changes", "finding", "words"),
     [
@@ -123,6 +126,7 @@ def test_an_output_replaces_no_other_file_of_the_command(tmp_path, monkeypatch, 
     assert path.read_text() == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{}, {"link.delay_ns": 4000}, {"switch.response_ns": 2000}, {"link.gbps": 400}],
@@ -137,6 +141,7 @@ def test_the_named_headroom_ends_all_drops(changes):
     assert enough.network.queues.peak_headroom_bytes.max() > 0.7 * int(needed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watchdog_us", [1000, 0])
 def test_a_deadlock_is_shown_with_its_cycle_and_only_the_watchdog_ends_it(watchdog_us):
     run = played("ring", {"switch.watchdog_us": watchdog_us, "limit_ms": 200})
@@ -145,6 +150,7 @@ def test_a_deadlock_is_shown_with_its_cycle_and_only_the_watchdog_ends_it(watchd
     assert (len(cycle), run.is_done.all()) == (6, bool(watchdog_us))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "changes", "expected"),
     [
@@ -194,6 +200,7 @@ def test_a_wrong_change_is_named(change, cause):
     assert re.search(cause, kvlane_fabric("simulate", "incast", "--set", change, exit_code=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_us", [0, 500])
 def test_flows_over_the_only_link_fail_with_it_unless_it_returns(for_us):
     failure = {"a": "left", "b": "right", "at_us": 100, "for_us": for_us}
@@ -201,6 +208,7 @@ def test_flows_over_the_only_link_fail_with_it_unless_it_returns(for_us):
     assert (~run.is_done).sum() == (0 if for_us else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_no_byte_of_a_buffer_stays_taken_and_pfc_drops_nothing(seed):
     traffic = [
@@ -220,6 +228,7 @@ def test_no_byte_of_a_buffer_stays_taken_and_pfc_drops_nothing(seed):
     assert not run.network.ports.paused.any()
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_its_run_and_another_does_not():
     first, again, other = (
         kvlane_fabric("simulate", "fat-tree", "--json", "--set=nic.dcqcn=tuned", f"--set=seed={n}")

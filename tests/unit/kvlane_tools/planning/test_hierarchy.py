@@ -22,6 +22,7 @@ def hits_in_one_tier(policy: str, accesses: Accesses, capacity: int) -> tuple[in
     return outcome.prefix_hits + outcome.total("stranded"), outcome.prefix_hits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_one_tier_is_the_cache_that_plan_simulates(policy: str) -> None:
     count, seconds = (3000, 120.0) if JIT_ENABLED else (120, 4.0)

@@ -107,6 +107,7 @@ def lru_k_without_history(accesses: Accesses, capacity: int) -> int:
     return simulated_hits(LruKPolicy(capacity, retained_per_block=0), accesses, capacity)[0]
 
 
+@pytest.mark.slow
 @every_zipf_trace
 def test_lru_k_on_a_zipf_trace(exponent: float, capacity: int) -> None:
     accesses = zipf_accesses(exponent)
@@ -129,6 +130,7 @@ def w_tinylfu_advantage(accesses: Accesses, capacity: int) -> float:
     return (ours - independent_hits("WTinyLFU", accesses, capacity)) / len(accesses.blocks)
 
 
+@pytest.mark.slow
 @every_zipf_trace
 def test_w_tinylfu_is_near_on_a_zipf_trace(exponent: float, capacity: int) -> None:
     assert abs(w_tinylfu_advantage(zipf_accesses(exponent), capacity)) < 0.03

@@ -46,6 +46,7 @@ async def replayed(
 chains_of_blocks = st.lists(st.lists(st.integers(0, 12), max_size=8), max_size=24)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 4, 16])
 @given(chains=chains_of_blocks, seed=st.integers(0, 1 << 32))
 def test_hits_are_those_of_a_sequential_unbounded_cache(

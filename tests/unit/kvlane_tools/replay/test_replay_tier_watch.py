@@ -76,6 +76,7 @@ def test_a_proxy_is_not_asked_for_metrics(monkeypatch: pytest.MonkeyPatch) -> No
         assert read_counts(address) == parse_counts(PAGE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["", "<html>no metrics</html>", "# TYPE up gauge\nup 1\n"])
 def test_what_is_no_agent_is_told_from_one(page: str) -> None:
     with serving(page) as address, pytest.raises(AgentUnreachableError, match=address):

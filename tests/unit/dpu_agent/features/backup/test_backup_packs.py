@@ -11,6 +11,7 @@ from dpu_agent.features.backup.repository import PACKS, Repository
 from dpu_agent.features.backup.targets import FolderTarget
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part_blocks", [9, 999])
 @pytest.mark.parametrize("seed", range(4))
 def test_only_new_writes_are_read_and_only_new_bytes_are_sent(

@@ -121,6 +121,7 @@ def test_losses_wait_for_a_walk_only_up_to_a_limit(monkeypatch):
     assert len(rig.held) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_the_published_blocks_are_the_stored_ones_after_any_story(seed):
     rng, rig, steps = np.random.default_rng(seed), Rig(6, 10, 16), iter(())
@@ -155,6 +156,7 @@ def test_the_published_blocks_are_the_stored_ones_after_any_story(seed):
     assert not rig.blocks._surplus
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_moves_between_looks_remove_no_block(seed):
     rng, rig = np.random.default_rng(seed), Rig(40, 40, 40)

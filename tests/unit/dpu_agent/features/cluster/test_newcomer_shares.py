@@ -34,6 +34,7 @@ class Handover:
         return []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [4, 64, 256])
 def test_the_offers_to_a_newcomer_do_not_grow_with_the_cluster(members):
     rng, handover = Random(0), Handover()

@@ -185,6 +185,7 @@ def test_without_parity_a_stale_page_is_damage(tmp_path):
             raise StorageError(catalogue.damage)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_sums", [True, False])
 def test_a_sound_mirror_stands_in_for_a_stale_page(tmp_path, has_sums):
     for root, right in with_stale_pages(tmp_path, 1):
@@ -265,6 +266,7 @@ def test_damaged_checksums_are_repaired_and_a_start_needs_consent(tmp_path, harm
                 catalogue.spend_consent()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parity", [0, 1])
 def test_a_stale_page_without_checksums_or_a_mirror_needs_consent(tmp_path, parity):
     causes = set()
@@ -331,6 +333,8 @@ def of_version_1(folder, end, parity):
     return folder / f"{end}-{parity}"
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stopped", "killed"])
 @pytest.mark.parametrize("parity", [0, 1])
 def test_version_1_opens_whole_after_a_kill_at_any_step_of_its_upgrade(

@@ -27,6 +27,8 @@ HARMS = {
 }
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", HARMS)
 @pytest.mark.parametrize("parity", [0, 1])
 def test_exactly_the_lost_commits_are_reported_and_a_mirror_loses_none(tmp_path, parity, harm):

@@ -11,6 +11,7 @@ from dpu_agent.features.conversations.windows import Windows, split_by_window
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_a_commit_names_the_same_ends_and_all_that_has_left_the_window(seed):
     rng, record, told, lengths = random.Random(seed), ConversationRecord(), set(), []

@@ -12,6 +12,7 @@ from tests.support.blocks import random_keys
 from tests.support.plain_stores import make_store, put
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window_keys", [4, 1000])
 @pytest.mark.parametrize("seed", range(2))
 def test_each_page_has_the_present_keys_in_order(monkeypatch, seed, window_keys):

@@ -32,6 +32,7 @@ def amid_a_store(digests=0):
     return io
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digests", [0, 3])
 @pytest.mark.parametrize("piece", [13, 40_000, 1 << 20])
 def test_a_value_arrives_in_any_pieces(digests, piece):
@@ -182,6 +183,7 @@ def test_controllers_beyond_the_limit_are_refused():
     assert statuses == [0] * limits.MAX_CONTROLLERS + [Status.CONTROLLER_BUSY]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "data", "nbytes", "status"),
     [

@@ -15,6 +15,8 @@ def started(blocks):
     return rig.connected(rig.subsystem_of(blocks, has_files=True))[1]
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("history", list(itertools.product((b"", b"bytes"), repeat=3)))
 def test_a_crash_at_any_capsule_leaves_the_old_or_the_new_value_and_nothing_behind_it(history):
     *earlier, new = [value and value + b"%d" % number for number, value in enumerate(history)]
