@@ -44,7 +44,8 @@ def full_index_bytes(config: AgentConfig) -> int:
     shares = config.tenant_table().shares.values()
     policies = [nvme.policy, *(each.policy_in("nvme") or nvme.policy for each in shares)]
     slot_bytes = block_index_bytes(policies)
-    slot_bytes += member_block_bytes(config.cluster.shared.replicas) * bool(config.cluster.listen)
+    if config.cluster.listen:
+        slot_bytes += member_block_bytes(config.cluster.shared.directory_replicas)
     slot_bytes += _BUDGET_BYTES * bool(nvme.drive_writes_per_day)
     slot_bytes += _RECODER_BYTES * any(each.cold_step for each in config.tenants.values())
     return shape.slots * slot_bytes

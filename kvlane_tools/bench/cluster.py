@@ -29,7 +29,7 @@ _GOAL = Goal(0.45)
 _DEPTH, _BATCHES, _REPEAT = 16, 32, 2
 _CALLERS, _MATCHES = (1, 4), 300
 _TWO_COPIES = "--set=cluster.shared={copies: 2}"
-_PLACED = "--set=cluster.shared={mirror_members: 0, replicas: 1}"
+_PLACED = "--set=cluster.shared={mirror_members: 0, directory_replicas: 1}"
 _ENTRIES, _HOLDERS, _CHAIN = 1_000_000, 1000, 128
 
 

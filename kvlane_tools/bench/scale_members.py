@@ -1,7 +1,7 @@
 """The part of ``scale`` that measures the members of a cluster.
 
 Two members with equally many blocks are both homes of all keys. So each has two directory entries
-for each of its own blocks, as a member of a large cluster with ``replicas: 2`` has.
+for each of its own blocks, as a member of a large cluster with ``directory_replicas: 2`` has.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from kvlane.errors import DeadlineError
 from kvlane.settings.key_file import add_key
 from kvlane_tools.bench.scale_walks import StartAgent, memory_bytes
 
-_SETTINGS = "cluster.listen=127.0.0.1:0", "cluster.shared={replicas: 2, mirror_members: 0}"
+_SETTINGS = (
+    "cluster.listen=127.0.0.1:0",
+    "cluster.shared={directory_replicas: 2, mirror_members: 0}",
+)
 _PATIENCE_S, _LOOK_EVERY_S = 3600.0, 0.5
 
 

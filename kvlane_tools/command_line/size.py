@@ -140,7 +140,7 @@ def _files_for(stored: StoredBlocks, capacity_bytes: int) -> _Files:
     block_bytes = min(stored.slot_bytes, *(padded(each.block_bytes) for each in stored.groups))
     blocks = capacity_bytes // block_bytes
     alone_bytes = block_index_bytes(["lru"])
-    member_bytes = alone_bytes + member_block_bytes(SharedSettings().replicas)
+    member_bytes = alone_bytes + member_block_bytes(SharedSettings().directory_replicas)
     return _Files(block_bytes, blocks, blocks * alone_bytes, blocks * member_bytes)
 
 

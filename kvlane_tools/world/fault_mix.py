@@ -57,7 +57,7 @@ class _Story:
     def __init__(self, seed: int) -> None:
         rng = Random(seed)
         settings = SharedSettings(
-            replicas=rng.randint(1, 3),
+            directory_replicas=rng.randint(1, 3),
             mirror_members=rng.choice((0, 0, 5, 16)),
             copies=rng.choice((1, 2, 2, 3)),
         )

@@ -142,7 +142,7 @@ def join(seed: int, nodes: int, blocks: int) -> Figures:
     prompt, began_at = _keys_of(seed, MAX_KEYS_PER_CAPSULE), world.network.now
     newcomer, searches = world.start(nodes, capacity_blocks=_FULL_MEMBER), list[Asked]()
     world.run_until(lambda: newcomer.node.has_exchanged, SECOND, MS)
-    moved_s, replicas = 0.0, world.settings.replicas
+    moved_s, replicas = 0.0, world.settings.directory_replicas
     while not searches or sum(len(each.node.directory.table) for each in world.up()) > (
         replicas * len(holder.node.publisher.held)
     ):
@@ -175,7 +175,9 @@ def death(seed: int, entries: int) -> Figures:
         for name in ("tick", "receive", "publish"):
             setattr(node, name, partial(timed, getattr(node, name)))
     for number, holder in enumerate(machines):
-        _announce(world, holder, entries // world.settings.replicas, seed + (number << 32))
+        _announce(
+            world, holder, entries // world.settings.directory_replicas, seed + (number << 32)
+        )
     _await_directory(world)
     table, filling_ms = machines[0].node.directory.table, max(steps_ms)
     figures = {"entries": len(table), "bytes_per_entry": table.nbytes / len(table)}

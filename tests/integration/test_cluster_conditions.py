@@ -132,7 +132,7 @@ def test_a_shared_address_and_unequal_settings_are_named() -> None:
         for twin in one, other:
             wait_for_cause(twin, "cluster_address_shared", f"also advertises 127.0.1.1:{port}")
         for agent, peer in (usual, odd), (odd, usual):
-            names = "cluster.shared.replicas"
+            names = "cluster.shared.directory_replicas"
             wait_for_cause(agent, "cluster_settings_differ", f"{peer.address} has another {names};")
 
         usual.process.terminate()

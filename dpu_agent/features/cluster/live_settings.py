@@ -14,6 +14,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,8 @@ class LiveSettings:
         self._document = ""
         self._named: dict[str, Any] = {}
         """The settings of that document."""
+        self._parse = lru_cache(1)(partial(named_values, SharedSettings, where=config.etcd_key))
+        """Parses a document once, so that a refused one does not warn at every poll."""
         self._known = known
         saved = known.etcd if config.etcd else EtcdSettings()
         self._etcd_copies = saved.copies
@@ -129,7 +132,7 @@ class LiveSettings:
         # A rebuilt or restored etcd gives old revisions to new documents.
         if (revision, document) != (self.revision, self._document) or not self.are_current:
             try:
-                self._apply(named_values(SharedSettings, document, self._config.etcd_key))
+                self._apply(dict(self._parse(document)))
             except ConfigError as error:
                 self._note_stale("etcd", "the last settings stay in use: %s", error)
                 return False

@@ -52,12 +52,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetCluster(
         self, request: messages.GetClusterRequest, context: Context
     ) -> messages.GetClusterResponse:
-        """Members, figures and settings."""
+        """Members, figures and settings, which appear under their former names too."""
+        settings = yaml.safe_load(render(self._node.settings))
+        for former, name in self._node.settings.RENAMED.items():
+            settings[former] = settings[name]
         return messages.GetClusterResponse(
             address=self._node.mail.address,
             members=[each.member for _, each in sorted(self._node.roster.members.items())],
             figures=await self._member.figures(),
-            settings=json.dumps(yaml.safe_load(render(self._node.settings))),
+            settings=json.dumps(settings),
             name=self._node.mail.cluster,
             advice=self._member.advisor.advice.reason,
         )

@@ -277,6 +277,8 @@ class Faults:
         self._hosts.has_agreement = False
 
     async def _change_settings(self, _machine: Machine) -> None:
-        document = self._rng.choice((b"{key_epoch: 1}", b"{replicas: 1}", b"{copies: no}", None))
+        document = self._rng.choice(
+            (b"{key_epoch: 1}", b"{directory_replicas: 1}", b"{copies: no}", None)
+        )
         self._tell(f"etcd's settings become {document!r}")
         self._site.etcd.put(SETTINGS_KEY, document)

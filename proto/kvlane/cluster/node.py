@@ -422,7 +422,7 @@ class Node:
             is_small = len(present) <= self.settings.mirror_members and (
                 sum(each.member.capacity_blocks for each in present) <= MAX_MIRRORED_BLOCKS
             )
-            replicas = self.settings.replicas
+            replicas = self.settings.directory_replicas
             has_partitions = all(each.member.knows_partitions for each in present)
             placement = KeyPlacement(
                 homes, len(homes) if is_small else replicas, has_partitions=has_partitions

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import logging
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, fields
+from functools import wraps
+from typing import Any, ClassVar
 
 from kvlane.cluster.limits import MAX_COPIES
 from kvlane.errors import ConfigError
 from kvlane.settings.config import BYTES, setting
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +28,15 @@ class Quota:
 class SharedSettings:
     """Settings of the whole cluster. With cluster.etcd, those that its document names win."""
 
-    replicas: int = setting(2, "Members that keep each directory entry.", minimum=1, maximum=8)
+    RENAMED: ClassVar[Mapping[str, str]] = {"replicas": "directory_replicas"}
+
+    directory_replicas: int = setting(
+        2,
+        "Members that keep each directory entry.",
+        rule="It protects no block; copies does. Its former name, replicas, works too.",
+        minimum=1,
+        maximum=8,
+    )
     mirror_members: int = setting(
         16,
         "A cluster of up to so many members keeps the whole directory on each of them.",
@@ -96,6 +109,21 @@ class SharedSettings:
         maximum=86_400,
     )
 
+    @property
+    def replicas(self) -> int:
+        """The former name of ``directory_replicas``."""
+        return self.directory_replicas
+
+    @staticmethod
+    def warn_of_names(names: Container[str], prefix: str) -> None:
+        """Log a warning if ``replicas`` may have been mistaken for ``copies``."""
+        if "replicas" in names and "copies" not in names:
+            _log.warning(
+                "%sreplicas counts directory entries and protects no block; set copies to "
+                "replicate blocks, or rename it to directory_replicas",
+                prefix,
+            )
+
     def validate(self) -> None:
         """``ConfigError`` for shares beyond the whole."""
         if (whole := round(sum(quota.share for quota in self.quotas.values()), 9)) > 1:
@@ -106,6 +134,22 @@ class SharedSettings:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         values["quotas"] = sorted((name, quota.share) for name, quota in self.quotas.items())
         return [zlib.crc32(json.dumps(value).encode()) for value in values.values()]
+
+
+def _accepting_replicas(init: Callable[..., None]) -> Callable[..., None]:
+    """The former keyword wins, because ``dataclasses.replace`` passes today's beside it."""
+
+    @wraps(init)
+    def accepting(self: SharedSettings, *values: Any, **named: Any) -> None:
+        self.warn_of_names(named, "SharedSettings: ")
+        if "replicas" in named:
+            named["directory_replicas"] = named.pop("replicas")
+        init(self, *values, **named)
+
+    return accepting
+
+
+SharedSettings.__init__ = _accepting_replicas(SharedSettings.__init__)  # type: ignore[method-assign]
 
 
 def differing_names(ours: Sequence[int], theirs: Sequence[int]) -> list[str]:

@@ -213,7 +213,13 @@ def named_values(cls: type[Any], text: str, where: str) -> dict[str, Any]:
     """Check a document as ``load_text`` does, and return only the settings that it names."""
     mapping = _mapping_of(text, where)
     loaded = load_mapping(cls, mapping, where)
-    return {name: getattr(loaded, name) for name in mapping}
+    return {name: getattr(loaded, name) for name in _with_todays_names(cls, mapping)}
+
+
+def _with_todays_names(cls: type[Any], mapping: Mapping[str, object]) -> dict[str, object]:
+    """The later of a setting's two names wins, so that ``--set`` overrides a file."""
+    renamed = getattr(cls, "RENAMED", {})
+    return {renamed.get(name, name): value for name, value in mapping.items()}
 
 
 def _mapping_of(text: str, where: str) -> dict[str, Any]:
@@ -228,7 +234,8 @@ def load_mapping(cls: type[T], mapping: Mapping[str, object], where: str = "agen
 
     Absent keys keep their defaults. ``ConfigError`` names ``where`` and the dotted path of the
     wrong key. A dataclass may check combinations of fields in a method ``validate``, which raises a
-    ``ConfigError`` whose text starts with a field's name.
+    ``ConfigError`` whose text starts with a field's name. Its ``RENAMED`` maps former names to
+    today's, and its ``warn_of_names(names, prefix)`` sees the names as they were written.
     """
     try:
         return _build(cls, mapping, where, "")
@@ -248,7 +255,7 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
     known = {field.name: field for field in dataclasses.fields(cast(Any, cls))}
     hints = get_type_hints(cls)
     values: dict[str, object] = {}
-    for name, value in mapping.items():
+    for name, value in _with_todays_names(cls, mapping).items():
         if name not in known:
             raise _UnknownKeyError(str(name), list(known), path)
         values[name] = _convert(value, known[name], hints[name], where, path)
@@ -258,6 +265,8 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
             validate()
         except ConfigError as error:
             raise ConfigError(f"{where}: {path}{error}") from error
+    if warn_of_names := getattr(cls, "warn_of_names", None):
+        warn_of_names(mapping.keys(), f"{where}: {path}")
     return instance
 
 
@@ -285,6 +294,7 @@ def _unknown_key(root: Any, name: str, known: list[str], path: str) -> str:
 
 def _dotted_names(section: Any, path: str) -> Iterator[str]:
     hints = get_type_hints(section)
+    yield from (path + former for former in getattr(section, "RENAMED", ()))
     for field in dataclasses.fields(section):
         yield path + field.name
         if dataclasses.is_dataclass(hints[field.name]):

@@ -28,7 +28,9 @@ ROOM = {"capacity_blocks": 1 << 14}
 
 
 def cluster(nodes, replicas=2, mirror_members=0, **facts):
-    world = World(0, settings=SharedSettings(replicas=replicas, mirror_members=mirror_members))
+    world = World(
+        0, settings=SharedSettings(directory_replicas=replicas, mirror_members=mirror_members)
+    )
     machines = world.start_settled(nodes, **ROOM, **facts)
     world.network.run(world.timing.spread_ns)
     return world, machines

@@ -42,7 +42,10 @@ def test_sums_name_the_settings_that_differ() -> None:
     quotas = {"a": Quota(0.25), "b": Quota(0.5)}
     ours = SharedSettings(quotas=quotas).sums()
     assert differing_names(ours, SharedSettings(quotas=dict(reversed(quotas.items()))).sums()) == []
-    assert differing_names(ours, SharedSettings(replicas=3).sums()) == ["replicas", "quotas"]
+    assert differing_names(ours, SharedSettings(directory_replicas=3).sums()) == [
+        "directory_replicas",
+        "quotas",
+    ]
     assert differing_names(ours, []) == [], "a member of an older release sends none"
 
 
