@@ -71,6 +71,25 @@ def test_a_crowded_catalogue_passes_idle_replicas_on_and_keeps_a_new_conversatio
     assert sum(len(records(each)) for each in cluster.machines) == 2 * 61
 
 
+def test_replicas_of_restored_conversations_displace_none_of_another_member(new_cluster, tmp_path):
+    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
+    saved = [CHAT._replace(name=f"saved {number}") for number in range(60)]
+    assert all(cluster.commit(first, chat) for chat in saved)
+    first.agent.loop.wait_for(first.agent.back_up(tmp_path))
+    for chat in saved:
+        cluster.change(first, chat, drop=True)
+    assert all(cluster.commit(second, CHAT._replace(name=str(number))) for number in range(20))
+    cluster.wait()
+    crowd(cluster, second, 0.76)
+    first.agent.loop.wait_for(first.agent.restore(tmp_path))
+    cluster.wait(60)
+    assert [len(records(each, OWN)) for each in cluster.machines] == [60, 20]
+    assert "copies_missing" in first.agent.causes()
+    crowd(cluster, second, 0.1)
+    cluster.wait(120)
+    assert len(records(second)) == 80
+
+
 @pytest.mark.parametrize("fault", ["link", "disk"])
 def test_the_only_member_of_a_zone_stops_no_writer_and_gets_its_replicas_later(fault, new_cluster):
     first, _, only = start_in_zones(cluster := new_cluster(ADDRESSES, 2), "aab")

@@ -84,7 +84,7 @@ def test_a_replica_that_has_just_taken_over_is_not_overwritten(writer, new_clust
         assert not parcels.unpack(ledger, parcels.pack(first.agent.keeper.ledger, record))
     elif writer == "restore":
         restored = RestoredConversations(BackupContents(), "", keeper.agent.keeper, ())
-        assert not restored._add(new)
+        assert not restored._add(new, 1.0)
     elif writer == "hold":
         with pytest.raises(StaleVersionError):
             ledger.hold(new, ConversationHold(ttl_ms=1), 0)

@@ -27,11 +27,12 @@ from dpu_agent.core.block_entries import (
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
 from dpu_agent.core.replicas import Whereabouts
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
+from dpu_agent.features.backup.exposed_blocks import ExposedBlocks, count_evicted, find_exposed
 from dpu_agent.features.backup.kept_tables import restore_tables
 from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
-from dpu_agent.features.backup.restored_conversations import RestoredConversations
+from dpu_agent.features.backup.restored_conversations import RestoredConversations, is_held
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.features.backup.restored_values import NewerValues
 from dpu_agent.features.backup.unlisted_values import find_overwritten
@@ -58,6 +59,12 @@ _REMEDIES: dict[int, str] = {
     Whereabouts.UNLISTED: "This is judged by the form of their keys; add all former namespaces to "
     "nvmeof.namespaces, restart and restore again. Only then pass --overwritten-values for the "
     "rest, because it can turn values of unlisted namespaces back.",
+}
+_LACKS_OF_ROOM = {
+    "skipped_conversations": "conversations are not restored, because the catalogue would "
+    "displace others for them; raise conversations.catalogue_bytes, and restore again.",
+    "evicted_conversation_blocks": "blocks of present conversations were evicted for persistent "
+    "or held ones; raise the capacity, and hold the conversations that must stay.",
 }
 _FIGURES = "blocks", "present_blocks", "skipped_blocks"
 
@@ -149,6 +156,8 @@ class _Restore:
         self._counts = Counter(dict.fromkeys(_FIGURES, 0))
         self._lost = self._hidden = self._locked_chats = 0
         """The needed blocks without room, and the conversations that stay out."""
+        self._lacks = Counter[str]()
+        """The figures of ``_LACKS_OF_ROOM``."""
         self._cached = 0
         """The present values that could not be made persistent."""
         self._left_out = Counter[int]()
@@ -157,6 +166,7 @@ class _Restore:
     def run(self) -> TaskOutcome:
         parts, contents, tenant = self._parts, self._backup.contents, self._tenant
         plan, total_bytes = self._plan()
+        exposed = self._spare_conversations(plan)
         lacking_ids = _adopt_key_ids(parts, contents, tenant)
         parts.nvme_namespaces.add(contents.value_marks)
         lost_tables = restore_tables(self._repository, contents.tables, parts.offload.tables)
@@ -168,13 +178,14 @@ class _Restore:
                 for number, wanted in enumerate(self._wanted(persists=parts.blocks.has_files)):
                     self._copy(wanted, plan.choose(number, wanted), copier)
             self._add_conversations(copier.locked, lacking_ids)
+        self._lacks["evicted_conversation_blocks"] = count_evicted(parts, exposed)
         parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
         parts.loop.call_soon_threadsafe(parts.agent.replicas.ask_for_repair)
         if lost_tables:
             raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
         self._require_whole(copier)
         self._counts["present_blocks"] += self._left_out.pop(Whereabouts.PRESENT, 0)
-        if not (tenant or self._hidden or self._left_out):
+        if not (tenant or self._hidden or self._left_out or self._lacks.total()):
             with suppress(StorageError):  # the target may be read-only
                 self._repository.target.delete(SPARED, self._name)
         figures = dict(self._counts)
@@ -191,7 +202,22 @@ class _Restore:
                 f"However, {outdated} NVMe values are not restored, because their keys have "
                 f"changed since this backup. {_REMEDIES[max(self._left_out)]}"
             )
-        return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=outdated > 0)
+        for name, text in _LACKS_OF_ROOM.items():
+            if count := self._lacks[name]:
+                figures[name] = count
+                notes.append(f"However, {count} {text}")
+        is_flawed = bool(outdated or self._lacks.total())
+        return TaskOutcome(backup=self._name, figures=figures, notes=notes, is_flawed=is_flawed)
+
+    def _spare_conversations(self, plan: RoomPlan) -> list[ExposedBlocks]:
+        """Return the blocks that present conversations could lose, and protect them if all fit."""
+        if not plan.may_evict():
+            return []
+        exposed = list(find_exposed(self._parts, self._advance))
+        if plan.can_spare(page.lengths for page in exposed):
+            shape = self._parts.blocks.stores[-1].shape
+            self._holds += [_Holds(keys, shape.rooms_of(lengths)) for keys, lengths in exposed]
+        return exposed
 
     def _find_unlisted_values(self) -> KeySet:
         parts = self._parts
@@ -305,13 +331,25 @@ class _Restore:
         self._counts["blocks"] += max(there - present, 0)
 
     def _add_conversations(self, locked: KeySet, lacking_ids: Collection[bytes]) -> None:
-        for chats in self._conversations():
+        part = self._parts.in_ledger(self._parts.keeper.collection.restorable_part)
+        for chats in self._held_conversations_first():
             self._locked_chats += chats.leave_out(locked, lacking_ids)
             for record in chats.records:
-                self._parts.on_loop(chats.add(record))
+                self._parts.on_loop(chats.add(record, part))
                 self._advance(0, 0)
             self._counts.update(chats.counts)
             self._hidden += chats.hidden
+            self._lacks["skipped_conversations"] += chats.without_room
+
+    def _held_conversations_first(self) -> Iterator[RestoredConversations]:
+        if not len(self._held):
+            yield from self._conversations()
+            return
+        now_ms = self._parts.keeper.now_ms()
+        for wants_held in (True, False):
+            for chats in self._conversations():
+                chats.records = [e for e in chats.records if is_held(e, now_ms) == wants_held]
+                yield chats
 
     def _require_whole(self, copier: _Copier) -> None:
         name = self._name

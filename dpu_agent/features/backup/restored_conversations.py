@@ -24,6 +24,10 @@ from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import OverQuotaError, StorageFormatError
 
 
+class _CrowdedError(Exception):
+    """A restored conversation would displace another one from the catalogue."""
+
+
 class RestoredConversations:
     """Adds those of one tenant or of all. One that exists, here or elsewhere, stays as it is,
     unless it stems from an older backup."""
@@ -44,6 +48,8 @@ class RestoredConversations:
         """Whether a copy stays one. Otherwise it counts as its conversation."""
         self.hidden = 0
         """The conversations that stay out for a present one that does not continue them."""
+        self.without_room = 0
+        """The conversations that stay out because the catalogue would displace others."""
         self._placed: dict[int, int] = {}
         """The agent's node for each of the backup's, so that forks cost no more than before."""
         self._collected = 0
@@ -53,10 +59,7 @@ class RestoredConversations:
         found: list[BackupNode] = []
         seen: set[int] = set()
         for record in self.records:
-            if (
-                not only_held
-                or max(record.facts.leases.values(), default=0) > self._keeper.now_ms()
-            ):
+            if not only_held or is_held(record, self._keeper.now_ms()):
                 for tip in record.tips:
                     nodes = list(self._upwards(tip, seen))
                     seen.update(node.id for node in nodes)
@@ -94,13 +97,28 @@ class RestoredConversations:
             tip = node.parent
         raise StorageFormatError("the backup's conversations are damaged; restore another one")
 
-    async def add(self, record: ConversationRecord) -> None:
-        """Add one conversation, without its hold if that exceeds the tenant's limit."""
+    async def add(self, record: ConversationRecord, part: float) -> None:
+        """Add one conversation, without its hold if that exceeds the tenant's limit.
+
+        It stays out if it does not fit into that ``part`` of the catalogue's limit.
+        """
+        try:
+            await self._lock_and_add(record, part)
+        except _CrowdedError:
+            self.without_room += 1
+
+    def _require_room(self, record: ConversationRecord, part: float) -> None:
+        if not self._keeper.collection.has_room(record, part):
+            raise _CrowdedError
+
+    async def _lock_and_add(self, record: ConversationRecord, part: float) -> None:
         keeper = self._keeper
         if record.copy_of and not self.keeps_copies:
             record.facts.id, record.copy_of = record.copy_of, b""
         conversation = record.facts.id
         is_newer = _is_newer(record, await keeper.members.record_elsewhere(conversation))
+        if is_newer:  # the older one is about to move here
+            await keeper.run(self._require_room, record, part)
         async with keeper.members.alone_with(conversation, takes=is_newer) as found:
             present = None if found.is_elsewhere else await keeper.load(conversation)
             if found.is_elsewhere or (present and not _is_newer(record, present)):
@@ -110,13 +128,13 @@ class RestoredConversations:
                 return
             keeper.is_used = True
             try:
-                is_added = await keeper.run(self._add, record)
+                is_added = await keeper.run(self._add, record, part)
             except OverQuotaError:
-                is_added = await keeper.run(partial(self._add, record, ends_holds=True))
+                is_added = await keeper.run(partial(self._add, record, part, ends_holds=True))
                 self.counts["ended_holds"] += is_added
             self.counts["conversations" if is_added else "present_conversations"] += 1
 
-    def _add(self, saved: ConversationRecord, *, ends_holds: bool = False) -> bool:
+    def _add(self, saved: ConversationRecord, part: float, *, ends_holds: bool = False) -> bool:
         """Return False if a replica that is no older has taken over since the caller's check."""
         ledger, record = self._keeper.ledger, ConversationRecord()
         record.CopyFrom(saved)
@@ -136,11 +154,13 @@ class RestoredConversations:
             ledger.order.note_birth(record)  # an operator's restore undoes the drops
         if ends_holds:
             set_leases(record, {})
+        require_room = partial(self._require_room, record, part)
+        require_room()
         # A failed transaction and collection both give the numbers of nodes to others.
         placed = self._placed if self._collected == ledger.tree.collected else {}
         self._placed, root = {}, root_of(record)
         ledger.require_room()
-        with ledger.changing(record, durable=False):
+        with ledger.changing(record, durable=False, check=require_room):
             for tip in saved.tips:
                 for node in reversed(list(self._upwards(tip, placed))):
                     listed = node.key or node.stored_key, node.start, node.size, node.length
@@ -155,6 +175,11 @@ class RestoredConversations:
         if record.facts.is_rival:
             ledger.list_rivals()
         return True
+
+
+def is_held(record: ConversationRecord, now_ms: int) -> bool:
+    """Return whether a saved conversation has a lease that has not run out."""
+    return max(record.facts.leases.values(), default=0) > now_ms
 
 
 def keys_of(nodes: Iterable[BackupNode]) -> KeyArray:

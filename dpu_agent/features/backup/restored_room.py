@@ -5,6 +5,7 @@ The backup is walked twice: ``count`` adds up each part's room, and ``choose`` f
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
@@ -56,6 +57,7 @@ class RoomPlan:
             if not files.log.takes_appends():
                 raise StorageError("the files take no blocks; see `kvlane storage status`")
             self._limits.append(_RoomLimit(files.usable_bytes(), files.spare_bytes()))
+        self._filled = np.array([int(_FILLED * each.usable) for each in self._limits])
         self._present, self._kept, self._needed, self._lacking = np.zeros(
             (4, len(self._limits)), int
         )
@@ -108,13 +110,26 @@ class RoomPlan:
                     f"{limit.unit}, and the agent has room for {most}; raise its capacity, or "
                     f"restore single tenants"
                 )
-        filled = np.array([int(_FILLED * each.usable) for each in self._limits])
-        free = filled - self._present - self._lacking
+        free = self._filled - self._present - self._lacking
         self._granted = [np.zeros_like(each) for each in self._optional]
         for kind in range(2):
             for asked, granted in zip(self._optional[::-1], self._granted[::-1], strict=True):
                 granted[kind] = free
                 free = free - asked[kind]
+
+    def may_evict(self) -> bool:
+        """Return whether the needed blocks may take the room of ordinary ones."""
+        return bool(self._lacking.any() and (self._present + self._lacking > self._filled).any())
+
+    def can_spare(self, pages: Iterable[NDArray[np.int64]]) -> bool:
+        """Return whether ordinary blocks of these lengths fit beside all that must be kept."""
+        taken = self._kept + self._needed
+        for lengths in pages:
+            entries = np.zeros(len(lengths), ENTRY)
+            entries["length"] = lengths
+            entries["stored_length"] = lengths
+            taken += self._rooms(entries).sum(axis=0)
+        return bool((taken <= self._filled).all())
 
     def choose(self, number: int, wanted: Wanted) -> Mask:
         """Return which blocks of a part get room, or have it."""

@@ -111,7 +111,7 @@ class Warden:
 
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
             outcome = restore(self.parts, at, request, told)
-            if not request.tenant:
+            if not request.tenant and "skipped_conversations" not in outcome.figures:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:
                     self.parts.keeper.ledger.catalogue.lost_changes = 0
@@ -272,6 +272,8 @@ class Warden:
                 outcome = await asyncio.shield(self.start(request, url).ended)
                 if outdated := outcome.figures.get("outdated_values"):
                     cause = f"{outdated} NVMe values of backup {backup} are not restored"
+                if skipped := outcome.figures.get("skipped_conversations"):
+                    cause = f"{skipped} conversations of backup {backup} do not fit the catalogue"
             except StorageFormatError as error:
                 cause = str(error)
         self._flaws["restore_incomplete"] = cause.partition("; ")[0]

@@ -21,6 +21,8 @@ _CROWDED = 0.8
 """Above this part of the catalogue's limit, the longest idle conversations expire early."""
 _NEARLY_FULL = 0.9
 """Above this part, an idle copy goes at once, whether or not another member has taken it."""
+_RESTORED = 0.75
+"""A restore stops at this part, so that the next commits displace no present conversation."""
 _ROOMY = 0.7
 """Below this part, the displaced copies may come back."""
 _SAMPLED_COPIES = 15
@@ -71,12 +73,29 @@ class Collection:
         """The id of the copy that the last step has crowded out."""
 
     def would_displace(self, record: ConversationRecord) -> bool:
-        """Return whether a copy of this record would soon be displaced, so it belongs elsewhere."""
-        if record.facts.leases or record.facts.used_ms > self._displaced_until_ms:
+        """Return whether a copy of this record belongs elsewhere.
+
+        An idle one would soon be displaced, and a restored one would displace others.
+        """
+        is_idle = record.facts.used_ms <= self._displaced_until_ms
+        if record.facts.leases or not (is_idle or record.is_restored):
             return False
         catalogue, copy = self._ledger.catalogue, copy_id(record.facts.id)
         stays = copy != self._leaving and catalogue.load(copy) is not None
-        return not stays and self._is_above(_ROOMY)
+        return not stays and self._is_above(_ROOMY if is_idle else _RESTORED)
+
+    def restorable_part(self) -> float:
+        """Return the part of the catalogue's limit that a restore may fill, if it begins now."""
+        return _RESTORED if self._has_unheld() else _CROWDED
+
+    def has_room(self, record: ConversationRecord, part: float) -> bool:
+        """Return whether the catalogue is within a part of its limit, or could displace nothing."""
+        if not self._is_above(part):
+            return True
+        return bool(record.facts.leases) and not self._has_unheld()
+
+    def _has_unheld(self) -> bool:
+        return bool(self._ledger.catalogue.records("is_held = 0 LIMIT 1"))
 
     def _is_above(self, part: float) -> bool:
         return self._ledger.catalogue.nbytes > part * self._ledger.most_bytes

@@ -116,8 +116,14 @@ class Ledger:
         self.rivals = [each.facts.name for each in records]
 
     @contextmanager
-    def changing(self, record: ConversationRecord, *, durable: bool = True) -> Iterator[None]:
-        """Save a record after the changes inside, or change nothing."""
+    def changing(
+        self,
+        record: ConversationRecord,
+        *,
+        durable: bool = True,
+        check: Callable[[], None] = lambda: None,
+    ) -> Iterator[None]:
+        """Save a record after the changes inside, or change nothing. ``check`` sees the result."""
         self.require_admitted(record)
         with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
             with self.holds.within_limits(record.facts.namespace):
@@ -125,6 +131,7 @@ class Ledger:
             leases = record.facts.leases.values()
             blocks = self.tree.measure(record.tips[-1])[0] if record.tips else 0
             self.catalogue.save(record, blocks, max(leases, default=0) or _expiry_ms(record.facts))
+            check()
 
     def admits(self, record: ConversationRecord) -> bool:
         """Return whether the cluster's deletions have left a conversation or a copy."""

@@ -202,6 +202,14 @@ class Tree:
             yield [row[1:] for row in rows]
             last = rows[-1][0]
 
+    def unheld_after(self, node: int) -> list[tuple[int, bytes, int]]:
+        """Return node, key and length of the next page of blocks that are not held."""
+        statement = (
+            "SELECT id, stored_key, stored_length FROM nodes WHERE NOT holds AND id > ? "
+            "ORDER BY id LIMIT ?"
+        )
+        return self._catalogue.run(statement, node, _READ_AT_ONCE)
+
     def collect(self, most: int) -> list[bytes]:
         """Remove up to so many nodes without a reference, and return their keys."""
         catalogue, keys = self._catalogue, list[bytes]()
