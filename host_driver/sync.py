@@ -99,7 +99,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
     def rouse(self) -> None:
         """Wake a sleeping agent, because a call will follow soon."""
         if (session := self._switch.session) is not None:
-            session.poller.rouse_agent()
+            session.rouse_agent()
 
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> OffloadResult:
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
@@ -189,7 +189,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
     ) -> T:
         try:
             if not operation.ended:
-                session.poller.finish(operation)
+                session.finish(operation)
             return operation.outcome()
         except self._switch.losses as error:
             self._switch.give_up(session, error)

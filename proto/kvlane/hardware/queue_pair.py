@@ -62,7 +62,7 @@ class HardwareQp:
             psn=secrets.randbits(_PSN_BITS),
             mtu_bytes=port.mtu_bytes,
         )
-        cq.queue_pairs += 1
+        cq.attach(self.endpoint.qp_num)
 
     def _created(self, pd: Any) -> Any:
         """A queue pair of the binding in INIT."""
@@ -154,7 +154,7 @@ class HardwareQp:
             self._verbs.remove(self._record)
             with failing(self._core.binding, "destroying a queue pair", DESTROYING):
                 self._qp.close()
-            self._cq.queue_pairs -= 1
+            self._cq.detach(self.endpoint.qp_num)
             self._core.forget(self)
 
 

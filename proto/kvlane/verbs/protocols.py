@@ -159,7 +159,10 @@ View = Callable[
 class ViewingQueuePair(Protocol):
     """A queue pair that lends its peer's memory. No device has one; the name is released."""
 
-    view: View
+    def view(
+        self, sources: Sequence[RemoteRange], targets: Sequence[RemoteRange]
+    ) -> AbstractContextManager[list[memoryview] | None]:
+        """Lend ranges to read, then ranges to write; give None if any needs a READ or WRITE."""
 
 
 class Device(Protocol):

@@ -14,6 +14,7 @@ from kvlane.cluster.placement import KeyPlacement, fingerprints_of
 from kvlane.cluster.roster import DEAD
 from kvlane.cluster.search import Search
 from kvlane.cluster.settings import SharedSettings
+from kvlane.cluster.stream import Outbox
 from kvlane_tools.world import scale
 from kvlane_tools.world.checkers import Hosts, directory_faults
 from kvlane_tools.world.fault_mix import chain_of
@@ -297,3 +298,27 @@ def test_a_delete_is_repeated_for_a_member_that_lacks_its_keys(knows_partitions)
     journal.keys_of = lambda number: forgotten.pop() if forgotten else keys_of(number)
     assert answered(world, asker, Search.delete, KEYS).prefix == len(KEYS)
     assert (holder.blocks, bool(forgotten)) == ({}, not knows_partitions)
+
+
+def test_retrieve_or_want_fetches_all_blocks_itself():
+    world, (holder, asker) = cluster(2)
+    hold(world, holder, KEYS[:8])
+
+    def way(search):
+        yield from search.retrieve_or_want()
+        assert not search.want_from
+
+    assert answered(world, asker, way, KEYS[:9]).statuses == [KeyStatus.OK] * 8 + [
+        KeyStatus.NOT_FOUND
+    ]
+    assert not asker.node.around().has_route(holder.node.roster.me.boot, 0)
+
+
+def test_an_outbox_lists_its_sent_and_its_waiting_records():
+    _, (holder, home) = cluster(2)
+    outbox = Outbox(home.node.roster.me, 1, holder.node.mail)
+    outbox.add(b"first.", 0, are_removals=False)
+    outbox.flush(SECOND)
+    assert not outbox.backlog
+    outbox.add(b"second", SECOND, are_removals=True)
+    assert outbox.unacknowledged == b"first.second"
