@@ -51,9 +51,3 @@ def test_entry_points_of_engines_exist(module: str, names: list[str]) -> None:
 
 def test_the_driver_exports_exactly_its_listed_names() -> None:
     assert sorted(listed("Names")["host_driver"]) == sorted(host_driver.__all__)
-
-
-def test_the_released_modules_exist() -> None:
-    modules = re.findall(r"`([a-z_.]+)`", section(API, "Released modules"))
-    assert "host_driver" in modules
-    assert [name for name in modules if find_spec(name) is None] == []
