@@ -8,7 +8,7 @@ from hashlib import sha1, sha256
 from importlib import import_module
 from pathlib import Path
 
-from host_driver.integrations.naming import files_digest, weight_files
+from host_driver.integrations.naming import weight_files
 
 CONFIG_FILE = "config.json"
 _SHAPING_FILES = (
@@ -35,19 +35,26 @@ def model_folder(name: str, file: str = CONFIG_FILE, revision: str | None = None
     return Path(name)
 
 
+def shaping_files(folder: Path) -> list[Path]:
+    """Return a model's configuration, processor files and code."""
+    return [path for pattern in _SHAPING_FILES for path in folder.glob(pattern) if path.is_file()]
+
+
+def has_replaced_weights(folder: Path) -> bool:
+    """Whether a snapshot of the hub has a user's weights, which its commit does not name."""
+    return any(map(_replaces_blob, weight_files(folder)))
+
+
 def edited_files(folder: Path) -> dict[str, str]:
-    """Hash the files that differ from their download. A folder that is no download has none."""
+    """Hash the shaping files that differ from their download, if the folder is one."""
     edited = {}
-    for path in (path for pattern in _SHAPING_FILES for path in folder.glob(pattern)):
-        if path.is_file() and (published := _published_hash(path)) is not None:
+    for path in shaping_files(folder):
+        if (published := _published_hash(path)) is not None:
             content = path.read_bytes()
             # The hub names a file as git does, or a large one by its SHA-256.
             in_git = sha1(b"blob %d\0" % len(content) + content, usedforsecurity=False)
             if published not in (in_git.hexdigest(), whole := sha256(content).hexdigest()):
                 edited[path.name] = whole
-    for path in weight_files(folder):
-        if _replaces_blob(path):
-            edited[path.name] = files_digest(path)
     return edited
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import logging
-import os
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 
+from host_driver.integrations.file_digests import hash_file
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 from kvlane.namespace import Namespace
@@ -17,15 +16,10 @@ _MODEL_CHARACTERS = 90
 _TENANT_CHARACTERS = 64
 _NAME_CHARACTERS = 128
 _DIGEST_BYTES = 4
-_PRIVATE_BYTES = 16
 _SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
-_SAMPLES = 1024
-_SAMPLE_BYTES = 512
 _CACHE_SCALES = ("k_scale", "v_scale", "k_proj.output_scale", "v_proj.output_scale")
 _LENGTH_BYTES = 8
 """A safetensors file begins with the length of its header."""
-
-_logger = logging.getLogger(__name__)
 
 
 def named_by_content(engine: str, described: Namespace) -> Namespace:
@@ -62,51 +56,14 @@ def weight_files(folder: Path) -> list[Path]:
     return [path for path in files if path.suffix in _SUFFIXES and path.is_file()]
 
 
-def name_if_replaced(folder: Path, began_ns: int) -> str:
-    """Return a random name if weights were replaced since an engine began to load them, else "".
-
-    The files then do not tell which weights it has. Call this after ``files_digest``.
-    """
-    if not (files := weight_files(folder)):
-        return ""
-    links = [path for path in (*files, folder, *folder.absolute().parents) if path.is_symlink()]
-    changes = [*map(Path.stat, files), *map(Path.lstat, links)]
-    # A new file in a directory sets both of its times, and renaming it only one.
-    if (own := folder.stat()).st_ctime_ns != own.st_mtime_ns:
-        changes.append(own)
-    if all(status.st_ctime_ns <= began_ns for status in changes):
-        return ""
-    _logger.warning(
-        "kvlane: the weights in %s have changed while the engine started, so it shares no blocks; "
-        "restart it",
-        folder,
-    )
-    return os.urandom(_PRIVATE_BYTES).hex()
-
-
 def files_digest(folder: Path) -> str:
-    """Hash the names, sizes and samples of the weight files; return "" if there are none.
-
-    Reading all weights takes minutes. Training changes nearly all of them, so samples are enough.
-    """
-    if not (weights := weight_files(folder)):
-        return ""
-    hasher = blake2b(digest_size=16)
-    for path in weights:
-        size = path.stat().st_size
-        hasher.update(f"{path.name}:{size};".encode())
-        with path.open("rb") as file:
-            for index in range(_SAMPLES):
-                file.seek(index * max(size - _SAMPLE_BYTES, 0) // (_SAMPLES - 1))
-                hasher.update(file.read(_SAMPLE_BYTES))
-    return hasher.hexdigest()
+    """Hash the names and all bytes of the weight files at once; return "" if there are none."""
+    digests = [(path.name, hash_file(path)) for path in weight_files(folder)]
+    return blake2b(ascii(digests).encode(), digest_size=16).hexdigest() if digests else ""
 
 
 def scales_digest(folder: Path) -> str:
-    """Hash the scales of a quantised KV cache in a folder's safetensors, or return "".
-
-    The samples of ``files_digest`` miss such small tensors.
-    """
+    """Hash the scales of a quantised KV cache in a folder's safetensors, or return ""."""
     scales = []
     for path in sorted(folder.glob("*.safetensors")):
         with path.open("rb") as file:

@@ -29,7 +29,12 @@ from host_driver.integrations.sglang_namespace import (
 from host_driver.integrations.sglang_pages import Part, PoolPages, pages_of
 from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.sglang_settings import HiCacheSettings
-from host_driver.integrations.sglang_weights import follow_updates, served_version, server_id
+from host_driver.integrations.sglang_weights import (
+    folder_name,
+    follow_updates,
+    served_version,
+    server_id,
+)
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
@@ -76,6 +81,7 @@ class KvlaneHiCache(HiCacheStorage):
         self._pools: dict[str, _Pool] = {}
         self._clearings, self._epoch = 0, ""
         follow_updates()
+        self._first_folder_name = folder_name()
         self._link: AgentLink | None = None
         self._inventory: Inventory | None = None
         if self._settings.kv_events:
@@ -266,7 +272,10 @@ class KvlaneHiCache(HiCacheStorage):
 
     def _keys(self, name: str, hashes: Sequence[str]) -> list[bytes]:
         """Keys of all parts of some pages, for the weights that the server has now."""
-        pool, version = self._pools[name], f"{served_version()} {self._epoch}"
+        pool = self._pools[name]
+        if (folders := self._folder_names()) is None:  # a reload has overtaken this call
+            folders = os.urandom(_EPOCH_BYTES)
+        version = f"{served_version()} {self._epoch}{folders.hex()}"
         known, root = pool.root
         if known != version:
             weights = within_limit(f"{pool.namespace.weights_version} {version}")
@@ -275,6 +284,12 @@ class KvlaneHiCache(HiCacheStorage):
             pool.root = (version, root)
         parts = range(len(pool.pages.part_bytes))
         return [adopted_key(root, f"{page}/{part}".encode()) for page in hashes for part in parts]
+
+    def _folder_names(self) -> bytes | None:
+        """Name the files of the start and of the last reload, or return None during the hashing."""
+        first = self._first_folder_name.value
+        last = folder_name().value
+        return None if first is None or last is None else first + last
 
     def _split(self, pages: Sequence[Any]) -> list[Part]:
         split = self._pools[PoolName.KV].pages.split
@@ -321,9 +336,11 @@ class KvlaneHiCache(HiCacheStorage):
         return result.ok
 
     def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
-        """Return the operation's result, or ``otherwise`` after any error."""
+        """Return the operation's result, or ``otherwise`` after any error and without keys."""
         assert self._link is not None, "register_mem_pool_host comes first"
         try:
+            if self._folder_names() is None:
+                return otherwise
             return self._link.call(operation, otherwise)
         except Exception:
             _logger.exception("kvlane: a storage call of SGLang failed")

@@ -13,7 +13,8 @@ from typing import Any
 
 import torch
 
-from host_driver.integrations.naming import files_digest, scales_digest
+from host_driver.integrations.folder_name import BY_FILES
+from host_driver.integrations.naming import weight_files
 from host_driver.integrations.releases import SGLANG
 
 with SGLANG.fitting():
@@ -134,11 +135,6 @@ KEYED_VARIABLES = (
 """Environment variables that select a layout or a quantisation."""
 
 _PATH_ENDINGS = ("_path", "_file", "_profile", "_algorithm_config")
-_CONFIG_FILES = ("config.json", "adapter_config.json")
-_MOST_READ_BYTES = 64 << 20
-_STRETCHING_ROPE = ("yarn", "linear", "dynamic")
-_PUBLISHED_STRETCHED = ("deepseek", "kimi", "gpt_oss", "gemma3")
-"""Model types whose published configuration stretches the positions."""
 _DIGEST_BYTES = 16
 
 
@@ -154,7 +150,7 @@ def unusual_arguments(*, has_raw_bytes: bool) -> str:
     """Hash the unusual settings of this process's server; return "" if there are none."""
     keyed = KEYED | KEYED_FOR_RAW_BYTES if has_raw_bytes else KEYED
     unusual = {
-        name: _with_content(name, value)
+        name: _comparable(name, value)
         for name, usual in keyed.items()
         if (value := argument(name)) and value not in usual
     }
@@ -162,9 +158,6 @@ def unusual_arguments(*, has_raw_bytes: bool) -> str:
         variable = getattr(envs, name, None)
         if variable is not None and variable.get() != variable.default:
             unusual[name] = variable.get()
-    unusual["positions"] = _stretched_positions()
-    if has_raw_bytes and (folder := argument("model_path")):
-        unusual["scales"] = scales_digest(Path(folder))
     if has_raw_bytes and torch.version.hip:  # AMD's generations differ in FP8 and in index layouts
         unusual["gpu"] = torch.cuda.get_device_properties().gcnArchName
     unusual = {name: value for name, value in unusual.items() if value not in (None, "")}
@@ -174,35 +167,24 @@ def unusual_arguments(*, has_raw_bytes: bool) -> str:
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
-def _with_content(name: str, value: Any) -> Any:
-    """Replace paths by their content, which may change while the path stays."""
+def keyed_paths() -> list[str]:
+    """Return the paths in the keyed arguments, whose content may change while they stay."""
+    paths = [argument(name) for name in KEYED if name.endswith(_PATH_ENDINGS)]
+    # A page's hash names these adapters by name and path, and those loaded later at random.
+    paths += sorted(adapter.lora_path for adapter in argument("lora_paths") or ())
+    return [str(path) for path in paths if path]
+
+
+def _comparable(name: str, value: Any) -> Any:
+    """Return an argument in a form that is equal on all hosts."""
     if name == "lora_paths":
-        # A page's hash names these adapters by name and path, and those loaded later at random.
-        return sorted(_content_of(adapter.lora_path) for adapter in value)
+        return sorted(_name_of(adapter.lora_path) for adapter in value)
     if isinstance(value, set):  # whose order differs between processes
         return sorted(value)
-    return _content_of(value) if name.endswith(_PATH_ENDINGS) else value
+    return _name_of(value) if name.endswith(_PATH_ENDINGS) else value
 
 
-def _content_of(name: str) -> str:
-    """Hash a file, or a folder's weights and configuration. Any other name stands for itself."""
-    path = Path(name)
-    files = [path / each for each in _CONFIG_FILES] if path.is_dir() else [path]
-    hasher = blake2b((files_digest(path) or name).encode(), digest_size=_DIGEST_BYTES)
-    for file in filter(Path.is_file, files):
-        with file.open("rb") as opened:
-            hasher.update(opened.read(_MOST_READ_BYTES))
-    return hasher.hexdigest()
-
-
-def _stretched_positions() -> Any:
-    """Return the rope scaling of the model's config.json, where users add it for long prompts."""
-    folder = argument("model_path")
-    if not folder or not (file := Path(folder) / "config.json").is_file():
-        return None
-    config = json.loads(file.read_bytes())
-    if str(config.get("model_type")).startswith(_PUBLISHED_STRETCHED):
-        return None
-    text = config.get("text_config") or config
-    rope = text.get("rope_scaling") or text.get("rope_parameters") or {}
-    return rope if rope.get("rope_type", rope.get("type")) in _STRETCHING_ROPE else None
+def _name_of(path: str) -> str:
+    """Hash a name. Local weights are named by their bytes, wherever they lie."""
+    name = BY_FILES if weight_files(Path(path)) else path
+    return blake2b(name.encode(), digest_size=_DIGEST_BYTES).hexdigest()

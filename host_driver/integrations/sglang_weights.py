@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import time
 from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
@@ -17,10 +18,10 @@ from typing import Any
 
 import torch
 
-from host_driver.integrations.downloads import edited_files, model_folder
-from host_driver.integrations.naming import files_digest, name_if_replaced
+from host_driver.integrations.downloads import edited_files, has_replaced_weights, model_folder
+from host_driver.integrations.folder_name import BY_FILES, FolderName
 from host_driver.integrations.releases import SGLANG
-from host_driver.integrations.sglang_arguments import argument
+from host_driver.integrations.sglang_arguments import argument, keyed_paths
 
 with SGLANG.fitting():
     from sglang.srt.runtime_context import get_context
@@ -58,6 +59,8 @@ class _Updates:
     def end(self, weight_version: str | None) -> None:
         """Note the arrival of weights, or of a part of them."""
         is_from_files, self._reloads = _reloads() != self._reloads, _reloads()
+        if is_from_files:
+            folder_name()  # before the trainer writes its next checkpoint
         if weight_version not in (None, self._replaced_version) or is_from_files:
             self._unnamed = None
             return
@@ -126,10 +129,29 @@ def served_version() -> str:
 
 
 def loaded_weights() -> str:
-    """Name the weights that the server has last read from files."""
+    """Name the weights that the server has last read from files; ``folder_name`` completes it."""
     if (path := argument("model_path")) is None:  # no server runs in this process
         return ""
     return _weights_at(str(path), argument("revision"), _reloads())
+
+
+def folder_name() -> FolderName:
+    """Return the name of the local files that the server has last read."""
+    model = argument("model_path")
+    return _folder_name_at(model, argument("revision"), tuple(keyed_paths()), _reloads())
+
+
+@cache
+def _folder_name_at(
+    model: str | None, revision: str | None, others: tuple[str, ...], reloads: int
+) -> FolderName:
+    folders = [Path(path) for path in (model, *others) if path and Path(path).exists()]
+    if model and has_replaced_weights(download := model_folder(model, revision=revision)):
+        folders.append(download)
+    began_ns = time.time_ns()
+    if not reloads and _SCHEDULER in sys.modules:  # the server has started this process
+        began_ns = int(import_module("psutil").Process().create_time() * 1e9)
+    return FolderName(folders, began_ns)
 
 
 def _reported_version() -> str:
@@ -146,14 +168,11 @@ def _reloads() -> int:
 
 
 @cache
-def _weights_at(path: str, revision: str | None, reloads: int) -> str:
+def _weights_at(path: str, revision: str | None, _reloads: int) -> str:
     """Name weights; their files are read again after each reload."""
     folder = model_folder(path, revision=revision)
     if Path(path).exists():
-        name = files_digest(folder)
-        if not reloads and _SCHEDULER in sys.modules:  # the server has started this process
-            began_s = import_module("psutil").Process().create_time()
-            name += name_if_replaced(folder, int(began_s * 1e9))
+        name = BY_FILES
     else:  # by its commit, because a branch may later mean another
         name = f"{path}@{folder.name if folder.exists() else revision}"
     return " ".join([name, *sorted(edited_files(folder).values())])

@@ -24,6 +24,7 @@ from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
+from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
@@ -39,7 +40,7 @@ from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
-from host_driver.integrations.vllm.model_identity import private_if_replaced
+from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import StepPlan, WeightsReport
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
@@ -75,18 +76,25 @@ class RankMetadata(KVConnectorHandshakeMetadata):
     """The bytes of a block of each group."""
     layout: CacheLayout | None = None
     """Only a calibrated step needs it."""
+    folder_name: bytes | None = b""
+    """The name of the model's folders, or None if it follows in ``EndedSaves``."""
 
 
 @dataclass
 class EndedSaves(KVConnectorWorkerMetadata):
-    """The message in which workers report their saves, and their weights after a reset."""
+    """The message in which workers report their saves, their weights and their folders' name."""
 
     tickets: list[int]
     weights: list[WeightsReport] = field(default_factory=list)
+    folder_names: list[bytes] = field(default_factory=list)
 
     def aggregate(self, other: EndedSaves) -> EndedSaves:
         """Add the report of another worker."""
-        return EndedSaves(self.tickets + other.tickets, self.weights + other.weights)
+        return EndedSaves(
+            self.tickets + other.tickets,
+            self.weights + other.weights,
+            self.folder_names + other.folder_names,
+        )
 
 
 @VLLM.complete
@@ -107,6 +115,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._announcer: Announcer | None = None
         self._rank: RankMetadata | None = None
         self._weights: Weights | None = None
+        self._unreported_name: FolderName | None = None
         self._reports: list[WeightsReport] = []
         self._gauges: dict[str, float] = {}
         self._groups = groups_of(vllm_config, kv_cache_config)
@@ -157,7 +166,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             tensor_rank=rank,
             tensors=kv_caches,
         )
-        namespace = private_if_replaced(namespace, engine, self._settings.weights_version)
+        self._unreported_name = folder_name_of(engine, self._settings.weights_version)
         root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
         roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
         layout = None
@@ -167,6 +176,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches], layout)
         self._worker = WorkerSide(self._connect(namespace, layout), caches, roots, self._settings)
         self._weights = Weights(model_getter())
+        self._rank.folder_name = self._take_folder_name()
 
     def get_handshake_metadata(self) -> RankMetadata | None:
         """Describe this rank's blocks to the scheduler."""
@@ -210,7 +220,16 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Report the saves that have ended, and the weights if the plan has asked."""
         tickets = self._working().saver.take_ended()
         reports, self._reports = self._reports, []
-        return EndedSaves(tickets, reports) if tickets or reports else None
+        name = self._take_folder_name()
+        names = [] if name is None else [name]
+        return EndedSaves(tickets, reports, names) if tickets or reports or names else None
+
+    def _take_folder_name(self) -> bytes | None:
+        """Return the name of the model's folders once, as soon as it is known."""
+        name = self._unreported_name.value if self._unreported_name else None
+        if name is not None:
+            self._unreported_name = None
+        return name
 
     # In the scheduler.
 
@@ -245,6 +264,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         held = HeldBlocks(manager.block_pool, len(ranks))
         self._scheduler = SchedulerSide(
             parts, self._groups, held, settings.exchange_ms / 1e3, duties
+        )
+        self._scheduler.epoch.await_folder_names()
+        self._scheduler.epoch.add_folder_names(
+            rank.folder_name for rank in ranks if rank.folder_name is not None
         )
 
     @VLLM.fitting()
@@ -291,6 +314,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if told.kv_connector_worker_meta:
             side.saves_ended(told.kv_connector_worker_meta.tickets)
+            side.epoch.add_folder_names(told.kv_connector_worker_meta.folder_names)
             has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
             if has_new_keys and self._announcer:
                 self._announcer.inventory.clear()
@@ -307,7 +331,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return False, self._scheduling().finished(request, block_ids)
 
     def has_pending_push_work(self) -> bool:
-        """Whether an idle engine must go on stepping, to release blocks or publish events."""
+        """Whether an idle engine must go on stepping, to hear its workers or publish events."""
+        is_hashing = self._scheduler is not None and not self._scheduler.epoch.has_folder_names
+        if is_hashing and not is_scheduler_paused():  # a pause waits until the engine is idle
+            return True
         is_announcing = self._announcer is not None and self._announcer.inventory.is_busy
         return is_announcing or bool(self._scheduler and self._scheduler.held)
 

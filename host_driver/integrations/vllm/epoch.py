@@ -8,6 +8,8 @@ Whenever they may have changed, the workers take a checksum of them, and the epo
 | as before | reset with the connector's while serving | random: the user wants the blocks hidden |
 | changed | emptied | their checksum, or empty for those of the start |
 | changed or unknown | kept | random, because requests may read blocks of the former weights |
+
+The name of the model's folders precedes the epoch.
 """
 
 from __future__ import annotations
@@ -47,7 +49,9 @@ class Epoch:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
-        self.suffix = b""
+        self._folder_names = [b""] * workers
+        self._folders = b""
+        self._weights = b""
         self._state = _State.KNOWN
         self._must_hide = False
         """Whether the user has reset the connector's cache since the last verdict."""
@@ -59,6 +63,25 @@ class Epoch:
         self._checksums: dict[tuple[int, int], bytes] = {}
         """The last report of each rank."""
         self._answered: set[tuple[int, int]] = set()
+
+    @property
+    def suffix(self) -> bytes:
+        """Appended to each block's name."""
+        return self._folders + self._weights
+
+    @property
+    def has_folder_names(self) -> bool:
+        """False while a worker hashes the model's folders. No request is cached until then."""
+        return len(self._folder_names) == self._workers
+
+    def await_folder_names(self) -> None:
+        """Expect the name of the model's folders from each worker."""
+        self._folder_names = []
+
+    def add_folder_names(self, names: Iterable[bytes]) -> None:
+        """Record the names from some workers. Their hosts may have different copies."""
+        self._folder_names += names
+        self._folders = b"".join(sorted(set(self._folder_names)))
 
     @property
     def is_known(self) -> bool:
@@ -103,7 +126,7 @@ class Epoch:
             self._hide("its weights have changed without a reset")
             self._is_mixed = True
         elif self._state is _State.EMPTIED and (self._has_changed or self._is_mixed):
-            self.suffix = _checksum_of([each for _, each in sorted(self._checksums.items())])
+            self._weights = _checksum_of([each for _, each in sorted(self._checksums.items())])
             self._is_mixed = False
         elif self._must_hide:
             self._hide("its cache was reset, and its weights are the same")
@@ -115,7 +138,7 @@ class Epoch:
         self._answered.clear()
 
     def _hide(self, cause: str) -> None:
-        self.suffix = private_epoch()
+        self._weights = private_epoch()
         _logger.warning(
             "kvlane: this engine now shares no blocks, because %s; it shares again after a "
             "restart, or after a reset for new weights",

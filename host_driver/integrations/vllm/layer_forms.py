@@ -86,7 +86,7 @@ def unequal_layers(engine: Any, groups: CacheGroups, cache: Any) -> dict[str, An
 
 
 def cache_scales(engine: Any, cache: Any) -> dict[str, Any]:
-    """Return the scales of a quantised cache. Samples of the weights' files would miss them."""
+    """Return the scales of a quantised cache."""
     layers, scales = _layers_of(engine), {}
     for name in (name for group in cache.kv_cache_groups for name in group.layer_names):
         for field in _SCALES:

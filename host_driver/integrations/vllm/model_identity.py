@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import replace
+import time
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from host_driver.integrations.downloads import CONFIG_FILE, edited_files, model_folder
-from host_driver.integrations.naming import files_digest, name_if_replaced, named_by_content
+from host_driver.integrations.downloads import (
+    CONFIG_FILE,
+    edited_files,
+    has_replaced_weights,
+    model_folder,
+)
+from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
+from host_driver.integrations.naming import weight_files
+from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.integrations.vllm.keyed_settings import (
     KEYED_OF_DRAFT,
     unusual_loading,
     unusual_settings,
 )
 from kvlane.errors import ConfigError
-from kvlane.namespace import Namespace
 
 _IGNORED_FIELDS = ("_name_or_path", "transformers_version")
 """Configuration fields that do not identify the model."""
@@ -49,16 +55,34 @@ def weights_of(model: Any, named: str, option: str) -> str:
     )
 
 
-def private_if_replaced(namespace: Namespace, engine: Any, named: str) -> Namespace:
-    """Give an engine its own namespace if its model's files have changed during its start."""
+def folder_name_of(engine: Any, named: str) -> FolderName:
+    """Begin to name the local folders of an engine that has loaded its weights."""
     # vLLM's id of an engine begins with the time at which it was configured.
     began = re.match(r"[0-9]{19}", getattr(engine, "instance_id", ""))
-    model = engine.model_config.model
-    if named or not began or _SNAPSHOT.search(model):  # vLLM downloads during its start
-        return namespace
-    if not (name := name_if_replaced(Path(model), int(began[0]))):
-        return namespace
-    return named_by_content(namespace.name.split()[0], replace(namespace, weights_version=name))
+    return FolderName(_hashed_folders(engine, named), int(began[0]) if began else time.time_ns())
+
+
+def note_configured_folders() -> None:
+    """Record the state of the model's files, if the caller is vLLM and has yet to load them."""
+    engine = nearest_caller("VllmConfig")
+    transfer = nearest_caller("KVTransferConfig")
+    if engine and engine.model_config and transfer and not nearest_caller("KVCacheConfig"):
+        named = transfer.kv_connector_extra_config.get("weights_version", "")
+        note_before_load(_hashed_folders(engine, named))
+
+
+def _hashed_folders(engine: Any, named: str) -> list[Path]:
+    """Return the folders of the model and its draft that neither a commit nor the user names."""
+    return [
+        _folder_of(model)
+        for model, version in ((engine.model_config, named), (draft_of(engine), ""))
+        if model is not None
+        if (version or _version_of(model)) == BY_FILES or has_replaced_weights(_folder_of(model))
+    ]
+
+
+def _folder_of(model: Any) -> Path:
+    return model_folder(str(model.model), revision=commit_of(model) or None)
 
 
 def configuration_of(model: Any) -> str:
@@ -101,7 +125,7 @@ def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
 
 def edits_of(model: Any) -> dict[str, str]:
     """Hash the files of a downloaded model that were edited since."""
-    return edited_files(model_folder(str(model.model), revision=commit_of(model) or None))
+    return edited_files(_folder_of(model))
 
 
 def draft_of(engine: Any) -> Any:
@@ -130,4 +154,4 @@ def commit_of(model: Any) -> str:
 def _version_of(model: Any) -> str:
     if _SNAPSHOT.search(model.model):
         return commit_of(model)
-    return files_digest(Path(model.model)) or commit_of(model)
+    return BY_FILES if weight_files(Path(model.model)) else commit_of(model)

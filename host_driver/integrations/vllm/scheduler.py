@@ -264,7 +264,7 @@ class SchedulerSide:
 
     def _params_of(self, request: Any) -> RequestParams:
         params, is_cacheable = params_of(request), self._duties.is_cacheable
-        if is_cacheable and not is_cacheable(request):
+        if not self.epoch.has_folder_names or (is_cacheable and not is_cacheable(request)):
             return replace(params, max_load_tokens=0, max_offload_tokens=0)
         if not self._duties.loads or _wants_all_computed(request):
             return replace(params, max_load_tokens=0)

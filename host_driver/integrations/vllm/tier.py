@@ -19,7 +19,7 @@ from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.callers import callers_config
 from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.model_identity import private_if_replaced
+from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.tier_epoch import TierEpoch
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from host_driver.integrations.vllm.tier_requests import TierRequests
@@ -64,9 +64,8 @@ class KvlaneTier(base.SecondaryTierManager):
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
         namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
         engine = callers_config("VllmConfig")
-        namespace = private_if_replaced(namespace, engine, settings.weights_version)
         self._requests = TierRequests()
-        self._epoch = TierEpoch()
+        self._epoch = TierEpoch(folder_name_of(engine, settings.weights_version))
         salt, driver = settings.salt.encode(), settings.driver
         if events.enable_kv_cache_events and not events.self_describing_kv_events:
             _logger.warning("kvlane: routers need tokens in events; set self_describing_kv_events")
@@ -86,7 +85,9 @@ class KvlaneTier(base.SecondaryTierManager):
 
     def on_new_request(self, req_context: Any) -> Any:
         """Ask for the usual offloading. The type of the answer has changed in vLLM 0.35."""
-        self._requests.add(req_context.req_id)
+        if self._epoch.has_folder_name:
+            self._follow_epoch()
+            self._requests.add(req_context.req_id)
         return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
 
     def lookup(self, key: bytes, req_context: Any) -> LookupResult:
@@ -100,8 +101,7 @@ class KvlaneTier(base.SecondaryTierManager):
     def on_schedule_end(self, context: Any) -> None:
         """Send this step's lookups together. A preempted request is looked up anew."""
         self._epoch.settle()
-        if self._epoch.suffix != self._jobs.epoch:
-            self._jobs.forget_all(self._epoch.suffix)
+        self._follow_epoch()
         self._jobs.lookups.forget([*context.new_req_ids, *context.preempted_req_ids])
         self._jobs.lookups.ask()
 
@@ -148,6 +148,10 @@ class KvlaneTier(base.SecondaryTierManager):
     def shutdown(self) -> None:
         """Finish the pending jobs, and close the connection."""
         self._jobs.close()
+
+    def _follow_epoch(self) -> None:
+        if self._epoch.suffix != self._jobs.epoch:
+            self._jobs.forget_all(self._epoch.suffix)
 
     def _result_of(self, job: TierJob) -> Any:
         result = base.JobResult(

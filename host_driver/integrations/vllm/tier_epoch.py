@@ -5,6 +5,7 @@ It calls the workers through the engine's executor, and waits for their checksum
 
 from __future__ import annotations
 
+from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.integrations.vllm.control_calls import follow_weights, has_no_used_blocks
 from host_driver.integrations.vllm.epoch import Epoch, private_epoch
@@ -15,7 +16,8 @@ from host_driver.integrations.vllm.weights import change_in
 class TierEpoch:
     """The epoch of a tier. Create this while vLLM creates the tier."""
 
-    def __init__(self) -> None:
+    def __init__(self, folder_name: FolderName) -> None:
+        self._folder_name = folder_name
         self._scheduler = nearest_caller("SchedulerInterface")
         self._core = nearest_caller("EngineCore")
         self._epoch = Epoch(workers=1)
@@ -27,7 +29,12 @@ class TierEpoch:
     @property
     def suffix(self) -> bytes:
         """Appended to each of vLLM's keys."""
-        return self._epoch.suffix
+        return (self._folder_name.value or b"") + self._epoch.suffix
+
+    @property
+    def has_folder_name(self) -> bool:
+        """False while the model's folders are hashed. No request is cached until then."""
+        return self._folder_name.value is not None
 
     def is_ready(self) -> bool:
         """Whether ``suffix`` fits the weights. If not, the next ``settle`` checks them."""

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import save_file
 
 from tests.engines.sglang.host_pools import host_pool, latent_pool  # first, for its stand-in
 
@@ -24,7 +23,8 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from host_driver.integrations import sglang_weights
+from host_driver.integrations import folder_name, sglang_weights
+from host_driver.integrations.file_history import claim
 from host_driver.integrations.sglang_arguments import (
     KEYED,
     KEYED_FOR_RAW_BYTES,
@@ -34,6 +34,7 @@ from host_driver.integrations.sglang_arguments import (
 from tests.engines.sglang.judged_arguments import JUDGED
 from tests.engines.sglang.storages import attach, page_hashes
 from tests.support.driver_calls import start_agent
+from tests.support.waiting import wait_until
 
 ARGUMENTS = set(ServerArgs.__struct_fields__)
 STORAGE_FIELDS = {
@@ -61,6 +62,7 @@ def server() -> Iterator[Any]:
 
 
 def key_of(storage: Any) -> str:
+    wait_until(lambda: storage._folder_names() is not None)
     return storage._keys("kv", page_hashes(1, "prompt"))[0].hex()[:32]
 
 
@@ -103,7 +105,7 @@ def test_plain_servers_keep_the_keys_of_earlier_releases(
         "ac8f6d71678f7a700b1ee73a7b717c6c",
         "1dd76b853367dcadeb7ff87218826618",
         "1dd76b853367dcadeb7ff87218826618",
-        "35d6c782945983835b4e4f0d5b6a25dd",
+        "30daa1fcffdd29be9d8a28c495a368f6",
         "11400ee85870fdebc32a7332b07868b8",
         "1717ec49a5844259b5bad520a200423a",
     ]
@@ -167,49 +169,40 @@ def test_a_hub_model_whose_branch_has_moved_has_other_keys(
     assert keys[1] != keys[0] == new_key(agent)
 
 
-@pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_config.json"])
-@pytest.mark.parametrize("name", ["lora_paths", "speculative_draft_model_path"])
-def test_files_that_change_under_one_path_change_the_digest(
-    server: Any, tmp_path: Path, name: str, file: str
+@pytest.mark.parametrize("file", ["model.safetensors", "config.json", "adapter_config.json"])
+@pytest.mark.parametrize("name", ["model_path", "lora_paths", "speculative_draft_model_path"])
+def test_files_that_change_under_one_path_change_the_key(
+    agent: EmulatedAgent, server: Any, tmp_path: Path, name: str, file: str
 ) -> None:
     path = str(tmp_path)
     server(**{name: [LoRARef(lora_path=path)] if name == "lora_paths" else path})
-    (tmp_path / file).write_text("1")
-    before = digest()
-    (tmp_path / file).write_text("2")
-    assert digest() != before
+    keys = []
+    for content in "121":
+        (tmp_path / file).write_text(content)
+        sglang_weights._folder_name_at.cache_clear()  # as in a new server
+        keys.append(new_key(agent))
+    assert keys[1] != keys[0] == keys[2]
+
+
+def test_pages_are_stored_once_the_folder_is_hashed(
+    agent: EmulatedAgent, server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(folder_name, "_START_WAIT_S", 0)
+    (weights := tmp_path / "model.safetensors").write_text("weights")
+    server(model_path=str(tmp_path))
+    pool = host_pool()
+    (name,) = page_hashes(1, "prompt")
+    with ExitStack() as stack:
+        with claim(weights):
+            storage = stack.enter_context(closing(attach(agent.control, pool)))
+            assert not storage.set(name, pool.get_dummy_flat_data_page())
+        wait_until(lambda: storage.set(name, pool.get_dummy_flat_data_page()))
+        assert storage.exists(name)
 
 
 def test_sglang_hashes_a_requests_adapter_and_names_later_adapters_at_random() -> None:
     first, second = (LoRARef(lora_name="a", lora_path="a").lora_id for _ in range(2))
     assert len({storage_namespace_seed(each, None) for each in (None, first, second)}) == 3
-
-
-@pytest.mark.parametrize(
-    ("config", "is_keyed"),
-    [
-        ({"model_type": "qwen3", "rope_scaling": YARN}, True),
-        ({"model_type": "qwen2", "rope_scaling": {"type": "yarn"}}, True),
-        ({"model_type": "qwen3_5", "text_config": {"rope_parameters": YARN}}, True),
-        ({"model_type": "qwen3", "rope_scaling": None}, False),
-        ({"model_type": "deepseek_v3", "rope_scaling": YARN}, False),
-    ],
-)
-def test_rope_scaling_that_a_user_adds_to_the_folder_is_keyed(
-    server: Any, tmp_path: Path, config: Any, is_keyed: bool
-) -> None:
-    (tmp_path / "config.json").write_text(json.dumps(config))
-    server(model_path=str(tmp_path))
-    assert bool(digest()) == is_keyed
-
-
-def test_a_checkpoints_scales_are_keyed_for_a_quantised_cache(server: Any, tmp_path: Path) -> None:
-    server(model_path=str(tmp_path))
-    digests = set()
-    for scale in (1.0, 2.0):
-        save_file({"layers.0.attn.k_scale": torch.tensor([scale])}, tmp_path / "a.safetensors")
-        digests.add(digest(has_raw_bytes=True))
-    assert len(digests) == 2
 
 
 def test_amds_generations_do_not_share_a_quantised_cache(monkeypatch: pytest.MonkeyPatch) -> None:

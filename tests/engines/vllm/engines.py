@@ -57,6 +57,7 @@ class Engine:
     def __init__(self, model: Path, log: Path, **options: Any) -> None:
         defaults = {"block_size": BLOCK_TOKENS, "max_model_len": 4096, "max_num_seqs": 8}
         arguments = json.dumps({"model": str(model), **defaults, **options})
+        self.model = model
         self.log, self._log = log, log.open("w")
         self.process = subprocess.Popen(
             [sys.executable, "-m", "tests.engines.vllm.engine_child", arguments],

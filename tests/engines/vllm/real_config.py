@@ -10,10 +10,12 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build
 from vllm.engine.arg_utils import EngineArgs
 
 from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.tier import TierSettings
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.support.vllm_engine_config import describe
+from tests.support.waiting import wait_until
 
 
 def config_of(model, **options):
@@ -47,6 +49,13 @@ def tier_key(config, **settings):
     cache = _cache(config)
     spec = SimpleNamespace(config=build_offloading_config(config, cache))
     return describe_tier(spec, 4096, TierSettings(target="nowhere:1", **settings))
+
+
+def folders_key(config, weights_version=""):
+    """Return the name of the model's folders, which connector and tier add to each key."""
+    name = folder_name_of(config, weights_version)
+    wait_until(lambda: name.value is not None)
+    return name.value
 
 
 def _cache(config):

@@ -247,13 +247,16 @@ class SimulatedEngine:
 class ConnectedEngine(SimulatedEngine):
     """With kvlane's connector, whose loads and saves take some steps."""
 
-    def __init__(self, model, rng, kinds, blocks, *, by_layer=False, link=None) -> None:
+    def __init__(
+        self, model, rng, kinds, blocks, *, by_layer=False, link=None, folder_name=b""
+    ) -> None:
         options = connector_options("nowhere:1", by_layer=by_layer)
         super().__init__(model, rng, kinds, blocks, options)
         self.link, self._loads, self._saves = link or FakeLink(), [], []
         connector = self.scheduler.connector
         connector._connect = lambda _namespace, _layout: self.link
-        rank = RankMetadata(Namespace(), [_ROOT], [1] * len(kinds))
+        rank = RankMetadata(Namespace(), [_ROOT], [1] * len(kinds), folder_name=folder_name)
+        self.unreported_names = []
         connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank})
         connector._scheduler.lookups.clock_s = lambda: self.clock_s
         self._groups = connector._groups
@@ -308,7 +311,8 @@ class ConnectedEngine(SimulatedEngine):
 
     def _save(self, metadata, outcome: KVConnectorOutput) -> None:
         """Keep blocks; ``AssertionError`` for one that is not what its name says."""
-        told = outcome.kv_connector_worker_meta = EndedSaves([])
+        told = outcome.kv_connector_worker_meta = EndedSaves([], [], self.unreported_names)
+        self.unreported_names = []
         if metadata.plan.reset:
             checksum = b"%d" % self.weights if self.weights else b""
             told.weights.append(WeightsReport(metadata.plan.reset, (0, 0), checksum))

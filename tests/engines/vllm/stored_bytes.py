@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -10,10 +11,12 @@ from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 
 from host_driver.control import ControlClient
+from host_driver.integrations.folder_name import FolderName
 from host_driver.sync import connect_sync
 from kvlane.control import convert
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
+from tests.support.waiting import wait_until
 
 TOP_EXPONENT_BIT = 0x40
 """In the last byte of a float32: a small number becomes a very large one."""
@@ -26,16 +29,19 @@ def namespace_of(target: str) -> Namespace:
     return convert.namespace_from_message(entry.namespace)
 
 
-def first_block(target: str, salt: bytes, prompt: list[int]) -> bytes:
+def first_block(target: str, model: Path, salt: bytes, prompt: list[int]) -> bytes:
     """The bytes of a prompt's first block, found by its tokens as an engine would."""
     namespace = namespace_of(target)
     hash_function = get_hash_fn_by_name("sha256")
     kv_cache_utils.init_none_hash(hash_function)
     tokens = tuple(prompt[: namespace.block_tokens])
     block_hash = kv_cache_utils.hash_block_tokens(hash_function, None, tokens)
+    name = FolderName([model], time.time_ns())
+    wait_until(lambda: name.value)
+    key = adopted_key(root_key(namespace, salt), block_hash + name.value)
     block = np.zeros((1, namespace.block_bytes), np.uint8)
     with connect_sync(target, namespace=namespace, salt=salt) as dpu:
-        result = dpu.retrieve([adopted_key(root_key(namespace, salt), block_hash)], block)
+        result = dpu.retrieve([key], block)
     assert result.ok.all()
     return block.tobytes()
 

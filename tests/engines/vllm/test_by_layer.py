@@ -57,7 +57,7 @@ def test_blocks_that_are_lost_or_wrong_are_computed_and_spoil_no_others(
             return tokens
 
         assert text(0) == answers
-        block = first_block(agent.control, b"", prompts[0])
+        block = first_block(agent.control, engine.model, b"", prompts[0])
         offset = small_number_of_first_layer(block)
         assert flip_bit(agent.process.pid, block, offset, TOP_EXPONENT_BIT) >= 1
         # Longer prompts: what follows the wrong block is computed in the same step, and stored.

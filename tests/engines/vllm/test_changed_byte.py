@@ -34,7 +34,7 @@ def test_a_flipped_bit_changes_the_text_and_checksums_mend_it(
         assert text_of(trusting) == answers
         assert text_of(careful) == answers
         # Two conversations begin with the same block, and the others with blocks of their own.
-        block = first_block(agent.control, b"", prompts[0])
+        block = first_block(agent.control, careful.model, b"", prompts[0])
         assert flip_bit(agent.process.pid, block, len(block) - 1, TOP_EXPONENT_BIT) >= 1
         wrong = text_of(trusting)
         assert wrong[0] != answers[0]

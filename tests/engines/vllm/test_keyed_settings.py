@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import shutil
+import time
 from functools import reduce
 
 import pytest
@@ -19,7 +20,7 @@ from host_driver.integrations.vllm import keyed_settings
 from host_driver.integrations.vllm.describe_tier import KEYED_FOR_TIER, VARIABLES_FOR_TIER
 from host_driver.integrations.vllm.layer_forms import KEYED_OF_SPEC
 from host_driver.integrations.vllm.model_identity import departures_of
-from tests.engines.vllm.real_config import changed, config_of, connector_key, tier_key
+from tests.engines.vllm.real_config import changed, config_of, connector_key, folders_key, tier_key
 from tests.engines.vllm.vllm_fields import installed_fields, verdicts
 
 PATHS = {
@@ -206,12 +207,15 @@ def test_the_longest_prompt_counts_where_it_selects_the_positions(plain, key):
 @KEYS
 @pytest.mark.parametrize("part", ["model_config", "speculative_config.draft_model_config"])
 def test_other_weights_under_one_name_change_the_key(model, equipped, tmp_path, key, part):
+    def key_after_start(config):
+        return key(config), folders_key(changed(config, "instance_id", str(time.time_ns())))
+
     folder = shutil.copytree(model, tmp_path / model.name)
     moved = changed(equipped, f"{part}.model", str(folder))
-    assert key(moved) == key(equipped)
+    assert key_after_start(moved) == key_after_start(equipped)
     weights = folder / "model.safetensors"
     weights.write_bytes(weights.read_bytes()[:-4] + b"news")
-    assert key(moved) != key(equipped)
+    assert key_after_start(moved) != key_after_start(equipped)
 
 
 def online(config, commit=COMMIT, asked=None):

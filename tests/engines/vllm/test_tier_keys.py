@@ -15,11 +15,10 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
 from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.model_identity import private_if_replaced
 from host_driver.integrations.vllm.tier import TierSettings
 from kvlane.errors import ConfigError
 from tests.engines.vllm.engines import BLOCK_TOKENS
-from tests.engines.vllm.real_config import changed, config_of, tier_key
+from tests.engines.vllm.real_config import changed, config_of, folders_key, tier_key
 from tests.engines.vllm.simulated_steps import TieredEngine
 from tests.support.waiting import wait_until
 
@@ -38,9 +37,9 @@ def in_folder(plain, tmp_path):
     return changed(plain, "model_config.model", str(folder))
 
 
-def test_a_local_model_has_the_key_of_earlier_releases(in_folder, monkeypatch):
+def test_a_local_models_namespace_is_stable(in_folder, monkeypatch):
     monkeypatch.setattr("vllm.__version__", "1")
-    assert tier_key(in_folder).name == "vllm-tier model 51bd751c"
+    assert tier_key(in_folder).name == "vllm-tier model b74aa601"
     assert tier_key(in_folder, weights_version="1").name == "vllm-tier model 6625d667"
 
 
@@ -55,13 +54,10 @@ def test_an_engine_whose_weights_were_replaced_during_its_start_has_its_own_keys
     in_folder, tmp_path
 ):
     """The fixture has written the files after vLLM's configuration was made."""
-    plain = tier_key(in_folder)
-    first, second = (private_if_replaced(plain, in_folder, "") for _ in range(2))
-    assert len({plain.name, first.name, second.name}) == 3
-    assert private_if_replaced(plain, in_folder, "named") == plain
+    assert folders_key(in_folder) != folders_key(in_folder)
     written_ns = (tmp_path / "model/model.safetensors").stat().st_ctime_ns
     restarted = changed(in_folder, "instance_id", f"{written_ns}_dp1")
-    assert private_if_replaced(plain, restarted, "") == plain
+    assert folders_key(restarted) == folders_key(restarted)
 
 
 def test_a_tier_that_finds_no_engine_is_refused():

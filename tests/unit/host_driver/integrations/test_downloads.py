@@ -1,12 +1,10 @@
-"""The files of a model that were edited since its download, or replaced during a start."""
+"""The files of a model that were edited since its download."""
 
 import subprocess
 
 import pytest
 
-from host_driver.integrations.downloads import edited_files
-from host_driver.integrations.naming import name_if_replaced
-from tests.support.waiting import wait_until
+from host_driver.integrations.downloads import edited_files, has_replaced_weights
 
 FILES = ("config.json", "preprocessor_config.json", "modeling_own.py", "tokenizer_config.json")
 
@@ -69,48 +67,10 @@ def test_a_file_without_a_usable_record_counts_as_unedited(tmp_path, record):
     assert edited_files(folder) == edited_files(tmp_path / "absent") == {}
 
 
-def test_weights_that_replace_those_of_a_snapshot_are_an_edit(tmp_path):
-    folder, hashes = snapshot(tmp_path), set()
+def test_weights_that_replace_those_of_a_snapshot_are_found(tmp_path):
+    folder = snapshot(tmp_path)
     (tmp_path / "blobs" / ("a" * 64)).write_text("published")
     (folder / "model.safetensors").symlink_to(f"../../blobs/{'a' * 64}")
-    assert edited_files(folder) == {}
-    for text in ("one", "two"):
-        replace(folder / "model.safetensors", text)
-        hashes.add(edited_files(folder)["model.safetensors"])
-    assert len(hashes) == 2
-
-
-def swap_link(root):
-    (root / "current").unlink()
-    (root / "current").symlink_to("new")
-
-
-def swap_folders(root):
-    (root / "old").rename(root / "former")
-    (root / "new").rename(root / "old")
-
-
-@pytest.mark.parametrize(
-    ("path", "change", "is_replaced"),
-    [
-        ("old", lambda root: (root / "old/notes.txt").touch(), False),
-        ("current", lambda root: (root / "log").touch(), False),
-        ("old", lambda root: (root / "new/a.safetensors").rename(root / "old/a.safetensors"), True),
-        ("old", lambda root: (root / "old/a.safetensors").write_text("other"), True),
-        ("old", swap_folders, True),
-        ("current", swap_link, True),
-    ],
-)
-def test_weights_that_are_replaced_during_a_start_get_a_random_name(
-    tmp_path, path, change, is_replaced
-):
-    for name in ("old", "new"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "a.safetensors").write_text(name)
-    (tmp_path / "current").symlink_to("old")
-    (clock := tmp_path / "clock").touch()
-    began_ns = clock.stat().st_ctime_ns
-    wait_until(lambda: clock.touch() or clock.stat().st_ctime_ns > began_ns)
-    change(tmp_path)
-    names = {name_if_replaced(tmp_path / path, began_ns) for _ in range(2)}
-    assert len(names - {""}) == 2 * is_replaced
+    assert not has_replaced_weights(folder)
+    replace(folder / "model.safetensors", "own")
+    assert has_replaced_weights(folder)

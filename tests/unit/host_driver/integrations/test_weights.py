@@ -26,16 +26,15 @@ def test_a_folder_without_weights_has_no_digest(tmp_path: Path) -> None:
     assert files_digest(tmp_path / "missing") == ""
 
 
-def test_training_one_small_matrix_a_layer_is_seen(tmp_path: Path) -> None:
-    # Such training may change only 1 % of a file's bytes, anywhere.
+def test_one_changed_byte_changes_the_digest(tmp_path: Path) -> None:
     file = tmp_path / "model.safetensors"
     size = 1 << 24
     file.write_bytes(bytes(size))
     before = files_digest(tmp_path)
     for first in range(0, size, size // 10):
         with file.open("wb") as weights:
-            weights.seek(min(first, size - size // 100))
-            weights.write(b"1" * (size // 100))
+            weights.seek(first)
+            weights.write(b"1")
             weights.truncate(size)
         assert files_digest(tmp_path) != before
 

@@ -1,0 +1,91 @@
+"""Digests of whole files. The processes of a host divide the files, and hash each once."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from blake3 import blake3
+
+from host_driver.integrations.file_history import Record, Stamp, add_record, claim, records_of
+
+_READ_BYTES = 16 << 20
+"""Each read waits for the interpreter's lock, which a serving engine holds most of the time."""
+_CLAIM_PATIENCE_S = 600.0
+"""The wait for other processes while none completes a file; they may be frozen."""
+_CLAIM_POLL_S = 0.05
+_TICK_S = 0.02
+_COARSE_TICK_S = 2.0
+_UNTIMED_FILE_SYSTEMS = ("tmpfs", "ramfs", "hugetlbfs", "squashfs", "erofs")
+"""The first three set no time for a write through ``mmap``; images may have constant times."""
+
+
+def hash_file(path: Path) -> str:
+    """Hash every byte of a file."""
+    hasher = blake3()
+    with path.open("rb", buffering=0) as file:
+        while piece := file.read(_READ_BYTES):
+            hasher.update(piece)
+    return hasher.hexdigest()
+
+
+def digests_of(paths: Collection[Path], began_ns: int) -> dict[Path, Record]:
+    """Return a record with the digest of each file, for an engine that started at ``began_ns``.
+
+    Raise ``OSError`` if a file cannot be read, or changes meanwhile.
+    """
+    found: dict[Path, Record] = {}
+    progress_s = time.monotonic()
+    while missing := [path for path in paths if path not in found]:
+        is_overdue = time.monotonic() - progress_s > _CLAIM_PATIENCE_S
+        for path in missing:
+            with claim(path) as is_free:
+                if is_free or is_overdue:
+                    found[path] = _remembered(path, began_ns) or _hashed(path)
+                    progress_s = time.monotonic()
+        if found.keys().isdisjoint(missing):
+            time.sleep(_CLAIM_POLL_S)
+    return found
+
+
+def _remembered(path: Path, began_ns: int) -> Record | None:
+    stamp = Stamp.of(path)
+    oldest_ns = 0 if _has_reliable_times(stamp.device) else began_ns
+    for record in records_of(path):
+        if record.digest and record.stamp == stamp and record.seen_ns >= oldest_ns:
+            return record
+    return None
+
+
+def _hashed(path: Path) -> Record:
+    record = _read(path)
+    if Stamp.of(path) != record.stamp:
+        # The second pass tells a write from a change of metadata.
+        again = _read(path)
+        if again.digest != record.digest:
+            raise OSError(f"{path} has changed while it was hashed")
+        record = again
+    add_record(path, record)
+    return record
+
+
+def _read(path: Path) -> Record:
+    stamp = Stamp.of(path)
+    seen_ns = time.time_ns()
+    # A further write within one tick of the file system's clock would keep the stamp.
+    tick_s = _TICK_S if stamp.ctime_ns % 10**9 else _COARSE_TICK_S
+    if (seen_ns - stamp.ctime_ns) / 1e9 < tick_s:
+        time.sleep(tick_s)
+    return Record(seen_ns, stamp, hash_file(path))
+
+
+def _has_reliable_times(device: int) -> bool:
+    number = f"{os.major(device)}:{os.minor(device)}"
+    with suppress(OSError):
+        for mount in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
+            if mount.split()[2] == number:
+                return mount.partition(" - ")[2].split()[0] not in _UNTIMED_FILE_SYSTEMS
+    return True
