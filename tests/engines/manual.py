@@ -40,7 +40,7 @@ def aimed_at(target: str, command: list[str]) -> list[str]:
 
 
 @contextmanager
-def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[None]:
+def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[subprocess.Popen[bytes]]:
     """A server and its children, from when it is ready. It writes to the test's output."""
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as server:
         try:
@@ -49,7 +49,7 @@ def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[None]:
                 assert server.poll() is None, f"{command[:3]} has ended"
                 assert time.monotonic() < give_up, f"{command[:3]} does not get ready"
                 time.sleep(1)
-            yield
+            yield server
             server.terminate()
             server.wait(_LIMIT_S)
         finally:
@@ -58,11 +58,11 @@ def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[None]:
 
 
 @contextmanager
-def printed_agent(command: list[str]) -> Iterator[str]:
-    """Run a printed ``kvlane emulate``; yield its target."""
+def printed_agent(command: list[str]) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
+    """Run a printed ``kvlane emulate``; yield its target and its process."""
 
     def answers() -> bool:
         return subprocess.run([command[0], "status", target], capture_output=True).returncode == 0
 
-    with held_address() as target, running([*command, "--listen", target], answers):
-        yield target
+    with held_address() as target, running([*command, "--listen", target], answers) as agent:
+        yield target, agent

@@ -68,6 +68,26 @@ def test_cases_are_counted_and_failures_named(script: ModuleType, tmp_path: Path
     assert "5" in failure
 
 
+@pytest.mark.parametrize(("module", "failures"), [("test_a", 0), ("test_b", 1), ("test_absent", 1)])
+def test_a_required_module_fails_if_it_is_skipped_or_not_collected(
+    script: ModuleType, tmp_path: Path, module: str, failures: int
+) -> None:
+    report = tmp_path / "report.xml"
+    report.write_text(REPORT.replace("<failure/>", "").replace("<error/>", ""))
+    assert len(script.outcome_of(report, 0, (module,)).failed) == failures
+
+
+def test_the_last_lines_count_the_cases_and_name_the_engines_that_were_left_out(
+    script: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(script, "run", lambda *_: script.Outcome(3, left_out=("slow", "slow")))
+    monkeypatch.setattr(sys, "argv", ["engines", "vllm", "--quick"])
+    assert script.main() == 0
+    cases, engines, _ = capsys.readouterr().out.splitlines()
+    assert cases == "engines: left out 2 of the cases of vllm: slow"
+    assert "transformers, sglang, lmcache: they need another environment" in engines
+
+
 def test_the_new_releases_and_their_failures_are_said(
     script: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import random
+import re
 import runpy
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from urllib.request import Request, urlopen
@@ -17,6 +20,7 @@ from tests.support.waiting import wait_until
 
 PROMPT_TOKENS, BLOCK_TOKENS = 1000, 128
 STORED_TOKENS = PROMPT_TOKENS - PROMPT_TOKENS % BLOCK_TOKENS
+PATIENCE_S = 300
 
 
 @pytest.fixture(autouse=True)
@@ -27,12 +31,18 @@ def small_servers(monkeypatch):
 
 def post(url, **body):
     request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
-    with urlopen(request, timeout=300) as answer:
+    with urlopen(request, timeout=PATIENCE_S) as answer:
         return json.loads(answer.read() or "{}")
 
 
 def cached_tokens(answer):
     return (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+
+
+def loaded_blocks(url):
+    with urlopen(f"{url}/metrics", timeout=PATIENCE_S) as answer:
+        counts = re.findall(r"\n\S*kvlane_loaded_blocks_total{.*} (\S+)", answer.read().decode())
+    return sum(map(float, counts))
 
 
 def new_request(seed):
@@ -49,6 +59,8 @@ def printed_server(command, model, target, *options):
         words += ["--host=127.0.0.1", f"--port={port}", "--enable-prompt-tokens-details", *options]
 
         def is_ready():
+            for path in (model, *model.iterdir()):  # as Kubernetes' fsGroup does in a start
+                path.chmod(path.stat().st_mode)
             try:
                 urlopen(f"{url}/health", timeout=30).close()
             except OSError:
@@ -62,22 +74,42 @@ def printed_server(command, model, target, *options):
 @pytest.mark.parametrize(
     ("page", "options"),
     [
-        pytest.param("README.md", ["--enforce-eager"], id="README.md, not compiled"),
+        pytest.param(
+            "README.md", ["--enforce-eager", "--dtype=float32"], id="README.md, not compiled"
+        ),
         pytest.param("README.md", [], marks=pytest.mark.slow, id="README.md"),
         pytest.param("docs/engines.md", [], marks=pytest.mark.slow, id="docs/engines.md"),
     ],
 )
-def test_the_printed_server_loads_what_it_has_stored(page, options, model):
+def test_the_printed_server_gives_equal_tokens_cold_warm_and_with_a_killed_agent(
+    page, options, model
+):
     emulate, serve = printed(page, "KvlaneConnector")
 
-    def loaded_tokens():
-        if not post(f"{url}/reset_prefix_cache").get("success", True):
-            return 0
-        return cached_tokens(post(f"{url}/v1/completions", **new_request(0)))
+    def complete():
+        answer = post(f"{url}/v1/completions", **new_request(0), ignore_eos=True)
+        return cached_tokens(answer), answer["choices"][0]["token_ids"]
 
-    with printed_agent(emulate) as target, printed_server(serve, model, target, *options) as url:
-        assert loaded_tokens() == 0
-        wait_until(lambda: loaded_tokens() == STORED_TOKENS)
+    def loaded_tokens():
+        """Check the answer with an empty cache in vLLM, so that any hit is kvlane's."""
+        wait_until(lambda: post(f"{url}/reset_prefix_cache")["success"], PATIENCE_S)
+        loaded, tokens = complete()
+        # In 16 bits, a prompt that is computed in two parts rounds differently.
+        assert tokens == cold or (loaded and "--dtype=float32" not in options)
+        return loaded
+
+    with (
+        printed_agent(emulate) as (target, agent),
+        printed_server(serve, model, target, *options) as url,
+    ):
+        cached, cold = complete()
+        assert cached == 0
+        assert len(set(cold)) > 1
+        # On a busy machine a save or a lookup may miss its deadline.
+        wait_until(lambda: loaded_tokens() == STORED_TOKENS and loaded_blocks(url), PATIENCE_S)
+        os.killpg(agent.pid, signal.SIGKILL)
+        agent.wait()
+        assert [loaded_tokens(), loaded_tokens()] == [0, 0]
 
 
 @pytest.mark.slow
@@ -85,7 +117,11 @@ def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model, tmp_pa
     emulate, serve = printed("docs/engines.md", "KvlaneConnector")
     (tmp_path / "proxy.py").write_text(printed_block("docs/engines.md", "do_remote_decode"))
     proxy = runpy.run_path(str(tmp_path / "proxy.py"))
-    with printed_agent(emulate) as target, ExitStack() as servers, ThreadPoolExecutor() as starts:
+    with (
+        printed_agent(emulate) as (target, _),
+        ExitStack() as servers,
+        ThreadPoolExecutor() as starts,
+    ):
         options = "--dtype=float32", "--enforce-eager"
         both = [printed_server(serve, model, target, *options) for _ in range(2)]
         prefill, decode = starts.map(servers.enter_context, both)
