@@ -98,6 +98,8 @@ def test_continuous_integration_requires_all() -> None:
 OTHER_REASONS = {
     "tests/meta/test_entries.py": "plain Python has no entries",
     "tests/support/requirements.py": "is where tests are skipped",
+    "tests/support/rotation.py": "leaves out the cases that are out of time, and counts them",
+    "tests/unit/support/test_rotation.py": "its sample project has skipped cases",
     "tests/support/tshark.py": "asks whether all is required",
     "tests/unit/kvlane/system/test_descriptors.py": (
         "conda-forge's Python lacks the names to compare"
