@@ -15,6 +15,7 @@ SPENT = "--set=nvme.drive_writes_per_day=0.0001"
 """The credit ends with the first write."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout",
     [
@@ -22,7 +23,6 @@ SPENT = "--set=nvme.drive_writes_per_day=0.0001"
         pytest.param(
             ("--set=hbm.capacity_bytes=1MiB", "--set=hbm.policy=lfu", "--set=store.policy=lfu"),
             id="three tiers that evict the newest",
-            marks=pytest.mark.slow,
         ),
     ],
 )

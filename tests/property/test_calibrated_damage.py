@@ -81,6 +81,7 @@ def test_a_cut_frame_is_refused(data, step):
         pipeline.decode(KEY, frame[: place_in(data, frame)].copy(), np.empty(BLOCK_BYTES, np.uint8))
 
 
+@pytest.mark.slow
 @given(st.data(), st.sampled_from(CALIBRATED))
 def test_a_damaged_frame_with_a_checksum_is_refused(data, step):
     pipeline, frame = framed(step, "crc32c")

@@ -143,6 +143,7 @@ def test_a_store_with_pins_stays_consistent(
     assert store.stats().evicted > 0
 
 
+@pytest.mark.slow
 @settings
 @pytest.mark.parametrize("name", sorted(POLICIES))
 def test_when_all_is_pinned_nothing_is_chosen(

@@ -317,6 +317,7 @@ FAULTS: list[tuple[QpType, QpState, Callable[[Pair], None], QpState]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "state", "break_rule", "after"), FAULTS)
 def test_faults_lead_where_the_drawing_says(
     kind: QpType, state: QpState, break_rule: Callable[[Pair], None], after: QpState

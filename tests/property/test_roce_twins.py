@@ -46,6 +46,7 @@ def test_both_ways_give_the_same_transcript(kind: str, seed: int, count: int) ->
     assert other_way(kind, seed, count) == mine
 
 
+@pytest.mark.slow
 def test_a_transcript_shows_a_difference() -> None:
     assert transcript(FUZZ, 1, 50) != transcript(FUZZ, 2, 50)
     assert transcript(FUZZ, 1, 50) == transcript(FUZZ, 1, 50)

@@ -57,6 +57,7 @@ def test_batch_round_trip(rows: Rows) -> None:
     assert batch.payload_offsets.tolist()[1:] == ends.tolist()[:-1]
 
 
+@pytest.mark.slow
 @given(ENTRIES, st.data())
 def test_one_wrong_bit_is_no_batch(rows: Rows, data: st.DataObject) -> None:
     header = bytearray(emit_header(PLACE, table_of(rows), 0))
@@ -94,6 +95,8 @@ SUPERBLOCKS = st.builds(
 )
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @given(SUPERBLOCKS.filter(lambda block: block.revision > 0), st.integers(0, PAGE_BYTES))
 def test_a_torn_superblock_leaves_the_one_before(new: Superblock, kept: int) -> None:
     old = Superblock(SegmentState.OPEN, 1 << 20, LOG_ID, 5, new.revision - 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def _joins(burst: Burst, first: int, index: int, max_segments: int) -> bool:
     )
 
 
+@pytest.mark.slow
 @given(_FRAMES, st.sampled_from([1, 2, 64]))
 def test_a_call_takes_all_that_may_join_it_and_nothing_else(
     frames: list[tuple[int, int, int, int]], max_segments: int

@@ -93,6 +93,7 @@ def _read(far: socket.socket, count: int) -> list[bytes]:
     return messages
 
 
+@pytest.mark.slow
 @given(_FRAMES, st.lists(st.integers(1, 20), min_size=1))
 def test_a_socket_that_is_full_in_the_middle_takes_the_rest_later(
     frames: list[tuple[int, int]], reads: list[int]

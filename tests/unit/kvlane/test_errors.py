@@ -94,6 +94,7 @@ def _made(error_type: type[KvlaneError]) -> KvlaneError:
     return error_type(*(1 if each.annotation == "int" else "why" for each in parameters))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_type", sorted(tree(KvlaneError), key=str))
 @pytest.mark.parametrize("copied", [lambda e: pickle.loads(pickle.dumps(e)), copy.deepcopy])
 def test_errors_pass_between_processes(

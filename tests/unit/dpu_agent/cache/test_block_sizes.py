@@ -146,6 +146,7 @@ def test_a_policy_with_spare_slots_hits_as_it_does_with_just_enough(name):
     assert hits(spare, 16 * PAGE) == pytest.approx(hits(exact, PAGE), rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head_dim", [0, 2, 7, 80, 128])
 @pytest.mark.parametrize("steps", ["int4", "int8", "fp8-e4m3", "zstd,crc32c"])
 def test_the_reserved_room_holds_every_frame_closely(steps, head_dim):

@@ -21,6 +21,7 @@ def add(store, keys):
     store.publish(slots, np.zeros(len(keys), np.uint32), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_second", [50, 400, 8000])
 def test_the_mean_age_is_the_capacity_over_the_rate(per_second):
     store = new_store()

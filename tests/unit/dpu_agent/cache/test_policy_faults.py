@@ -79,6 +79,7 @@ def test_a_block_that_is_read_or_written_is_not_evicted_without_a_policy() -> No
     assert put(store, slice(6, 8)) == [KeyStatus.OK, KeyStatus.OK]
 
 
+@pytest.mark.slow
 @every_function
 def test_hosts_are_served_and_the_log_says_once_why(
     broken: str, caplog: pytest.LogCaptureFixture

@@ -44,6 +44,7 @@ def test_every_setting_is_documented() -> None:
             assert lines[above - 1].startswith("# "), field.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mapping", "path"),
     [

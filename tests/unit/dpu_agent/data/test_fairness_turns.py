@@ -47,6 +47,7 @@ def test_tenants_share_by_weight_and_gain_nothing_by_sessions(weight: int) -> No
     assert max(many) - min(many) <= 1
 
 
+@pytest.mark.slow
 def test_control_without_turns_sessions_count() -> None:
     rig = SharedLane(Fairness(FairnessConfig(turns="never")))
     single, *many = flood(rig, [rig.host(name) for name in "abbbb"])

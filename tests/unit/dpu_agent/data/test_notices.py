@@ -46,6 +46,7 @@ def test_only_a_match_is_noticed() -> None:
     assert rig.colder.noticed == []
 
 
+@pytest.mark.slow
 def test_long_chains_go_round_the_ring_unharmed() -> None:
     rig, host = rig_with(Notices.ALL)
     asked = []
@@ -58,6 +59,7 @@ def test_long_chains_go_round_the_ring_unharmed() -> None:
     assert [chain.tolist() for chain in rig.colder.noticed] == asked
 
 
+@pytest.mark.slow
 def test_what_finds_no_room_is_left_out_and_all_is_answered() -> None:
     """Python does not empty the ring of chains during one burst of commands."""
     rig, host = rig_with(Notices.ALL)

@@ -82,6 +82,8 @@ def test_a_lost_file_is_written_again(keys, which, content, repair):
     assert decoded(keys.start(), keys.frame) == PLAIN
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @either
 @pytest.mark.parametrize("command", ["rotate a", "rotate-master", "destroy a --yes"])
 def test_a_write_that_the_disk_has_dropped_undoes_no_command(keys, which, command):

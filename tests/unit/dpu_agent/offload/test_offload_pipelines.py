@@ -65,6 +65,8 @@ def test_later_steps_add_no_loss(place: KeyPlace, lossy: str, nbytes: int) -> No
     assert np.allclose(np.frombuffer(back, np.float16), block.view(np.float16), atol=0.13)
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [AES, f"int8,zstd,{AES}", "lz4,crc32c", "sha256"])
 def test_every_changed_or_missing_byte_is_noticed(place: KeyPlace, text: str) -> None:
     frame = encoded(pipeline := place.start(text), BLOCK[:512])

@@ -94,6 +94,7 @@ def test_each_pair_has_its_own_status(rig: OffloadRig) -> None:
     assert not any(host.block(index).any() for index in (2, 3, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "first", [None, (0, 0, 0), ((1 << 64) - 1, 0xFFFFFFFF, 0xFFFFFFFF)], ids=["sound", "0", "most"]
 )
@@ -226,6 +227,8 @@ def test_a_damaged_frame_among_encrypted_ones_costs_only_itself(
     assert rig.offload.counts["decoded_blocks"] == rig.store.stats().blocks == sound
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_retrieve_of_two_ciphers_and_epochs_notices_a_destroyed_key(
     rig: OffloadRig, tmp_path: Path
 ) -> None:

@@ -158,6 +158,7 @@ def test_no_pair_that_has_replaced_its_source_runs_again(jobs):
     assert jobs.ask(pack_steps([SEAL]), pairs) == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [Step("zstd"), SEAL], ids=["zstd", "aes"])
 def test_the_threads_run_no_steps_that_python_refuses(jobs, step):
     packed, refused = pack_steps([step]), 0

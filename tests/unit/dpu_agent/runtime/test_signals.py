@@ -42,6 +42,7 @@ def test_the_first_signal_stops_and_the_next_one_changes_nothing(number: int) ->
     assert told == [name_of(number)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", WITHOUT_MEANING)
 def test_a_signal_without_meaning_is_logged_and_changes_nothing(
     number: int, caplog: pytest.LogCaptureFixture

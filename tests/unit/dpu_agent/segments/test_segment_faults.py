@@ -123,6 +123,8 @@ def test_a_directory_goes_on_for_ever_beside_one_that_has_failed(
     log.close()
 
 
+@pytest.mark.hard
+@pytest.mark.slow
 def test_a_record_is_kept_while_the_one_in_its_place_may_be_lost(tmp_path: Path) -> None:
     """That one was written, and its device fails before it is synced."""
     config = config_for(tmp_path / "a", tmp_path / "b")

@@ -38,6 +38,7 @@ from tests.support.segment_logs import (
 from tests.support.waiting import is_readable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 8])
 @pytest.mark.parametrize("nbytes", [1, 4095, 4096, 4097, BLOCK_BYTES])
 def test_bytes_come_back_from_and_to_any_address(tmp_path: Path, nbytes: int, offset: int) -> None:

@@ -128,6 +128,7 @@ def log_config(folder: Path) -> SegmentLogConfig:
     )
 
 
+@pytest.mark.slow
 def test_room_is_short_before_the_log_is_full_and_not_when_it_was_made(tmp_path: Path) -> None:
     log = SegmentLog.open(log_config(tmp_path))
     hurried: list[int] = []

@@ -103,6 +103,7 @@ def test_a_damaged_record_counts_as_one_more_loss(tmp_path):
     assert first == second not in (0, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("blocks", "kept"), [(64, (0, 44, 20)), (128, (28, 80, 20))])
 def test_worth_goes_before_shares(folder, blocks, kept):
     with started(folder, blocks, new_policy=halves, tenants=TenantIds(int, int)) as tier:

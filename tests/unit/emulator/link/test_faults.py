@@ -215,6 +215,7 @@ def test_every_frame_is_accounted_for(way: str, open_line: OpenLine) -> None:
     assert len(arrived) == FRAMES - injected["drop"] + injected["duplicate"]
 
 
+@pytest.mark.slow
 def test_a_link_below_that_takes_little_costs_no_frame(open_line: OpenLine) -> None:
     line = open_line(FaultPlan(duplicate=0.5, reorder=0.3), capacity_frames=3)
     waiting = PAYLOADS[:300]

@@ -54,6 +54,7 @@ class Table:
 lessons = st.lists(st.tuples(st.sampled_from(GIDS), st.integers(1, 200)), max_size=80)
 
 
+@pytest.mark.slow
 @given(lessons)
 def test_with_room_for_all_it_is_a_dict(taught: list[tuple[tuple[int, int], int]]) -> None:
     table, model = Table(32), {}
@@ -66,6 +67,7 @@ def test_with_room_for_all_it_is_a_dict(taught: list[tuple[tuple[int, int], int]
     assert table.port.peer_count == len(model)
 
 
+@pytest.mark.slow
 @given(lessons, st.sampled_from([1, 2, 4, 8]))
 def test_a_full_one_forgets_one_peer_for_each_new_one(
     taught: list[tuple[tuple[int, int], int]], room: int

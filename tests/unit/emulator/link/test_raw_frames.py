@@ -58,6 +58,7 @@ def test_headers_are_those_of_the_plain_twin(
     assert emitted(frame, payload_bytes, source, destination) == ethernet + ip_and_udp
 
 
+@pytest.mark.slow
 @given(frames(), st.binary(max_size=100), st.binary(max_size=30), macs)
 def test_what_is_sent_is_read_back(frame: Any, payload: bytes, padding: bytes, mac: int) -> None:
     frame.dst_port = ROCE_V2_UDP_PORT

@@ -66,6 +66,7 @@ def test_bytes_go_both_ways(ends: Ends, opcode: WrOpcode, nbytes: int, shared: b
     assert bounced == (nbytes if ends.is_bounced else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["alloc", "borrow"])
 def test_a_send_comes_after_the_writes_before_it(ends: Ends, kind: str) -> None:
     local, word = ends.near.call("borrow", "local", 1 << 20), ends.near.call("borrow", "word", 1)
@@ -82,6 +83,7 @@ def test_a_send_comes_after_the_writes_before_it(ends: Ends, kind: str) -> None:
         assert len(ends.near.call("completions", 2)) == 2
 
 
+@pytest.mark.slow
 def test_immediate_data_comes_after_its_write(ends: Ends) -> None:
     local = ends.near.call("borrow", "local", 300_000)
     remote = ends.far.call("borrow", "remote", 300_000)
@@ -93,6 +95,7 @@ def test_immediate_data_comes_after_its_write(ends: Ends) -> None:
     assert ends.far.call("content", "remote") == b"x" * 300_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["alloc", "borrow"])
 def test_what_follows_a_write_sees_it(ends: Ends, kind: str) -> None:
     ones, twos = ends.near.call("borrow", "1", 1 << 20), ends.near.call("borrow", "2", 1 << 20)
@@ -131,6 +134,7 @@ def test_a_local_page_that_is_not_there_is_an_error_of_this_end(
     assert ends.near.call("completions", 1)[0].status == WcStatus.LOC_PROT_ERR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_a_region_that_is_gone_is_not_reached(ends: Ends, opcode: WrOpcode) -> None:
     local = ends.near.call("borrow", "local", 4096)
@@ -161,6 +165,7 @@ def test_nothing_lands_in_a_region_that_closes_meanwhile(ends: Ends, opcode: WrO
         assert ends.far.call("content", "r") == b"7" * nbytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("opcode", "access"),
     [
@@ -175,6 +180,7 @@ def test_a_key_opens_only_for_its_access(ends: Ends, opcode: WrOpcode, access: A
     assert ends.near.call("completions", 1)[0].status == WcStatus.REM_ACCESS_ERR
 
 
+@pytest.mark.slow
 def test_people_are_told_once_why_memory_is_bounced(ends: Ends) -> None:
     local = ends.near.call("borrow", "local", 4096)
     shared, remote = ends.far.call("alloc", "shared", 4096), ends.far.call("borrow", "r", 4096)
@@ -195,6 +201,7 @@ def test_people_are_told_once_why_memory_is_bounced(ends: Ends) -> None:
         assert "CAP_SYS_PTRACE" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
 def test_a_queue_pair_that_closes_ends_what_is_asked_of_it(ends: Ends, opcode: WrOpcode) -> None:
     local, remote = ends.near.call("borrow", "l", 4096), ends.far.call("borrow", "r", 4096)

@@ -193,6 +193,7 @@ def victim() -> Iterator[Victim]:
     made.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [-1, FRAGMENT_BYTES + 1, 1 << 40, -(1 << 63), (1 << 63) - 1])
 @pytest.mark.parametrize("kind", [WrOpcode.SEND, *FragmentKind])
 def test_an_impossible_length_fails_the_queue_pair(victim: Victim, kind: int, nbytes: int) -> None:

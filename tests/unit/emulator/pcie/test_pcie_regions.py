@@ -55,6 +55,7 @@ def test_nothing_is_written_to_a_region_after_it_is_closed(pair: Pair, opcode: W
     assert (memory[target] == 7).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrong",
     [

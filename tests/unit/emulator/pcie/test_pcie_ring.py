@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ def test_fragments_come_out_as_they_went_in(start: int, steps: list[int | None])
             model.append((number, source[:nbytes].tobytes()))
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(start=_STARTS, word=_WORDS, nbytes=_SIZES)
 def test_positions_that_cannot_be_are_not_believed(start: int, word: int, nbytes: int) -> None:

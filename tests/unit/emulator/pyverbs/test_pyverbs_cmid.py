@@ -406,6 +406,7 @@ def test_another_process_is_found_by_address_and_port() -> None:
 # Nothing is left
 
 
+@pytest.mark.slow
 def test_nothing_is_left_open_by_ids() -> None:
     def cycle() -> None:
         made = Connection()

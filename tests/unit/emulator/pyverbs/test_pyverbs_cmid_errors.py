@@ -130,6 +130,7 @@ def test_addresses_that_are_none(arguments: dict[str, str]) -> None:
         AddrInfo(**arguments)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_queue_pair", [True, False])
 @pytest.mark.parametrize(
     ("proposed", "told"),

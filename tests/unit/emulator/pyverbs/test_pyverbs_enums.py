@@ -39,6 +39,7 @@ def test_masks_of_attributes_agree() -> None:
         assert libibverbs_enums.ibv_qp_attr_mask[f"IBV_QP_{name}"] == member
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("enum", ENUMS, ids=lambda enum: enum.__name__)
 def test_members_are_attributes_of_the_module(enum: type[IntFlag]) -> None:
     for name, member in enum.__members__.items():

@@ -26,6 +26,7 @@ def pyverbs_modules() -> list[str]:
     return [name for name in sys.modules if name.split(".")[0] == "pyverbs"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_a_module_is_the_same_object_under_both_names(name: str) -> None:
     with import_hook():

@@ -236,6 +236,7 @@ def test_a_foreign_source_address_is_dropped_and_counted() -> None:
     victim.assert_untouched()
 
 
+@pytest.mark.slow
 @named(REFUSED)
 def test_a_request_that_breaks_the_rules_is_refused_and_ends_the_connection(
     damage: Damage, fate: int

@@ -53,6 +53,7 @@ SPLITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SPLITS)
 @pytest.mark.parametrize("opcode", OPCODES)
 def test_every_split_moves_the_bytes_in_order(opcode: WrOpcode, name: str) -> None:

@@ -449,6 +449,7 @@ def test_bug_22_a_peer_that_hears_nothing_costs_a_bounded_number_of_packets() ->
     assert statuses(script.port.poll()) == [WcStatus.RETRY_EXC_ERR]
 
 
+@pytest.mark.slow
 def test_bug_23_a_peer_that_comes_back_too_early_is_told_to_wait_again() -> None:
     """An HCA's timer ran 500 times too fast (Oracle 40429d5d3e84)."""
     script = Script()
@@ -461,6 +462,7 @@ def test_bug_23_a_peer_that_comes_back_too_early_is_told_to_wait_again() -> None
     assert statuses(script.port.poll()) == [WcStatus.SUCCESS]
 
 
+@pytest.mark.slow
 def test_bug_24_every_rnr_code_waits_as_long_as_the_table_says() -> None:
     """Code 25 is 61.44 ms; soft-RoCE waits 61.41."""
     hundredths = [65536, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192]

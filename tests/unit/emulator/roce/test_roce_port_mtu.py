@@ -46,6 +46,7 @@ def test_a_datagram_longer_than_the_ports_mtu_is_dropped_and_counted(
     assert statuses(pair.b.poll()) == [WcStatus.SUCCESS], "its receive was not used up"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [QpType.RC, QpType.UC])
 @pytest.mark.parametrize("port_mtu", list(Mtu))
 @pytest.mark.parametrize("path_mtu", list(Mtu))

@@ -34,6 +34,7 @@ def test_every_operation_is_served_or_reserved() -> None:
     assert not served & set(RESERVED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 8, 256])
 @pytest.mark.parametrize("opcode", RESERVED)
 def test_rc_refuses_it_as_an_invalid_request(opcode: int, length: int) -> None:

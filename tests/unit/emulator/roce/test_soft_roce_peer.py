@@ -146,6 +146,7 @@ FRAMES = json.loads(Path(__file__).with_name("soft_roce_frames.json").read_text(
 _ETHERNET_BYTES = 14
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("captured", FRAMES, ids=lambda each: str(each["name"]))
 def test_a_captured_frame_is_read_and_would_be_written_the_same(captured: dict[str, str]) -> None:
     ip_packet = bytes.fromhex(captured["frame"])[_ETHERNET_BYTES:]

@@ -371,6 +371,7 @@ def test_a_modify_without_a_change_of_state_is_no_event() -> None:
     assert pair.trace.events == []
 
 
+@pytest.mark.slow
 def test_an_observed_engine_does_the_same() -> None:
     """Watching changes nothing: same frames, same counters, same bytes."""
     outcomes = []

@@ -151,6 +151,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @given(
     frame=frames(),
     rest=st.binary(min_size=12, max_size=64),

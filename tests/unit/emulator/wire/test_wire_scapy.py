@@ -41,6 +41,7 @@ def scapy_bth(value: Bth) -> Any:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opcode", sorted(SCAPY_OPCODES))
 def test_bth_of_every_opcode(opcode: Opcode) -> None:
     value = Bth(
@@ -112,6 +113,7 @@ def scapy_packet(frame: Any, bth_bytes: bytes, rest: bytes) -> Any:
     return network / udp / bth / Raw(rest)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     frame=frames(),

@@ -55,6 +55,7 @@ def test_a_deletion_that_cannot_be_noted_is_refused(monkeypatch: pytest.MonkeyPa
         HostPool(0, Namespace()).delete(KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_changes_during_a_handover_reach_the_agent_in_order(seed: int) -> None:
     rng, pool = random.Random(seed), HostPool(1 << 20, Namespace())

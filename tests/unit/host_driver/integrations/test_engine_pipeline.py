@@ -59,12 +59,14 @@ def test_an_engine_has_its_connections_root(target: str, kv_dtype: str, pipeline
         assert link.pipeline == f"{pipeline},crc32c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kv_dtype", ["", "float32", "uint8 of torch.bfloat16"])
 def test_only_16_bit_floats_are_quantised(target: str, kv_dtype: str) -> None:
     with pytest.raises(ConfigError, match="remove int4 from pipeline"):
         linked(target, Namespace(kv_dtype=kv_dtype), "int4")
 
 
+@pytest.mark.slow
 def test_the_agent_cannot_quantise_unknown_to_the_engine(target: str) -> None:
     namespace = Namespace(name="lossy", kv_dtype="float16")
     with pytest.raises(ConfigError, match="same quantisation"):

@@ -65,6 +65,7 @@ def test_a_deletion_is_confirmed_while_a_member_has_stopped_and_reaches_it_once(
     assert cluster.served(2) == {*KEYS, *OTHERS}
 
 
+@pytest.mark.slow
 def test_a_deletion_is_aborted_while_a_member_may_be_cut_off_and_still_reaches_it():
     cluster = Cluster()
     sides = [frozenset(cluster.members[n].address for n in side) for side in ((0, 1), (2,))]

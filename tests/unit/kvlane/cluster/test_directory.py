@@ -217,6 +217,7 @@ def test_a_dead_holders_entries_go_in_steps(monkeypatch):
     assert max(-np.diff(sizes)) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mirror_members", [0, 16])
 def test_digests_mend_only_the_buckets_that_differ(mirror_members):
     world, (holder, home, _) = cluster(3, mirror_members=mirror_members)

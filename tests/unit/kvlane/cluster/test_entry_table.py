@@ -22,6 +22,7 @@ RECORDS = st.lists(st.sampled_from([*SOME, *(each | REMOVAL for each in SOME)]),
 COSTS = np.array([0, 9, 5, -1, 7])
 
 
+@pytest.mark.slow
 @given(st.integers(), st.lists(st.tuples(st.integers(1, 4), st.none() | RECORDS), max_size=20))
 def test_the_table_is_a_set(seed: int, steps: list[tuple[int, list[int] | None]]) -> None:
     table, plain = EntryTable(Random(seed)), set()

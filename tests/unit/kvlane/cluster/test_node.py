@@ -58,6 +58,7 @@ def test_a_crash_is_detected_and_a_farewell_is_believed(network: str) -> None:
         assert (members[crashed.address].state, members[leaving.address].state) == (DEAD, LEFT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", TIMINGS)
 def test_the_lately_dead_take_no_rumor_from_the_living(network: str) -> None:
     world = World(0, timing := TIMINGS[network])
@@ -236,6 +237,7 @@ def test_a_delete_reaches_more_copies_than_a_home_names() -> None:
     assert not any(holder.blocks for holder in holders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SharedSettings(), PLACED])
 def test_a_delete_is_aborted_until_a_member_that_is_away_is_written_off(
     settings: SharedSettings,

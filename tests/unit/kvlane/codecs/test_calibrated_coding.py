@@ -51,6 +51,7 @@ def test_prediction_saves_bits_without_a_larger_error():
     assert error_of(strong, block) < error_of(fast, block)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", CALIBRATED)
 def test_two_levels_of_quality_halve_the_error_for_a_bit(step):
     block = as_bytes(states(3, TOKENS, 160))
@@ -60,6 +61,7 @@ def test_two_levels_of_quality_halve_the_error_for_a_bit(step):
     assert more_bits - bits == pytest.approx(1, abs=0.15)
 
 
+@pytest.mark.slow
 def test_a_wrong_position_costs_bytes_and_no_accuracy():
     block = as_bytes(states(4, TOKENS, 160))
     (right, bits), (wrong, more_bits) = trip("strong", block), trip("strong", block, 5000)
@@ -67,6 +69,7 @@ def test_a_wrong_position_costs_bytes_and_no_accuracy():
     assert error_of(wrong, block) < 1.5 * error_of(right, block)
 
 
+@pytest.mark.slow
 def test_first_and_important_tokens_get_finer_steps():
     rows = states(5, TOKENS)
     rows[8, 0, -1, -1, -1] += 50  # the made-up model's errors matter by this channel
@@ -76,6 +79,7 @@ def test_first_and_important_tokens_get_finer_steps():
     assert max(*errors[:4], errors[8]) < np.median(errors) / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axes", [*itertools.permutations(AXES)][::17])
 def test_each_order_of_axes_gives_the_same_numbers(axes):
     rows, order = states(6, TOKENS, 160), [ROW_AXES.split().index(axis) for axis in axes]
@@ -87,12 +91,14 @@ def test_each_order_of_axes_gives_the_same_numbers(axes):
     assert (as_floats(turned).ravel().tolist(), same_bits) == (wanted.ravel().tolist(), bits)
 
 
+@pytest.mark.slow
 def test_the_fast_step_codes_a_share_of_the_heads_by_their_own_tables():
     block = as_bytes(states(7, TOKENS, 160)[:, :, :, HEADS - 2 :])
     own = trip("fast", block, layout=layout_of(heads=2, first_head=HEADS - 2))[1]
     assert own < trip("fast", block, layout=layout_of(heads=2))[1] - 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [np.nan, np.inf, -3e38])
 @pytest.mark.parametrize("step", CALIBRATED)
 def test_a_number_out_of_range_leaves_the_block_uncoded(step, number):
@@ -101,6 +107,7 @@ def test_a_number_out_of_range_leaves_the_block_uncoded(step, number):
     assert coder.encode(as_bytes(rows).ravel(), 0, 5) is None
 
 
+@pytest.mark.slow
 def test_unaligned_and_read_only_blocks_are_coded_alike():
     block, odd = as_bytes(states(9, TOKENS)).ravel(), np.zeros(BLOCK_BYTES + 1, np.uint8)[1:]
     coder = BlockCoder(tables_of(), "fast", layout_of(), "bfloat16")

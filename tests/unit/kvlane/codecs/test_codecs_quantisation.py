@@ -87,6 +87,7 @@ def test_special_values_leave_their_neighbours_alone(algorithm: str, dtype: str)
     assert np.signbit(back[5]) == (algorithm in FP8)
 
 
+@pytest.mark.slow
 @every_format
 def test_one_pass_over_groups_writes_what_two_passes_do(
     algorithm: str, dtype: str, monkeypatch: pytest.MonkeyPatch

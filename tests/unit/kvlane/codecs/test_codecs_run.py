@@ -22,6 +22,7 @@ from tests.support.repository import run_python
 from tests.support.step_runs import compressible, output_of, step_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [0, 2, 1002, 70_000])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_an_exact_output_fits_and_a_smaller_one_is_refused(algorithm: str, nbytes: int) -> None:

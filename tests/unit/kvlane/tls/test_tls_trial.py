@@ -136,6 +136,7 @@ def test_accepted_files_connect_an_agent_and_a_host(tmp_path: Path, kind: str) -
     assert grpc_connects(pem_in(member.files), pem_in(host.files))
 
 
+@pytest.mark.slow
 @both_ends
 @pytest.mark.parametrize("issuer", [authority(), authority(name="root"), authority(ROOT)])
 def test_a_renewal_needs_a_listed_issuer(tmp_path: Path, issuer: Issued, of_agent: bool) -> None:
@@ -187,6 +188,7 @@ def test_lost_addresses_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixtu
     assert "does not name 127.0.0.1" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("leaf_days", "root_days", "told"),
     [

@@ -89,6 +89,7 @@ def test_blocks_are_enough_if_asked(tmp_path: Path) -> None:
     assert list(read_trace(trace, blocks_suffice=True)) == [Request(0, 0, 0, (7,))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "says"),
     [

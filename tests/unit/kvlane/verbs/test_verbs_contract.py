@@ -381,6 +381,7 @@ def test_a_sleeper_hears_of_work_that_another_thread_posts(pair: Pair) -> None:
             assert taker.result(PATIENCE_S) == number
 
 
+@pytest.mark.slow
 def test_threads_may_post_and_poll_at_once(device: Device) -> None:
     pair, rounds = Pair(device, QpOptions(max_send_wr=64)).connect(), 50
     seen: list[int] = []

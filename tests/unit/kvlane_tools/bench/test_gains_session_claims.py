@@ -93,6 +93,7 @@ def test_a_side_that_was_not_run_is_named_with_its_remedy(side, holds):
     assert f"{side} not run: install it" in repr(session_claims(figures))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [Gains.as_text, Gains.as_markdown, Gains.as_page, Gains.as_json])
 def test_every_form_shows_the_sides(form):
     assert MOONCAKE in form(Gains(GainsInputs(), sessions=figures_of()))

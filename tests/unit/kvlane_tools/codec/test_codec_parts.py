@@ -49,6 +49,7 @@ def test_differences_of_unrelated_tokens_cost_half_a_bit_more_than_the_fast_step
     assert 16 * (nbytes - len(fast)) / len(block) == pytest.approx(0.5, abs=0.15)
 
 
+@pytest.mark.slow
 def test_sensing_recovers_more_than_the_means():
     error, nbytes, block = trip("sensing")
     assert 0.3 < error < 1.4

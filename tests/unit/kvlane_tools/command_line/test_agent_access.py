@@ -94,6 +94,7 @@ def test_every_form_names_the_agent(name: str, reached: list[tuple[str, str]]) -
             assert reached == [expected], (form, done.output)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"cluster join"}))
 def test_two_addresses_are_refused(name: str, reached: list[tuple[str, str]]) -> None:
     done = CliRunner().invoke(main, [*_words(name), NAMED, "--target", IN_FILE])

@@ -48,6 +48,7 @@ def test_the_agent_checks_them_as_it_does_its_file(text: str, said: str) -> None
     assert said in result.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "cause"),
     [("[" * 1000, "nested more than"), ("010", "octal"), ("2024-99-99", "not readable")],

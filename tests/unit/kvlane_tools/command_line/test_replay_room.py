@@ -35,6 +35,7 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["replay", *arguments])
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_is_replayed_in_virtual_time(trace: Path, tmp_path: Path) -> None:
     report = tmp_path / "report.html"
     result = run(str(trace), *TIERS, "--requests=2", "--json", f"--report={report}")

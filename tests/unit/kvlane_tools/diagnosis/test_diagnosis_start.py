@@ -132,6 +132,7 @@ def test_a_cause_that_stops_the_agent_is_a_problem(changes: str, check: str, cau
     assert cause in findings(*changes.split())[check]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_used_files")
 def test_a_changed_segment_size_with_parity_names_the_setting_that_fits() -> None:
     striped = "nvme.directories=x:y:z", "nvme.parity=1"
@@ -152,6 +153,7 @@ def test_a_damaged_journal_of_deletions_is_a_problem() -> None:
     assert "deletions.journal is" in findings()["deletions"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_used_files")
 def test_usable_files_pass_also_beside_their_agent() -> None:
     assert findings("events.endpoint=tcp://127.0.0.1:*", "device.options.pcap=policy.yaml") == {}

@@ -62,6 +62,7 @@ def test_two_priorities_share_a_port_by_their_weights(weights, first_part):
     assert high_ms / low_ms == pytest.approx(first_part, abs=0.02)
 
 
+@pytest.mark.slow
 def test_shared_headroom_fits_long_cables_into_a_buffer():
     changes = SHORT | {"topology.single.hosts": 32, "switch.pfc": [3, 4], "link.delay_ns": 1500}
     changes |= {"switch.headroom_bytes": 268_736, "switch.buffer_bytes": "16MiB"}
@@ -164,6 +165,7 @@ def test_the_chart_of_queues_keeps_a_short_peak_in_a_long_run():
     assert max(each.peak_queue_bytes for each in run.samples) == run.figures()["peak_queue_bytes"]
 
 
+@pytest.mark.slow
 def test_a_storm_ends_with_the_link_of_its_host():
     changes = {"switch.watchdog_us": 0, "failures": [{"a": "h3", "b": "leaf1", "at_us": 500}]}
     words = (f"--set={name}={value}" for name, value in changes.items())

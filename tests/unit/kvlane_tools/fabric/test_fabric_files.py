@@ -132,6 +132,7 @@ def test_a_file_reads_the_same_as_people_save_it(tmp_path, read, text, change):
     assert content(change(text)) == content(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "old", "new", "cause"),
     [

@@ -38,6 +38,7 @@ def test_an_incast_agrees_with_the_closed_form_and_ns_3(
     assert (tuned["settled_queue_bytes"] < 0.3e6, tuned["jain_index"] >= 0.99) == (True, True)
 
 
+@pytest.mark.slow
 def test_dcqcn_with_the_defaults_of_connectx_holds_the_queue_down():
     assert played("incast", {"nic.dcqcn": "default"}).figures()["settled_queue_bytes"] < 0.3e6
 
@@ -276,6 +277,7 @@ SOUND = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "text", "cause"),
     [

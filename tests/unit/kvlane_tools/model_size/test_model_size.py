@@ -224,6 +224,7 @@ def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, r
     assert "--block-bytes" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "options", "named"),
     [

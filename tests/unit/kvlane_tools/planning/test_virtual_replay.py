@@ -125,6 +125,7 @@ def test_blocks_have_the_tokens_that_the_trace_says(tmp_path: Path) -> None:
     assert said["run"]["date"] in page.text
 
 
+@pytest.mark.slow
 def test_json_and_report_say_all(tmp_path: Path, profile_file: Path) -> None:
     report = tmp_path / "report.html"
     options = [*TIERS, *SIZING, "--policy", "mq", "--profile", str(profile_file), "--json"]
@@ -261,6 +262,7 @@ def test_a_table_is_for_people(tmp_path: Path) -> None:
         assert shown in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [

@@ -53,6 +53,7 @@ def rig(monkeypatch):
     return Rig()
 
 
+@pytest.mark.slow
 def test_a_start_stays_close_to_its_homes_and_lets_deletes_and_new_blocks_pass(rig):
     rig.home.slowness_ns = MS
     announcing = rig.begin()

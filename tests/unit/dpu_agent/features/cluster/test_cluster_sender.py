@@ -57,6 +57,7 @@ def test_a_read_key_ends_with_its_session() -> None:
         assert read(ended) == WcStatus.REM_ACCESS_ERR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "is_faulty"),
     [

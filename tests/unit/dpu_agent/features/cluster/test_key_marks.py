@@ -6,6 +6,7 @@ import pytest
 from dpu_agent.features.cluster.key_marks import KeyMarks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expected", [0, 13, 3000])
 def test_marks_agree_with_a_dictionary_however_many_keys_were_expected(expected):
     rng, marks = np.random.default_rng(1), KeyMarks(expected)
@@ -18,6 +19,7 @@ def test_marks_agree_with_a_dictionary_however_many_keys_were_expected(expected)
     assert (marks.of(keys) == model).all()
 
 
+@pytest.mark.slow
 def test_the_expected_keys_take_ten_bytes_each():
     keys = np.random.default_rng(1).integers(256, size=(100, 1000, 32), dtype=np.uint8)
     marks = KeyMarks(100_000)

@@ -58,6 +58,7 @@ def harmed_in_turn(tmp_path, header):
         yield root
 
 
+@pytest.mark.slow
 def test_without_parity_damage_fails_the_start_or_the_read_and_a_scrub_finds_it(tmp_path):
     right, errors = filled(tmp_path / "sound", 0), []
     for root in harmed_in_turn(tmp_path, range(100)):

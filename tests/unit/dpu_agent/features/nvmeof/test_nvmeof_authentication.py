@@ -57,6 +57,7 @@ def test_both_ends_prove_their_keys():
     assert controller.has_passed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("message", "failure"),
     [

@@ -42,6 +42,7 @@ def test_a_value_arrives_in_any_pieces(digests, piece):
     assert (NvmeCompletion.parse(fields).status, io.retrieve(b"k")) == (0, VALUE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stream", "error"),
     [
@@ -177,6 +178,7 @@ def test_idle_discovery_controllers_keep_no_host_out():
     assert [each.discovers for each in subsystem.controllers.values()] == [False]
 
 
+@pytest.mark.slow
 def test_controllers_beyond_the_limit_are_refused():
     subsystem = rig.subsystem_of()
     statuses = [rig.Wire(subsystem).run(*rig.connect())[0] for _ in range(65)]

@@ -252,6 +252,7 @@ def with_layers(*layers: Any) -> Any:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", KEYED_OF_SPEC)
 def test_the_form_of_each_layer_is_in_the_key(field: str) -> None:
     seconds = [FULL, *(FullAttentionSpec(**FORM | {field: value}) for value in (2, 3))]

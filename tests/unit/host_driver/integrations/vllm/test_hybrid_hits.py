@@ -24,6 +24,7 @@ def stored_link(request):
     return link
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_the_hit_is_the_longest_whose_tokens_are_all_stored(seed):
     rng, link = random.Random(seed), FakeLink()
