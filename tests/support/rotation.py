@@ -45,6 +45,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     else:
         rotation = Rotation(_commit(config), time.monotonic() + duration_s)
     config.pluginmanager.register(rotation)
+    # The file changes with nearly every case, and each change would print a line.
+    config.pluginmanager.get_plugin("terminalreporter").showfspath = False
     if config.getoption("dist", "no") != "no":
         # Workers take cases one by one. In blocks, the first worker would get all hard cases.
         config.option.dist = "load"

@@ -98,6 +98,7 @@ def test_a_run_without_time_keeps_the_hard_cases_and_counts_the_rest(project, wo
     assert output.endswith(COUNTS)
     assert (project / "counts").read_text() == COUNTS
     assert len(output.splitlines()) < 25
+    assert "\ntests/unit/test_cases.py" not in output
 
 
 def test_the_order_follows_the_commit_and_ends_at_the_deadline(project):
