@@ -27,32 +27,38 @@ Results: ``print`` says in words how each key ended; ``ok`` of a result is True 
 well. Errors are in ``host_driver.errors``, all of them a ``KvlaneError``; the text says what to do.
 """
 
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
 from host_driver import namesakes  # noqa: F401 - first: from here on all others are found
 from kvlane import former_names  # noqa: F401 - before the modules that it completes
 
 # isort: split
-from host_driver.admin import AdminClient
-from host_driver.client import Dpu
-from host_driver.config import DriverConfig
-from host_driver.connecting import connect, connect_sync
-from host_driver.conversations.awaited import Conversation
-from host_driver.conversations.by_name import ConversationClient
-from host_driver.conversations.conversation import ConversationRows, SyncConversation
-from host_driver.fallback.clients import (
-    FallbackDpu,
-    SyncFallbackDpu,
-    connect_sync_with_fallback,
-    connect_with_fallback,
-)
-from host_driver.fallback.config import FallbackConfig
-from host_driver.results import OffloadResult, RetrieveResult, StoreResult
-from host_driver.sync import SyncDpu
 from kvlane import errors
-from kvlane.capsule import KeyStatus
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.steps import Step
-from kvlane.keys import adopted_key, block_chain, block_key
-from kvlane.namespace import Namespace
+
+if TYPE_CHECKING:
+    from host_driver.admin import AdminClient
+    from host_driver.client import Dpu
+    from host_driver.config import DriverConfig
+    from host_driver.connecting import connect, connect_sync
+    from host_driver.conversations.awaited import Conversation
+    from host_driver.conversations.by_name import ConversationClient
+    from host_driver.conversations.conversation import ConversationRows, SyncConversation
+    from host_driver.fallback.clients import (
+        FallbackDpu,
+        SyncFallbackDpu,
+        connect_sync_with_fallback,
+        connect_with_fallback,
+    )
+    from host_driver.fallback.config import FallbackConfig
+    from host_driver.results import OffloadResult, RetrieveResult, StoreResult
+    from host_driver.sync import SyncDpu
+    from kvlane.capsule import KeyStatus
+    from kvlane.codecs.calibrated.layout import CacheLayout
+    from kvlane.codecs.steps import Step
+    from kvlane.keys import adopted_key, block_chain, block_key
+    from kvlane.namespace import Namespace
 
 __all__ = [
     "AdminClient",
@@ -82,3 +88,53 @@ __all__ = [
     "connect_with_fallback",
     "errors",
 ]
+
+_HOMES = {
+    "AdminClient": "host_driver.admin",
+    "CacheLayout": "kvlane.codecs.calibrated.layout",
+    "Conversation": "host_driver.conversations.awaited",
+    "ConversationClient": "host_driver.conversations.by_name",
+    "ConversationRows": "host_driver.conversations.conversation",
+    "Dpu": "host_driver.client",
+    "DriverConfig": "host_driver.config",
+    "FallbackConfig": "host_driver.fallback.config",
+    "FallbackDpu": "host_driver.fallback.clients",
+    "KeyStatus": "kvlane.capsule",
+    "Namespace": "kvlane.namespace",
+    "OffloadResult": "host_driver.results",
+    "RetrieveResult": "host_driver.results",
+    "Step": "kvlane.codecs.steps",
+    "StoreResult": "host_driver.results",
+    "SyncConversation": "host_driver.conversations.conversation",
+    "SyncDpu": "host_driver.sync",
+    "SyncFallbackDpu": "host_driver.fallback.clients",
+    "adopted_key": "kvlane.keys",
+    "block_chain": "kvlane.keys",
+    "block_key": "kvlane.keys",
+    "connect": "host_driver.connecting",
+    "connect_sync": "host_driver.connecting",
+    "connect_sync_with_fallback": "host_driver.fallback.clients",
+    "connect_with_fallback": "host_driver.fallback.clients",
+}
+"""The module of each name. It is imported on first use, because the data path loads numba."""
+
+
+def _import_attribute(name: str) -> object:
+    if name in _HOMES:
+        globals()[name] = getattr(import_module(_HOMES[name]), name)
+        return globals()[name]
+    spec = find_spec(f"{__name__}.{name}") if name.isidentifier() and name[0] != "_" else None
+    if spec is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if spec.submodule_search_locations is not None:  # the caller may name a module in it next
+        for home in _HOMES.values():
+            import_module(home)
+    return import_module(spec.name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+    __getattr__ = _import_attribute

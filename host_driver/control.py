@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
@@ -25,7 +25,10 @@ from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
 from kvlane.errors import ConfigError, KvlaneError, SessionError, VersionMismatchError
 from kvlane.namespace import Namespace
-from kvlane.verbs.protocols import MemoryRegion, QpEndpoint
+from kvlane.verbs.endpoint import QpEndpoint
+
+if TYPE_CHECKING:
+    from kvlane.verbs.protocols import MemoryRegion
 
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import PurePath
+from typing import TYPE_CHECKING
 
 from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.config.cluster import ClusterConfig
@@ -15,7 +16,7 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.tenants.config import TenantConfig
-from dpu_agent.tenants.table import Tenants
+from dpu_agent.tenants.sections import TenantSections
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.limits import (
@@ -35,6 +36,9 @@ from kvlane.settings.agent_settings import (
 from kvlane.settings.config import BYTES, parse_endpoint, setting
 from kvlane.tracing import check_collector
 from kvlane.verbs.backends import BACKENDS
+
+if TYPE_CHECKING:
+    from dpu_agent.tenants.table import Tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +332,8 @@ class AgentConfig:
 
     def tenant_table(self) -> Tenants:
         """Join all sections that name tenants, or raise ``ConfigError``."""
+        from dpu_agent.tenants.table import Tenants  # it loads numba, which only an agent needs
+
         return Tenants(self.tenants, self.fairness, self.offload)
 
     def tenant_entries(self) -> dict[str, list[str]]:
@@ -342,7 +348,7 @@ class AgentConfig:
         """Raise ``ConfigError`` if sections contradict each other."""
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
-        self._check_nvmeof(self.tenant_table().fairness)
+        self._check_nvmeof(TenantSections(self.tenants, self.fairness, self.offload).fairness)
         for directory in filter(None, self.nvme.directories.split(":")):
             if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):
                 raise ConfigError(

@@ -2,37 +2,14 @@
 
 from __future__ import annotations
 
-from dpu_agent.cache.policy.registry import SLOT_BYTES
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.nvme import index_shape_of
 from kvlane.report.units import bytes_text
 
-_STORE_BYTES = 71
-"""A slot's key, state, hash entry, namespace, location and marks."""
-_OWNER_BYTES = 9
-"""The order of persistent blocks, which each share has for all slots."""
-_LOG_BYTES = 49
-"""A record's place and its fingerprint."""
-_START_BYTES = 70
-"""The list of a start. Dead records and tombstones take less than that in a running agent."""
-_MEMBER_BYTES = 24
-"""A stamp, and the slot's fingerprint as it was announced."""
-_ENTRY_BYTES = 16
-"""An entry in a table of fingerprints that has just grown, with the allocator's waste."""
 _BUDGET_BYTES, _RECODER_BYTES = 4, 8
 """The history of a key, and the time of a block's last use."""
-
-
-def block_index_bytes(policies: list[str]) -> int:
-    """Return the memory for one block at its peak, given the policy of each share."""
-    owners_bytes = sum(_OWNER_BYTES + SLOT_BYTES[name] for name in policies)
-    return _STORE_BYTES + _LOG_BYTES + _START_BYTES + owners_bytes
-
-
-def member_block_bytes(replicas: int) -> int:
-    """Return the most that a cluster adds for a block: the holder's entry and those of homes."""
-    return _MEMBER_BYTES + _ENTRY_BYTES * (1 + replicas)
 
 
 def full_index_bytes(config: AgentConfig) -> int:

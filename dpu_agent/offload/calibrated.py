@@ -7,22 +7,19 @@ A block that the step must not or cannot code has its own bytes as the data.
 
 from __future__ import annotations
 
-import struct
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from dpu_agent.offload.calibrated_head import HEAD, HEAD_BYTES
 from dpu_agent.offload.frames import Bytes, Recipe, damaged
 from dpu_agent.offload.tables_directory import TablesDirectory
 from kvlane.codecs.buffers import put
 from kvlane.codecs.calibrated.coding import coder_for
-from kvlane.codecs.calibrated.layout import NUMBERS, CacheLayout
-from kvlane.codecs.calibrated.tables import ID_BYTES, Tables
+from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.calibrated.tables import Tables
 from kvlane.codecs.steps import BEST_QUALITY
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_LOSSY_PASSES
-
-_HEAD = struct.Struct(f"<{ID_BYTES}sB?2xI{NUMBERS}I")
-HEAD_BYTES = _HEAD.size
 
 
 class BlockPast(NamedTuple):
@@ -48,7 +45,7 @@ class Calibration:
             coded = coder and coder.encode(block, past.position, recipe.group)
         data = coded if coded and len(coded) < len(block) else block.data
         passes, is_coded = past.passes + (data is coded), data is coded
-        head = _HEAD.pack(self.tables.id, passes, is_coded, past.position or 0, *numbers)
+        head = HEAD.pack(self.tables.id, passes, is_coded, past.position or 0, *numbers)
         return put(out, head) + put(out[HEAD_BYTES:], data)
 
 
@@ -61,7 +58,7 @@ def decode_body(
     """
     if len(body) < HEAD_BYTES or not 1 <= recipe.group <= BEST_QUALITY:
         raise damaged("its body is cut off, or its quality is invalid")
-    tables_id, passes, is_coded, position, *numbers = _HEAD.unpack_from(body.data)
+    tables_id, passes, is_coded, position, *numbers = HEAD.unpack_from(body.data)
     if not is_coded:
         if len(body) != HEAD_BYTES + len(out):
             raise damaged("its length is wrong")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.codecs.steps import QUANTISE, calibrated_step, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
+from kvlane.settings.agent_settings import POLICY_NAMES
 from kvlane.settings.config import BYTES, declaration, setting
 
 
@@ -18,8 +18,8 @@ def _of_quota(name: str) -> Any:
 
 
 def _check_policy(name: str) -> None:
-    if name and name not in POLICIES:
-        raise ConfigError(f"{name!r} is unknown; one of {', '.join(sorted(POLICIES))}")
+    if name and name not in POLICY_NAMES:
+        raise ConfigError(f"{name!r} is unknown; one of {', '.join(sorted(POLICY_NAMES))}")
 
 
 def _check_cold_step(step: str) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import click
 
-from dpu_agent.core.index_memory import block_index_bytes, member_block_bytes
+from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.segments.layout import padded
 from kvlane.cluster.settings import SharedSettings
 from kvlane.errors import ConfigError

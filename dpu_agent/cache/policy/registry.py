@@ -29,24 +29,6 @@ POLICIES: Mapping[str, Factory] = {
 }
 """All policies by name."""
 
-SLOT_BYTES: Mapping[str, int] = {
-    "arc": 144,
-    "clock": 9,
-    "clock_age": 24,
-    "lfu": 44,
-    "lfu_decay": 28,
-    "lru": 8,
-    "lru_k": 348,
-    "mq": 240,
-    "reuse": 683,
-    "s3_fifo": 100,
-    "sieve": 9,
-    "two_q": 84,
-    "w_tinylfu": 32,
-}
-"""The memory that each policy allocates for a slot."""
-
-
 LEARNING: Mapping[str, Callable[[int, int, bytes], EvictionPolicy]] = {
     "reuse": lambda slots, planned, learnt: ReusePolicy(
         slots, planned_blocks=planned, learnt=learnt

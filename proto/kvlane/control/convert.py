@@ -12,8 +12,8 @@ from kvlane.control.v1 import control_pb2
 from kvlane.errors import ProtocolError, VersionMismatchError
 from kvlane.limits import CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH
 from kvlane.namespace import Namespace
+from kvlane.verbs.endpoint import QpEndpoint
 from kvlane.verbs.enums import Mtu
-from kvlane.verbs.protocols import QpEndpoint
 
 Version = tuple[int, int, int]
 """Major, minor, patch."""

@@ -8,35 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import VerbsError
-from kvlane.verbs.calls import VerbCalls
+from kvlane.verbs.endpoint import QpEndpoint as QpEndpoint
 from kvlane.verbs.enums import AccessFlags, QpState
 from kvlane.verbs.records import RecordArray
 
+if TYPE_CHECKING:
+    from kvlane.verbs.calls import VerbCalls
+
 _WRITES = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
-
-
-@dataclass(frozen=True, slots=True)
-class QpEndpoint:
-    """The queue pair parameters that each side of a connection sends to the other."""
-
-    gid: bytes
-    """16 bytes; an IPv4 address is mapped, ``::ffff:a.b.c.d``."""
-    udp_port: int
-    """Where the NIC receives RoCEv2 datagrams; 4791 on hardware."""
-    qp_num: int
-    psn: int
-    """The first PSN this side will send (24 bits)."""
-    mtu_bytes: int
-    """The largest path MTU this side can take; the smaller of both is used."""
-    psp: bytes = field(default=b"", repr=False)
-    """The SPI and secret key that the peer must send with; empty unless this side is protected."""
 
 
 _OPTION_RANGES: dict[str, tuple[int, int]] = {

@@ -4,8 +4,9 @@ import tracemalloc
 
 import pytest
 
-from dpu_agent.cache.policy.registry import POLICIES, SLOT_BYTES, make_policy
+from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.block_memory import SLOT_BYTES
 from dpu_agent.core.index_memory import full_index_bytes, index_causes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.segments.opening import check_descriptors

@@ -1,0 +1,45 @@
+"""The memory that an agent needs for each block of its nvme tier."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+SLOT_BYTES: Mapping[str, int] = {
+    "arc": 144,
+    "clock": 9,
+    "clock_age": 24,
+    "lfu": 44,
+    "lfu_decay": 28,
+    "lru": 8,
+    "lru_k": 348,
+    "mq": 240,
+    "reuse": 683,
+    "s3_fifo": 100,
+    "sieve": 9,
+    "two_q": 84,
+    "w_tinylfu": 32,
+}
+"""The memory that each policy allocates for a slot."""
+_STORE_BYTES = 71
+"""A slot's key, state, hash entry, namespace, location and marks."""
+_OWNER_BYTES = 9
+"""The order of persistent blocks, which each share has for all slots."""
+_LOG_BYTES = 49
+"""A record's place and its fingerprint."""
+_START_BYTES = 70
+"""The list of a start. Dead records and tombstones take less than that in a running agent."""
+_MEMBER_BYTES = 24
+"""A stamp, and the slot's fingerprint as it was announced."""
+_ENTRY_BYTES = 16
+"""An entry in a table of fingerprints that has just grown, with the allocator's waste."""
+
+
+def block_index_bytes(policies: list[str]) -> int:
+    """Return the memory for one block at its peak, given the policy of each share."""
+    owners_bytes = sum(_OWNER_BYTES + SLOT_BYTES[name] for name in policies)
+    return _STORE_BYTES + _LOG_BYTES + _START_BYTES + owners_bytes
+
+
+def member_block_bytes(replicas: int) -> int:
+    """Return the most that a cluster adds for a block: the holder's entry and those of homes."""
+    return _MEMBER_BYTES + _ENTRY_BYTES * (1 + replicas)

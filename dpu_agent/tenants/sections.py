@@ -1,0 +1,87 @@
+"""The sections that name tenants, joined and checked. Reading settings thus needs no kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TypeVar
+
+from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.tenants.config import TenantConfig
+from dpu_agent.tenants.traffic import OTHER
+from kvlane.errors import ConfigError
+from kvlane.limits import MAX_TENANT_ENTRIES, MAX_TENANT_SHARES
+from kvlane.namespace import Namespace
+
+T = TypeVar("T")
+_ROUNDING = 1e-9
+"""Tolerance for the sum of shares, which are floats."""
+
+
+class TenantSections:
+    """The shares, quotas and pipelines of all tenants."""
+
+    def __init__(
+        self,
+        entries: Mapping[str, TenantConfig],
+        fairness: FairnessConfig | None = None,
+        offload: OffloadConfig | None = None,
+    ) -> None:
+        """Raise ``ConfigError`` if the entries contradict each other or the other sections."""
+        self._config = {name: entry for name, entry in entries.items() if entry.share}
+        _check(entries, self._config)
+        fairness, offload = fairness or FairnessConfig(), offload or OffloadConfig()
+        quotas = {name: quota for name, entry in entries.items() if (quota := entry.quota)}
+        steps = {name: entry.pipeline for name, entry in entries.items() if entry.pipeline}
+        self.cold_steps = {name: e.cold_step for name, e in entries.items() if e.cold_step}
+        for name in self.cold_steps:
+            if not offload.tables_directory:
+                raise ConfigError(
+                    f"tenants.{name}.cold_step needs offload.tables_directory; set it"
+                )
+            if "/" in name and name not in self._config:
+                raise ConfigError(
+                    f"tenants.{name}.cold_step cannot tell its blocks from its tenant's others; "
+                    f"give the entry a share, or set the step for the whole tenant"
+                )
+        self.fairness = replace(
+            fairness, tenants=_joined(quotas, fairness.tenants, "fairness.tenants")
+        )
+        self.offload = replace(
+            offload, pipelines=_joined(steps, offload.pipelines, "offload.pipelines")
+        )
+        try:
+            self.offload.validate()
+        except ConfigError as error:
+            raise ConfigError(f"tenants: in the section offload, {error}") from None
+
+    @property
+    def shares(self) -> Mapping[str, TenantConfig]:
+        """The entries that have a share, in the order of their numbers."""
+        return self._config
+
+
+def _joined(own: Mapping[str, T], former: Mapping[str, T], section: str) -> dict[str, T]:
+    if twice := sorted(own.keys() & former.keys()):
+        raise ConfigError(f"tenants.{twice[0]} and {section} set the same; keep it under tenants")
+    return {**former, **own}
+
+
+def _check(entries: Mapping[str, TenantConfig], shares: Mapping[str, TenantConfig]) -> None:
+    if len(entries) > MAX_TENANT_ENTRIES:
+        raise ConfigError(f"tenants: {len(entries)} are named; name {MAX_TENANT_ENTRIES} at most")
+    if len(shares) > MAX_TENANT_SHARES:
+        raise ConfigError(
+            f"tenants: {len(shares)} are named with a share; name {MAX_TENANT_SHARES} at most"
+        )
+    if OTHER in entries:
+        raise ConfigError(f"tenants.{OTHER} is reserved for unnamed tenants; rename the namespace")
+    for name in entries:
+        try:
+            Namespace(name=name)
+        except ConfigError as error:
+            raise ConfigError(f"tenants.{name}: {error}") from error
+    whole = sum(tenant.share for tenant in shares.values())
+    if whole > 1 + _ROUNDING:
+        raise ConfigError(f"tenants: the shares add up to {whole:g}; lower them to 1 at most")
