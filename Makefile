@@ -28,7 +28,7 @@ INTERPRETED_QUICK := tests/integration/test_kv_commands.py tests/unit/kvlane/nat
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-long test-nojit test-nojit-quick warm-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -71,9 +71,12 @@ test-nojit-quick: setup ## Run a five-minute subset of test-nojit
 test-long: warm-check test-nojit interop engines ## Run warm-check, test-nojit, interop, engines and the cases with the marker long (root)
 	$(BIN)/pytest -n auto --dist=worksteal -m long
 
-warm-check: setup ## Check that a warmed agent and the wheel compile nothing
+warm-check: install-check ## Check that the catalogue is complete, and a warmed agent compiles nothing
 	$(BIN)/python -m tests.warm.record --check
-	$(BIN)/pytest -ofaulthandler_timeout=1200 tests/warm/warm_agent.py tests/warm/platform_wheel.py
+	$(BIN)/pytest -ofaulthandler_timeout=1200 tests/warm/warm_agent.py
+
+install-check: setup ## Run the wheel beside three releases of numba, and the engine image's steps
+	$(BIN)/pytest -v -ofaulthandler_timeout=1200 tests/warm/platform_wheel.py tests/warm/engine_image.py
 
 entries: setup ## Record the catalogue of kernel entries; TESTS=files for the entries of tests
 	$(BIN)/python -m tests.warm.record $(TESTS)
