@@ -22,6 +22,8 @@ from host_driver.integrations.naming import weight_files
 
 BY_FILES = "files"
 """A namespace's version of the weights, if the folders' name is in each key."""
+NOTED_VARIABLE = "KVLANE_NOTED_FOLDERS"
+"""Tells an engine's processes on this host which folders it has recorded before the load."""
 _NAME_BYTES = 16
 _START_WAIT_S = 5.0
 """The wait for the name, so that a small or remembered model shares from its first request."""
@@ -62,6 +64,7 @@ def note_before_load(folders: Sequence[Path]) -> None:
             records = records_of(path)
             if not records or records[0].stamp != stamp:
                 add_record(path, Record(time.time_ns(), stamp))
+        os.environ[NOTED_VARIABLE] = "\n".join(map(str, folders))
         threading.Thread(target=_hash_ahead, args=(files,), name="kvlane-hash", daemon=True).start()
 
 
@@ -81,13 +84,14 @@ def _loaded_digests(folder: Path, began_ns: int) -> list[tuple[str, str]]:
     if not folder.exists():
         raise OSError(f"{folder} was removed while the engine started")
     records = digests_of(_model_files(folder), began_ns)
+    is_noted = str(folder) in os.environ.get(NOTED_VARIABLE, "").split("\n")
     for path, record in records.items():
-        if not _is_as_loaded(path, record, began_ns):
+        if not _is_as_loaded(path, record, began_ns, is_noted=is_noted):
             raise OSError(f"{path} may have changed while the engine started")
     return sorted((path.name, record.digest) for path, record in records.items())
 
 
-def _is_as_loaded(path: Path, hashed: Record, began_ns: int) -> bool:
+def _is_as_loaded(path: Path, hashed: Record, began_ns: int, *, is_noted: bool) -> bool:
     """Whether a file had the hashed bytes when the engine started."""
     parts = {part for end in (path.absolute(), path.resolve()) for part in (end, *end.parents)}
     if any(part.is_symlink() and part.lstat().st_mtime_ns > began_ns for part in parts):
@@ -97,8 +101,8 @@ def _is_as_loaded(path: Path, hashed: Record, began_ns: int) -> bool:
         return True
     records = records_of(path)
     before = next((record.stamp for record in records if record.seen_ns <= began_ns), None)
-    if before is None:
-        return hashed.stamp.mtime_ns <= began_ns and not may_be_moved
+    if before is None or not is_noted:
+        return False  # ``cp -p`` would look like ``chmod``, and a rollback like ``touch``
     # The digest nearest to the start decides; it may be ``hashed`` itself.
     alike = [each for each in (*records, hashed) if each.stamp.equals_but_for_ctime(before)]
     alike.sort(key=lambda each: (each.stamp != before, each.seen_ns > began_ns))

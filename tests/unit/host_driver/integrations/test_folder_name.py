@@ -24,6 +24,7 @@ def cache(tmp_path_factory, monkeypatch):
     root = tmp_path_factory.mktemp("home") / "cache"
     monkeypatch.setattr(file_history.kernel_cache, "wanted", lambda: root / "kernels")
     monkeypatch.setattr(tempfile, "tempdir", str(root.parent))
+    monkeypatch.setenv(folder_name.NOTED_VARIABLE, "")
     return root
 
 
@@ -73,8 +74,14 @@ def begin():
 def prepare(folder, monkeypatch):
     """Gives the folder its history before a start."""
     monkeypatch.setattr(folder_name, "_hash_ahead", lambda _: None)
-    histories = {"unseen": str, "noted": lambda path: note_before_load([path]), "hashed": name_of}
-    return lambda history: histories[history](folder)
+
+    def give(history):
+        if "hashed" in history:
+            name_of(folder)
+        if "noted" in history:
+            note_before_load([folder])
+
+    return give
 
 
 def chmod(folder):
@@ -133,17 +140,18 @@ def remove(folder):
     shutil.rmtree(folder.resolve())
 
 
-HISTORIES = ("unseen", "noted", "hashed")
+NOTED = ("noted", "hashed and noted")
+HISTORIES = ("unseen", "hashed", *NOTED)
 REPLACEMENTS = (write, rename_file, swap_folders, swap_link)
 HARMLESS = [
-    *((history, change) for history in HISTORIES for change in (chmod, chown, add_notes)),
-    *((history, chmod_among_new_files) for history in HISTORIES[1:]),
-    ("hashed", touch),
+    *((history, add_notes) for history in HISTORIES),
+    *((history, change) for history in NOTED for change in (chmod, chown, chmod_among_new_files)),
+    ("hashed and noted", touch),
 ]
 HARMFUL = [
     *((history, change) for history in HISTORIES for change in (*REPLACEMENTS, remove)),
-    *((history, copy_with_times) for history in HISTORIES[1:]),
-    ("hashed", write_and_restore_times),
+    *((history, copy_with_times) for history in HISTORIES),
+    *((history, write_and_restore_times) for history in HISTORIES if history != "noted"),
 ]
 
 
@@ -196,6 +204,17 @@ def test_bytes_that_change_in_the_hashing_get_a_random_name(folder, monkeypatch,
     changes = [change]
     before_each_read(monkeypatch, lambda _: changes and changes.pop()(folder))
     assert name_of(folder, begin()) not in (old, name_of(folder))
+
+
+@pytest.mark.parametrize("history", ["unseen", "noted"])
+def test_a_rollback_in_the_load_does_not_get_the_former_name(folder, prepare, history):
+    former = name_of(folder)
+    write(folder)
+    prepare(history)
+    began_ns = begin()
+    (folder / WEIGHTS).write_text("old")
+    os.utime(folder / WEIGHTS, (0, 0))
+    assert name_of(folder, began_ns) != former
 
 
 def test_a_touch_keeps_the_name_once_the_first_start_has_hashed_ahead(folder):
