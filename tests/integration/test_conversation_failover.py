@@ -42,7 +42,7 @@ def test_the_last_copy_outlives_a_namesake_that_began_while_it_was_away(tmp_path
         lost, keeper = members(cluster, tmp_path, "ab")
         with host(lost) as dpu:
             older = say(chat := dpu.conversation("a"), 0, 21) + say(chat, 1, 5)
-        writer, _ = members(cluster, tmp_path, "cd")
+        writer, other = members(cluster, tmp_path, "cd")
         await_repair(cluster)
         lost.kill()
         keeper.kill()
@@ -50,7 +50,9 @@ def test_the_last_copy_outlives_a_namesake_that_began_while_it_was_away(tmp_path
         with host(writer) as dpu:
             newer = say(dpu.conversation("a"), 2, 9)
             members(cluster, tmp_path, "b")
-            wait_until(lambda: "conversation_forked" in stats(writer).conditions)
+            # The fork may be made from the writer's replica, and only its holder reports it.
+            both = (writer, other)
+            wait_until(lambda: any("conversation_forked" in stats(one).conditions for one in both))
             await_repair(cluster)
             client = ConversationClient(writer.control)
             wait_until(lambda: len(client.find().conversations) == 2)
