@@ -7,6 +7,7 @@ therefore compiles in every run, whatever the user's cache holds, and leaves its
 from __future__ import annotations
 
 import fnmatch
+import functools
 import os
 import shutil
 from collections.abc import Iterator
@@ -83,14 +84,20 @@ def listed_cache(
         yield folder.wanted()
 
 
+@functools.lru_cache(maxsize=1)
+def _claims(cache: Path, _changed_ns: int) -> list[str]:
+    return fnmatch.filter(os.listdir(cache), "*.*-*.lock")  # module.kernel-digest.lock
+
+
 @pytest.fixture(autouse=True)
 def nothing_compiles(listed_cache: Path, request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that has compiled, in any of its processes or fixtures."""
     yield
-    claims = fnmatch.filter(os.listdir(listed_cache), "*.*-*.lock")  # module.kernel-digest.lock
+    claims = _claims(listed_cache, listed_cache.stat().st_mtime_ns)
     for name in claims:
         (listed_cache / name).unlink()
     if claims:
+        _claims.cache_clear()
         kernels = ", ".join(sorted(name.rpartition("-")[0] for name in claims))
         test = request.node.nodeid.partition("[")[0]
         pytest.fail(f"the test has compiled {kernels}; run make entries TESTS={test}", False)

@@ -170,7 +170,9 @@ def _deal(
 
     A worker takes a run of the sorted rows, because neighbours share most of their callees.
     """
-    rows = sorted(rows, reverse=True)  # the serving loop begins early, and small kernels come last
+    # Backwards within each package: the serving loop takes longest, and so comes before the cache.
+    rows = sorted(rows, reverse=True)
+    rows.sort(key=lambda row: row.partition(".")[0])
     for number, worker in enumerate(workers):
         start = len(rows) * number // len(workers)
         worker.queue = rows[start : len(rows) * (number + 1) // len(workers)]

@@ -190,8 +190,10 @@ class Shared(Linkable):
             env_name=_ENVIRONMENT_PREFIX + code.symbol,
             global_dict=self.py_func.__globals__,
         )
+        # A wrapper needs the context of a translation, and this process may have made none.
+        self.targetctx.refresh()
         return compiler.compile_result(
-            target_context=self.targetctx,
+            target_context=self.targetctx.subtarget(enable_nrt=True),
             signature=typing.signature(code.returns, *arguments),
             library=library,
             fndesc=descriptor,

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.repository import PACKAGES, run_python
 
+pytestmark = pytest.mark.slow
+
 WHERE = "from kvlane import jit; print(jit.CACHE_DIR)"
 SOURCES = "from kvlane.jit.origin import origin; print(origin()['sources'])"
 
@@ -63,7 +65,6 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path / "tree"
 
 
-@pytest.mark.slow
 def test_the_cache_folder_changes_with_the_compiler_alone(tmp_path: Path, checkout: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     first = cache_dir(tmp_path, env, checkout)
@@ -73,7 +74,6 @@ def test_the_cache_folder_changes_with_the_compiler_alone(tmp_path: Path, checko
         assert (cache_dir(tmp_path, env, checkout) != first) == name.startswith("kvlane/jit")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("imports", "changes"),
     [
@@ -163,7 +163,6 @@ def test_second_process_loads_what_the_first_compiled(tmp_path: Path) -> None:
     assert run(["half.py"], tmp_path, env) == "True 1.5 1 True True False"
 
 
-@pytest.mark.slow
 def test_a_run_that_was_stopped_half_way_leaves_kernels_but_is_not_warm(tmp_path: Path) -> None:
     """Its kernels are loaded by the next one, which still has the others to compile."""
     stopped = KERNEL[: KERNEL.index("compiled =")] + "print(before, value, hits)\n"
@@ -174,7 +173,6 @@ def test_a_run_that_was_stopped_half_way_leaves_kernels_but_is_not_warm(tmp_path
     assert run(["stopped.py"], tmp_path, env) == "False 1.5 1"
 
 
-@pytest.mark.slow
 def test_other_sources_are_not_warm_because_the_old_ones_were(
     tmp_path: Path, checkout: Path
 ) -> None:
@@ -209,7 +207,6 @@ print(*(sum(kernel.stats.cache_hits.values()) for kernel in kernels))
 """
 
 
-@pytest.mark.slow
 def test_kernels_of_one_name_that_are_stored_at_once_stay_apart(tmp_path: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     program = tmp_path / "race.py"
@@ -220,7 +217,6 @@ def test_kernels_of_one_name_that_are_stored_at_once_stay_apart(tmp_path: Path) 
     assert run([str(program), "1", "2", "3"], tmp_path, env) == "1001 1002 1003\n1 1 1"
 
 
-@pytest.mark.slow
 def test_processes_that_want_one_kernel_at_once_compile_it_once(tmp_path: Path) -> None:
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
     (tmp_path / "race.py").write_text(RACE)

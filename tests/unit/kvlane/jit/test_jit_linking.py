@@ -63,7 +63,6 @@ def run(program: str, folder: Path, kernels: str = KERNELS) -> str:
     return output_of(program, cwd=folder, env=environment(KVLANE_CACHE_DIR="cache", **variables))
 
 
-@pytest.mark.long
 def test_entries_work_when_compiled_loaded_damaged_and_edited(tmp_path: Path) -> None:
     assert run(USE, tmp_path) == COMPILED
     files = sorted(tmp_path.rglob("*.kernel"))

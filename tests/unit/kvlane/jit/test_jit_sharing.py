@@ -84,6 +84,15 @@ def test_an_edit_translates_only_the_kernels_that_it_changes(tmp_path):
 
 
 @pytest.mark.slow
+def test_python_may_call_shared_code_that_another_process_has_compiled(tmp_path):
+    kernels = f"{KERNELS}\ncopied = shared_kernel(lambda words: (words.copy(), words))"
+    program = "from emulator.sample import *\nprint(*copied(np.arange(2)))"
+    caller = "\ninner = copied\ncopied = kernel(lambda words: inner(words))"
+    assert run(tmp_path, kernels + caller, program) == "[0 1] [0 1]"
+    assert run(tmp_path, kernels, program) == "[0 1] [0 1]"
+
+
+@pytest.mark.slow
 def test_damaged_shared_code_is_compiled_again(tmp_path):
     run(tmp_path)
     (shared,) = tmp_path.rglob("*.large-*.kernel")
