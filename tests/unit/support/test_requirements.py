@@ -97,6 +97,8 @@ def test_continuous_integration_requires_all() -> None:
 
 OTHER_REASONS = {
     "tests/meta/test_entries.py": "plain Python has no entries",
+    "tests/unit/kvlane/jit/test_jit_fingerprint.py": "plain Python has no machine code",
+    "tests/unit/kvlane/jit/test_jit_sharing.py": "plain Python has no machine code",
     "tests/support/requirements.py": "is where tests are skipped",
     "tests/support/rotation.py": "leaves out the cases that are out of time, and counts them",
     "tests/unit/support/test_rotation.py": "its sample project has skipped cases",
