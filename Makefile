@@ -68,8 +68,8 @@ test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=te
 test-nojit-quick: setup ## Run a five-minute subset of test-nojit
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -q $(INTERPRETED_QUICK)
 
-test-long: warm-check test-nojit interop engines ## Run warm-check, test-nojit, interop, engines and the cases with the marker long (root)
-	$(BIN)/pytest -n auto --dist=worksteal -m long
+test-long: warm-check test-nojit interop engines ## Run warm-check, test-nojit, interop, engines and the slow and long cases (root)
+	$(BIN)/pytest -n auto --dist=worksteal -m 'slow or long'
 
 warm-check: install-check ## Check that the catalogue is complete, and a warmed agent compiles nothing
 	$(BIN)/python -m tests.warm.record --check
