@@ -6,7 +6,7 @@ import click
 
 from kvlane.jit import catalogue, folder, shipped
 from kvlane.jit.ahead import compile_sets
-from kvlane.jit.shipping import common_sets
+from kvlane.jit.shipping import common_sets, unloadable
 
 
 @click.command("compile", epilog=f"Sets: {', '.join(catalogue.sets())}.")
@@ -20,15 +20,15 @@ def compile_kernels(names: tuple[str, ...], check: bool = False) -> None:
     The last line names the folder that holds them; KVLANE_CACHE_DIR moves it.
     """
     wanted = set(names or (common_sets() if check else catalogue.sets()))
-    lacking = sorted(wanted.difference(shipped.sets()))
-    if check and lacking:
-        which = f"the sets {', '.join(lacking)}" if shipped.sets() else "compiled kernels"
+    if check and (lacking := unloadable(wanted)):
+        which = f"whole kernels for {', '.join(lacking)}" if shipped.sets() else "compiled kernels"
         raise click.ClickException(
-            f"{shipped.misfit() or f'the package lacks {which}'}; install it again with "
-            "`KVLANE_BUILD_KERNELS=all pip install -v .`, which also prints a failure of compiling"
+            f"{shipped.misfit() or f'the package lacks {which}'}; run `kvlane compile` to fill the "
+            "cache, or build again with `pip install -v --no-cache-dir --force-reinstall "
+            "--no-deps .`, which prints a failure of compiling"
         )
     if not compile_sets(wanted):
         raise click.exceptions.Exit(1)
     if folder.has_lost_entries():
         raise click.ClickException("the kernels were not kept; set KVLANE_CACHE_DIR")
-    click.echo(folder.wanted() if lacking else shipped.folder())
+    click.echo(shipped.folder() if wanted.issubset(shipped.sets()) else folder.wanted())

@@ -15,10 +15,12 @@ from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
+from kvlane.jit.ahead import is_compiled
 from kvlane.report.units import bytes_text
 from kvlane.system.descriptors import pidfd_open
 from kvlane.system.memory_left import memory_left_bytes, numbers_in
 from kvlane.system.processors import text_of
+from kvlane.warm_ups import AGENT
 from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 from kvlane_tools.diagnosis.rdma import check_rdma
 
@@ -127,6 +129,7 @@ def _kernel_cache(_: ExaminedMachine) -> Iterator[Finding]:
     found = f"{folder.wanted()}: {trouble}" if trouble else "writable"
     remedy = "set KVLANE_CACHE_DIR to a writable folder with 20 MB free"
     yield judged(not trouble or bool(shipped.sets()), WARNING, "cache folder", found, remedy)
-    found = "from the wheel" if shipped.folder() else shipped.misfit() or "compiled on this machine"
+    own = "compiled on this machine" if is_compiled(AGENT) else "none; the first start compiles"
+    found = "from the wheel" if shipped.sets() else shipped.misfit() or own
     remedy = "install a wheel that fits, or run `kvlane compile` before the first start"
     yield judged(not shipped.misfit(), WARNING, "kernels", found, remedy)

@@ -87,7 +87,8 @@ class _Walk:
         if type(value) in _PLAIN:
             return value
         if isinstance(value, Dispatcher):
-            return self._callee(value.py_func), str(value.targetoptions), type(value).__name__
+            options = (type(value).__name__, value.targetoptions, value.locals)
+            return self._callee(value.py_func), str(options)
         if isinstance(value, FunctionType) and not _is_of_library(value.__module__):
             return self._callee(value)
         if id(value) in self._path:

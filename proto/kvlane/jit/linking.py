@@ -15,6 +15,7 @@ import llvmlite.binding as llvm
 from numba import types
 from numba.core import codegen, compiler, errors, funcdesc, registry, sigutils, typing
 from numba.core.environment import Environment, lookup_environment
+from numba.core.runtime import rtsys
 
 from kvlane.jit import folder
 from kvlane.jit.fingerprint import has_changed
@@ -192,6 +193,7 @@ class Shared(Linkable):
         )
         # A wrapper needs the context of a translation, and this process may have made none.
         self.targetctx.refresh()
+        library.add_linking_library(rtsys.library)
         return compiler.compile_result(
             target_context=self.targetctx.subtarget(enable_nrt=True),
             signature=typing.signature(code.returns, *arguments),

@@ -7,7 +7,7 @@ import os
 import platform
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,6 +27,16 @@ _SIMULATORS = (warm_ups.FABRIC, warm_ups.PLAN, warm_ups.VIRTUAL_REPLAY)
 def common_sets() -> list[str]:
     """The sets that an installation compiles: all that an agent, a driver or a NIC may call."""
     return [name for name in catalogue.sets() if name not in _SIMULATORS]
+
+
+def unloadable(sets: Iterable[str]) -> list[str]:
+    """The sets with an entry that this process cannot take from the package."""
+
+    def is_whole(name: str) -> bool:
+        entries = map(catalogue.entry_of, catalogue.sets()[name])
+        return name in shipped.sets() and all(shipped.code_of(each.shipped_key) for each in entries)
+
+    return sorted(name for name in sets if not is_whole(name))
 
 
 def ship(place: Path, architecture: str, sets: Sequence[str], *, tuned: bool = False) -> None:

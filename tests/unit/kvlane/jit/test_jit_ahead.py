@@ -116,6 +116,8 @@ def test_shipped_code_that_is_damaged_or_lacks_a_c_function_is_not_loaded(site: 
     code = MachineCode.from_bytes(needy.read_bytes())
     needy.write_bytes(replace(code, imports=frozenset({"kvlane_absent"})).to_bytes())
     assert start(site) == ("True compiled here: 2\n", [])
+    check = "from kvlane.jit.shipping import *; print(*unloadable(common_sets()))"
+    assert start(site, check) == ("one two\n", [])
 
 
 @pytest.mark.parametrize(

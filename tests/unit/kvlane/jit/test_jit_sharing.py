@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.jit import JIT_ENABLED, catalogue, shipping
 from tests.support.repository import SOURCE_ROOTS, run_python
 from tests.warm import suite_entries
 
@@ -122,6 +122,13 @@ def test_the_keys_of_all_entries_are_equal_in_any_order_of_imports(tmp_path):
     program += "print(*(entry_of(row).key for row in reversed(all_rows())))"
     keys = [suite_entries.entry_of(row).key for row in reversed(suite_entries.all_rows())]
     assert run_python(["-c", program], cwd=tmp_path).stdout.split() == keys
+
+
+@pytest.mark.skipif(not JIT_ENABLED, reason="plain Python has no machine code")
+def test_every_entry_of_the_catalogue_can_be_shipped():
+    for rows in catalogue.sets().values():
+        for entry in map(catalogue.entry_of, rows):
+            assert all(map(shipping.portable, entry.machine_code().with_callees().values()))
 
 
 @pytest.mark.skipif(not JIT_ENABLED, reason="plain Python has no machine code")
