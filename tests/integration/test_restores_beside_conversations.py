@@ -105,6 +105,17 @@ def test_a_full_tier_evicts_other_blocks_than_those_of_conversations(target, tmp
 
 
 @pytest.mark.slow
+def test_a_full_tier_loses_nothing_for_conversations_that_the_catalogue_cannot_take(target):
+    with running(target_in(target), "--policy=lru", SMALL_CATALOGUE, memory="7MiB") as agent:
+        numbers = []
+        while figure(agent, "catalogue_bytes") <= 0.75 * CATALOGUE_BYTES:
+            numbers.append(100 + len(numbers))
+            converse(agent, "other", numbers[-1:])
+        assert "do not fit the catalogue" in str(run(agent, "backup restore", 2))
+        assert count_whole(agent, "other", numbers) == len(numbers)
+
+
+@pytest.mark.slow
 def test_a_tier_full_of_conversations_reports_their_evicted_blocks(target):
     with running(target_in(target), "--policy=lru") as agent, host(agent) as dpu:
         for number in range(12):

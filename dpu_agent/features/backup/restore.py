@@ -217,7 +217,16 @@ class _Restore:
         if plan.can_spare(page.lengths for page in exposed):
             shape = self._parts.blocks.stores[-1].shape
             self._holds += [_Holds(keys, shape.rooms_of(lengths)) for keys, lengths in exposed]
+        elif len(self._held) and any(len(page.keys) for page in exposed):
+            self._require_catalogue_room()
         return exposed
+
+    def _require_catalogue_room(self) -> None:
+        if self._parts.in_ledger(self._parts.keeper.collection.is_full_for_restores):
+            raise CapacityError(
+                "the backup's held conversations do not fit the catalogue, and their blocks would "
+                "evict those of present ones; raise conversations.catalogue_bytes and the capacity"
+            )
 
     def _find_unlisted_values(self) -> KeySet:
         parts = self._parts

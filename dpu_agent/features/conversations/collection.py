@@ -88,6 +88,10 @@ class Collection:
         """Return the part of the catalogue's limit that a restore may fill, if it begins now."""
         return _RESTORED if self._has_unheld() else _CROWDED
 
+    def is_full_for_restores(self) -> bool:
+        """Return whether a restore could not even add a held conversation."""
+        return self._has_unheld() and self._is_above(_RESTORED)
+
     def has_room(self, record: ConversationRecord, part: float) -> bool:
         """Return whether the catalogue is within a part of its limit, or could displace nothing."""
         if not self._is_above(part):
