@@ -104,6 +104,6 @@ def _compile(tree: Path, choice: str) -> bool:
         subprocess.run(command, cwd=tree, env=environment, check=True)
         unfinished.rename(tree / _COMPILED)
     except (OSError, subprocess.CalledProcessError):
-        print("kvlane: the kernels were not compiled; the first start will do so", file=sys.stderr)
+        sys.stderr.write("kvlane: the kernels were not compiled; the first start will do so\n")
         return False
     return True

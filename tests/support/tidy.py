@@ -47,6 +47,10 @@ BANS = (
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
         r"|dpu_agent/telemetry/events/opening"
+        # An engine's start is compared with the times of its model's files.
+        r"|host_driver/integrations/(file_digests|folder_name|sglang_weights|vllm/model_identity)"
+        r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
+        r"|tests/unit/host_driver/integrations/test_folder_name"
         r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
         r"|dpu_agent/(security/audit|base/(conditions|environment)|control/opi/services))\.py$",
     ),
@@ -55,7 +59,10 @@ BANS = (
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
         # Backups hide the AWS variables from their S3 client.
-        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/features/backup/buckets)\.py$",
+        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/features/backup/buckets"
+        # Only variables reach a build under pip, its compilers, and the workers that vLLM starts.
+        r"|kvlane_tools/build_backend|proto/kvlane/jit/target"
+        r"|host_driver/integrations/folder_name)\.py$",
     ),
     Ban(
         # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.

@@ -114,8 +114,8 @@ def files_of(name: str) -> Iterator[Path]:
 
 def remove_unused_files() -> None:
     """Remove the files that were not used for a long time; each edit of a kernel leaves some."""
-    oldest_s = time.time() - _KEEP_UNUSED_S
     with contextlib.suppress(OSError):
+        oldest_s = _folders.wanted.stat().st_mtime - _KEEP_UNUSED_S
         files = [path for path in _folders.wanted.iterdir() if path.is_file()]
         unused = [path for path in files if path.stat().st_mtime < oldest_s]
         # A set's mark goes first, because it promises entries that may go.

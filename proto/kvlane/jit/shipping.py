@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import platform
 import subprocess
 import sys
@@ -15,7 +14,7 @@ from numba.core import serialize
 
 from kvlane import warm_ups
 from kvlane.errors import ConfigError
-from kvlane.jit import catalogue, shipped, target
+from kvlane.jit import catalogue, folder, shipped, target
 from kvlane.jit.ahead import compile_sets
 from kvlane.jit.machine_code import SUFFIX, MachineCode
 from kvlane.jit.origin import origin
@@ -53,7 +52,7 @@ def ship(place: Path, architecture: str, sets: Sequence[str], *, tuned: bool = F
     for processor, own_place in places.items():
         # numba reads its processor when it is imported, so another process compiles.
         command = [sys.executable, *module_arguments(__name__), str(own_place), *sets]
-        environment = os.environ | _settings_for(architecture, processor)
+        environment = folder.child_environment() | _settings_for(architecture, processor)
         if subprocess.run(command, env=environment, check=False).returncode:
             raise ConfigError(f"the kernels for {processor} were not compiled; see the error above")
 

@@ -1,6 +1,6 @@
 """A fingerprint changes with every edit that changes machine code, and with no other."""
 
-from types import ModuleType
+from types import FunctionType, ModuleType
 
 import pytest
 
@@ -72,7 +72,7 @@ def entry(x):
 
 def module_of(source):
     module = ModuleType("sample")
-    exec(source, vars(module))
+    FunctionType(compile(source, "<sample>", "exec"), vars(module))()
     return module
 
 
