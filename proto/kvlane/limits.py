@@ -110,6 +110,19 @@ MAX_LIVE_SWITCH_PORTS = 64
 
 ROCE_V2_UDP_PORT = 4791
 
+MAX_DIALS = 1024
+MAX_HELD_DIALS = 32
+"""The connections that a host tries, and holds at once, to find its agent behind a balancer."""
+MAX_TCP_QUEUE_PAIRS = 1 << 10
+MAX_TCP_REGIONS = 1 << 12
+"""The limits of one device of the tcp backend; both are powers of two."""
+MAX_TCP_FRAME_BYTES = 256 << 10
+"""A frame's payload stays in the processor's cache between its checksum and its copy."""
+MAX_TCP_READS = 256
+"""The READs that one end of a data connection may await."""
+PROBE_BYTES = 256 << 10
+"""The size of the two regions of a lane with which hosts test their path."""
+
 CONTROL_MAJOR = 1
 CONTROL_MINOR = 4
 CONTROL_PATCH = 0
