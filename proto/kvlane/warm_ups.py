@@ -12,6 +12,7 @@ EVENTS = "events"
 CLUSTER = "cluster"
 PSP = "psp"
 HARDWARE = "nic-hardware"
+TCP = "nic-tcp"
 PYVERBS = "pyverbs"
 NVME = "nvme"
 NVME_RDMA = "nvme-rdma"
@@ -26,6 +27,8 @@ VIRTUAL_REPLAY = "virtual-replay"
 
 def device_sets(verbs: str, options: Mapping[str, object]) -> list[str]:
     """Return the kernel sets that a NIC needs."""
+    if verbs == "tcp":
+        return [TCP]
     if verbs != "emulator":
         return [HARDWARE]
     return ["nic-pcie" if options.get("link") == "pcie" else "nic-udp"]

@@ -26,6 +26,7 @@ BACKENDS: dict[str, tuple[str, dict[str, object]]] = {
     "emulator": ("emulator", {"listen": "127.0.0.1:0"}),
     "pyverbs": ("pyverbs", {}),
     "pcie": ("emulator", {"link": "pcie"}),
+    "tcp": ("tcp", {}),
 }
 """A backend's name in tests -> its registered name and device options."""
 UNDER_RUN = os.environ.get("KVLANE_TEST_VERBS")

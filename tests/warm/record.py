@@ -36,7 +36,7 @@ _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
 _VIRTUAL = f"{_KVLANE} replay {_TRACE} --virtual --tier=dram=1GiB --tier=nvme=4GiB"
 _POLICY_SETS = tuple(warm_ups.policy_sets(POLICIES))
-_NICS = ("nic-udp", "nic-pcie", warm_ups.HARDWARE)
+_NICS = ("nic-udp", "nic-pcie", warm_ups.TCP, warm_ups.HARDWARE)
 _START = (*_NICS, warm_ups.AGENT, warm_ups.DRIVER, *_POLICY_SETS)
 
 
@@ -58,6 +58,10 @@ RECIPES = {
     "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator", "kvlane.native._sleep_kernels")),
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
     "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
+    warm_ups.TCP: Recipe(
+        (_tests("kvlane/verbs/test_verbs_contract") + " -k tcp",),
+        ("kvlane.tcp", "kvlane.native._sleep_kernels"),
+    ),
     warm_ups.HARDWARE: Recipe(
         (_tests("kvlane/hardware/test_hardware_device"),),
         ("kvlane.hardware", "kvlane.native._sleep_kernels"),

@@ -15,12 +15,13 @@ BACKENDS: dict[str, str] = {
     "emulator": "emulator.backend",
     "ibverbs": "kvlane.hardware.ibverbs_backend",
     "pyverbs": "kvlane.hardware.backend",
+    "tcp": "kvlane.tcp.backend",
 }
 """The module that implements each backend."""
 HARDWARE_BACKENDS = ("ibverbs", "pyverbs")
 """The backends for RDMA devices. They differ only in the library that sets a device up."""
 
-Protection = Literal["psp", "local", "none"]
+Protection = Literal["psp", "tls", "local", "none"]
 
 
 class Backend(Protocol):
@@ -73,8 +74,8 @@ def options_type(backend: str) -> type:
 
 
 def protection_of(device: object) -> Protection:
-    """Say how a device treats ``QpOptions.protected``. A ``psp`` device encrypts, a ``local`` one
-    has no wire and ignores it, and the others raise ``VerbsError``."""
+    """Say how a device treats ``QpOptions.protected``. A ``psp`` or ``tls`` device encrypts, a
+    ``local`` one has no wire and ignores it, and the others raise ``VerbsError``."""
     return cast(Protection, getattr(device, "protection", "none"))
 
 
