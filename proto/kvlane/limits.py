@@ -108,6 +108,9 @@ MAX_FABRIC_PACKETS = 600_000
 MAX_SWITCH_BUFFER_BYTES = 1 << 30
 MAX_LIVE_SWITCH_PORTS = 64
 
+MAX_UNIDENTIFIED_CONNECTIONS = 1024
+"""The connections to an agent's port that have shown neither a ticket nor a gRPC client."""
+
 ROCE_V2_UDP_PORT = 4791
 
 MAX_DIALS = 1024

@@ -39,6 +39,10 @@ CORE_COUNTERS = (
             is_trouble=True,
         ),
         Count(
+            "security_refused_connections",
+            "connections that were silent, too many, or meant for another agent",
+        ),
+        Count(
             "security_refused_commands",
             "commands that were refused, or named unregistered memory",
             is_trouble=True,
