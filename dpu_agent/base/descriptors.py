@@ -1,4 +1,4 @@
-"""Watch the agent's file descriptors; each host takes at least one.
+"""Watch the agent's file descriptors; each host takes several.
 
 Without a free descriptor the agent cannot even refuse a connection, and the host hangs. So the
 agent keeps a few free, and refuses a session that would use them.
@@ -15,13 +15,18 @@ import resource
 from contextlib import ExitStack, suppress
 
 from kvlane.errors import CapacityError
+from kvlane.limits import MAX_UNIDENTIFIED_CONNECTIONS
 
-KEPT = 4
-"""Descriptors kept for refusing connections, ``kvlane status``, and briefly opened files."""
+_PER_CONNECTION = 3
+"""A gRPC connection takes its TCP socket, and both ends of the relay's Unix socket."""
+PER_HOST = _PER_CONNECTION + 1
+"""A host also has a data connection."""
+KEPT = 2 * _PER_CONNECTION + 3
+"""Descriptors kept for a refusal, ``kvlane status``, a data connection and briefly opened files."""
 LACKS = (errno.EMFILE, errno.ENFILE)
 """Error numbers for a process, or a system, that is out of descriptors."""
-_FOR_CONTROL_PLANE = 8
-"""Descriptors that gRPC needs to listen; with fewer it aborts the process."""
+_FOR_CONTROL_PLANE = 13
+"""Descriptors that the port and gRPC need to listen; with fewer gRPC aborts the process."""
 _MOST_WANTED = 65536
 _LOOK_EVERY_S = 5.0
 _REMEDY = "raise the limit of open files: ulimit -n, or LimitNOFILE= of a systemd unit"
@@ -70,7 +75,7 @@ def require_for_start() -> None:
 
 def warn_of_few(sessions: int) -> None:
     """Log a warning if the descriptors do not suffice for this number of sessions."""
-    room = max(0, left(sessions + KEPT) - KEPT)
+    room = max(0, left(sessions * PER_HOST + KEPT) - KEPT) // PER_HOST
     if room < sessions:
         _log.warning(
             "file descriptors will do for %d hosts at most, and sessions.max_sessions is %d; %s",
@@ -78,6 +83,11 @@ def warn_of_few(sessions: int) -> None:
             sessions,
             _REMEDY,
         )
+
+
+def most_unidentified() -> int:
+    """Return the limit of unidentified connections, which get a quarter of the descriptors."""
+    return max(1, min(MAX_UNIDENTIFIED_CONNECTIONS, _limit() // 4 // _PER_CONNECTION))
 
 
 async def watch() -> None:

@@ -66,8 +66,10 @@ def identity_of(context: aio.ServicerContext[Any, Any]) -> str:
 class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
     """Wraps the methods of all services."""
 
-    def __init__(self, guard: Guard) -> None:
+    def __init__(self, guard: Guard, identify: Callable[[str], str]) -> None:
+        """``identify`` returns the real address of the peer that gRPC names."""
         self._guard = guard
+        self._identify = identify
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any
@@ -82,7 +84,7 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
         return grpc.stream_unary_rpc_method_handler(serve, None, inner.response_serializer)
 
     async def _serve(self, method: str, inner: Any, stream: Any, context: Any) -> Any:
-        call = _GuardedCall(self._guard, method, context)
+        call = _GuardedCall(self._guard, method, context, self._identify(context.peer()))
         try:
             call.authorise()
             if inner is None:
@@ -101,7 +103,8 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
 
 
 class _GuardedCall:
-    def __init__(self, guard: Guard, method: str, context: Any) -> None:
+    def __init__(self, guard: Guard, method: str, context: Any, address: str) -> None:
+        self._address = address
         self._guard, self._method, self._context = guard, method, context
         self._identity, self._target = identity_of(context), ""
         self._action = method.rpartition("/")[2][:64]
@@ -111,7 +114,13 @@ class _GuardedCall:
     def note(self, outcome: str) -> None:
         counter = "calls" if outcome == OK else "refused_calls"
         self._guard.note(
-            counter, self._identity, self._action, self._target, outcome, **self._numbers
+            counter,
+            self._identity,
+            self._action,
+            self._target,
+            outcome,
+            self._address,
+            **self._numbers,
         )
         self.is_noted = True
 

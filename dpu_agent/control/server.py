@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -13,8 +14,10 @@ from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE_NAME
 from dpu_agent.base.interface import AgentCore
 from dpu_agent.control.gate import CallGate
 from dpu_agent.control.health import SERVICE_NAME, AgentHealth
+from dpu_agent.control.listeners import open_listeners
 from dpu_agent.control.reflection import add_reflection
 from dpu_agent.control.service import AgentService
+from dpu_agent.control.shared_port import SharedPort
 from dpu_agent.security.guard import Guard
 from kvlane.control.options import SERVER_OPTIONS
 from kvlane.control.v1.control_pb2_grpc import add_AgentServiceServicer_to_server
@@ -33,11 +36,17 @@ class ControlServer:
     """A running server; made by ``serve``."""
 
     def __init__(
-        self, server: aio.Server, service: AgentService, health: AgentHealth, address: str
+        self,
+        server: aio.Server,
+        service: AgentService,
+        health: AgentHealth,
+        address: str,
+        port: SharedPort,
     ) -> None:
         self._server = server
         self._service = service
         self._health = health
+        self._port = port
         self.address = address
         """``host:port`` as bound, so never with port 0."""
 
@@ -66,7 +75,11 @@ class ControlServer:
         A watch that is cut off ends its session in the core, like a host that went away.
         """
         await self._health.shut_down()
-        await self._server.stop(grace_s)
+        self._port.stop_listening()
+        try:
+            await self._server.stop(grace_s)
+        finally:
+            await self._port.close()
 
 
 async def serve(
@@ -76,9 +89,12 @@ async def serve(
 
     Raises ``ConfigError`` if the address is malformed, not local, or in use.
     """
-    host, port = _parse_listen(listen)
+    host, number = _parse_listen(listen)
+    listeners = _listen(host, number)
+    address = f"{host}:{listeners[0].getsockname()[1]}"
+    port = SharedPort(listeners, guard or Guard())
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
-    server = _new_server(guard)
+    server = _new_server(guard or Guard(), port)
     health = AgentHealth()
     health.attach(server)
     await health.set_serving(True)
@@ -86,18 +102,23 @@ async def serve(
     add_AgentServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     names = [add(server, service) for add in more]
     add_reflection(server, [SERVICE_NAME, *names, HEALTH_SERVICE_NAME])
-    try:
-        if guard is not None and guard.tls is not None:
-            bound = server.add_secure_port(listen, _credentials(guard.tls))
-        else:
-            bound = server.add_insecure_port(listen)
-    except RuntimeError as error:
-        raise ConfigError(
-            f"cannot listen at {listen}: either port {port} is in use (stop the other agent, or "
-            f"choose another port), or {host} is no address of this machine"
-        ) from error
+    if guard is not None and guard.tls is not None:
+        server.add_secure_port(port.grpc_address, _credentials(guard.tls))
+    else:
+        server.add_insecure_port(port.grpc_address)
     await server.start()
-    return ControlServer(server, service, health, f"{host}:{bound}")
+    port.start()
+    return ControlServer(server, service, health, address, port)
+
+
+def _listen(host: str, port: int) -> list[socket.socket]:
+    try:
+        return open_listeners(host.strip("[]"), port)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(
+            f"cannot listen at {host}:{port}: either port {port} is in use (stop the other agent, "
+            f"or choose another port), or {host} is no address of this machine"
+        ) from error
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
@@ -106,14 +127,13 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
     return not (type(error).__name__ == "ExecuteBatchError" and "SendStatus" in str(error))
 
 
-def _new_server(guard: Guard | None) -> aio.Server:
-    if guard is None or not guard.is_active:
-        return aio.server(options=SERVER_OPTIONS)
-    limits = (
-        ("grpc.server_handshake_timeout_ms", guard.config.request_timeout_ms),
-        ("grpc.max_concurrent_streams", _MAX_CALLS_PER_CONNECTION),
-    )
-    return aio.server(options=(*SERVER_OPTIONS, *limits), interceptors=[CallGate(guard)])
+def _new_server(guard: Guard, port: SharedPort) -> aio.Server:
+    timeout_ms = guard.config.request_timeout_ms
+    options = [*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", timeout_ms)]
+    if not guard.is_active:
+        return aio.server(options=options)
+    options.append(("grpc.max_concurrent_streams", _MAX_CALLS_PER_CONNECTION))
+    return aio.server(options=options, interceptors=[CallGate(guard, port.identify)])
 
 
 def _credentials(directory: TlsDirectory) -> grpc.ServerCredentials:

@@ -30,8 +30,11 @@ class _AuditEvent(NamedTuple):
     numbers: dict[str, int]
 
     def fields(self) -> dict[str, object]:
-        texts = zip(("identity", "action", "target", "outcome"), self.texts, strict=True)
-        return {**dict(texts), "numbers": self.numbers}
+        names = ("identity", "action", "target", "outcome", "address")
+        texts = dict(zip(names, self.texts, strict=True))
+        if not texts["address"]:
+            del texts["address"]
+        return {**texts, "numbers": self.numbers}
 
 
 def _shortened(text: str) -> str:
@@ -65,17 +68,31 @@ class AuditLog:
             file = AuditFile(config, time.time_ns())
             self.thread = LoopThread("audit", partial(self._run, file))
 
-    def record(self, identity: str, action: str, target: str, outcome: str, **numbers: int) -> None:
+    def record(
+        self,
+        identity: str,
+        action: str,
+        target: str,
+        outcome: str,
+        address: str = "",
+        **numbers: int,
+    ) -> None:
         """Record a control operation. Any outcome but ``OK`` is a refusal."""
         kind = "control" if outcome == OK else "control_refusal"
-        self._enqueue(kind, (identity, action, target, outcome), numbers)
+        self._enqueue(kind, (identity, action, target, outcome, address), numbers)
 
     def record_data(
-        self, identity: str, action: str, target: str, outcome: str, **numbers: int
+        self,
+        identity: str,
+        action: str,
+        target: str,
+        outcome: str,
+        address: str = "",
+        **numbers: int,
     ) -> None:
         """Record a data command that was sampled (``OK``) or refused."""
         kind = _SAMPLED if outcome == OK else "data_refusal"
-        self._enqueue(kind, (identity, action, target, outcome), numbers)
+        self._enqueue(kind, (identity, action, target, outcome, address), numbers)
 
     def counters(self) -> dict[str, int]:
         """Count the records on the disk, the lost records and the failed writes."""

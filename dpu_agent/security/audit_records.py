@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 Record = dict[str, Any]
 
-FORMAT = 1
+FORMAT = 2
+"""Format 2 adds the field ``address``. Hashes and signatures are those of format 1."""
 LINE_START = b'{"seq":'
 MAX_LINE_CHARS = 1 << 16
 SIGNED_KINDS = frozenset({"start", "continue", "seal", "close"})

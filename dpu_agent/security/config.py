@@ -32,7 +32,8 @@ class SecurityConfig:
     )
     request_timeout_ms: int = setting(
         10_000,
-        "Time for a handshake, and for a call's request to arrive, if TLS or the audit log is on.",
+        "Time for a connection's first bytes, and for its handshake. With TLS or the audit log, "
+        "also for a call's request to arrive.",
         unit="milliseconds",
         minimum=100,
         maximum=600_000,

@@ -137,11 +137,18 @@ class Guard:
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 
     def note(
-        self, counter: str, identity: str, action: str, target: str, outcome: str, **numbers: int
+        self,
+        counter: str,
+        identity: str,
+        action: str,
+        target: str,
+        outcome: str,
+        address: str = "",
+        **numbers: int,
     ) -> None:
         """Audit an event, and add 1, or its number ``count``, to a counter."""
         record = self.audit.record_data if counter.endswith("commands") else self.audit.record
-        record(identity, action, target[:_MAX_TARGET_CHARS], outcome, **numbers)
+        record(identity, action, target[:_MAX_TARGET_CHARS], outcome, address, **numbers)
         with self._lock:
             self._counts[f"security_{counter}"] += numbers.get("count", 1)
 

@@ -49,17 +49,17 @@ def test_a_session_is_refused_with_the_cause_while_some_are_left(limits: tuple[i
 
 
 def test_a_start_with_too_few_is_refused(limits: tuple[int, int]) -> None:
-    leave(11, limits[1])
+    leave(21, limits[1])
     with pytest.raises(CapacityError, match="to start with"):
         descriptors.require_for_start()
-    leave(12, limits[1])
+    leave(22, limits[1])
     descriptors.require_for_start()
 
 
 def test_too_few_for_all_sessions_are_said_at_the_start(
     limits: tuple[int, int], caplog: pytest.LogCaptureFixture
 ) -> None:
-    leave(descriptors.KEPT + 10, limits[1])
+    leave(descriptors.KEPT + 10 * descriptors.PER_HOST, limits[1])
     descriptors.warn_of_few(10)
     assert caplog.text == ""
     descriptors.warn_of_few(11)

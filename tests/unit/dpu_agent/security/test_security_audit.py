@@ -80,6 +80,22 @@ def forged(record: Record, **changes: object) -> Record:
     return record | changes | {"hash": hash_of(record | changes)}
 
 
+def test_a_released_log_without_addresses_verifies() -> None:
+    old = Path(__file__).with_name("audit_format_1")
+    assert run("verify", f"{old}.txt", f"--public-key={old}.pub").exit_code == 0
+
+
+def test_the_chain_covers_an_address() -> None:
+    write_run(1)
+    log = open_log()
+    log.record("alice", "Drain", "agent", "ok", "192.0.2.8:40000")
+    log.close()
+    assert "address" not in records()[1]
+    assert found() == []
+    LOG.write_text(LOG.read_text().replace("192.0.2.8", "192.0.2.9"))
+    assert found() != []
+
+
 def test_without_a_file_nothing_happens() -> None:
     log = AuditLog(AuditConfig())
     log.record("a", "b", "c", "ok")
