@@ -16,6 +16,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
 from kvlane.text.listed_values import joined
 from kvlane.tracing import check_collector
+from kvlane.verbs.transports import require_known, require_unbound
 
 MIN_STAGING_BYTES = 4096
 MAX_SPIN_US = 1_000_000
@@ -27,6 +28,9 @@ EMULATED_START_TIMEOUT_MS = 30 * 60_000
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriverConfig:
     """Settings of one connection; ``ConfigError`` names the field that cannot be used.
+
+    ``transports``: the ways of blocks that may be tried, in their order, such as "rdma" or
+    "shm,tcp". By default the first of the agent's that works is taken.
 
     ``verbs``: the NIC. "emulator" is a software NIC, "ibverbs" and "pyverbs" are an RDMA device,
     which is set up through the library of that name.
@@ -61,8 +65,8 @@ class DriverConfig:
 
     ``tls_directory``: a directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on.
 
-    ``data_path``: "psp" encrypts the packets, and is the default with TLS. "plain" does not, and
-    an agent with TLS must allow it too.
+    ``data_path``: "psp" encrypts RoCEv2 and TCP, and is the default with TLS. "plain" does not,
+    and an agent with TLS must allow it too.
 
     ``service_class``: "realtime", "batch" or "background". The agent's policy may lower it.
 
@@ -88,6 +92,7 @@ class DriverConfig:
     service_class: str = "batch"
     tracing_endpoint: str = ""
     tracing_ratio: float = 0.01
+    transports: str = ""
 
     def __post_init__(self) -> None:
         self._require_kinds()
@@ -114,7 +119,16 @@ class DriverConfig:
         """Return whether the data path must be encrypted."""
         return wants_psp(self.data_path, has_tls=bool(self.tls_directory))
 
+    def transport_names(self) -> tuple[str, ...]:
+        """Return ``transports`` as single names."""
+        return tuple(dict.fromkeys(self.transports.replace(",", " ").split()))
+
     def _require_choices(self) -> None:
+        object.__setattr__(self, "transports", joined(self.transports, "transports"))
+        if not isinstance(self.transports, str):
+            raise ConfigError(f"transports is {self.transports!r}; pass a text such as 'rdma,tcp'")
+        require_known(self.transport_names())
+        require_unbound(self.transport_names(), self.verbs, self.device_options)
         if not isinstance(self.tls_directory, str | Path):
             raise ConfigError(f"tls_directory must be a path, not {self.tls_directory!r}")
         self.wants_psp()

@@ -26,6 +26,7 @@ from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
 from kvlane.errors import ConfigError, KvlaneError, SessionError, VersionMismatchError
 from kvlane.namespace import Namespace
 from kvlane.verbs.endpoint import QpEndpoint
+from kvlane.verbs.transports import TRANSPORTS, TransportOffer
 
 if TYPE_CHECKING:
     from kvlane.verbs.protocols import MemoryRegion
@@ -52,6 +53,8 @@ class AgentCapabilities:
     boot_id: bytes
     """16 bytes, new at every start of the agent."""
     offload: OffloadCapabilities = field(default_factory=OffloadCapabilities)
+    transports: tuple[TransportOffer, ...] = ()
+    """The preferred one first; none from an earlier release."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,8 @@ class ControlSession:
     boot_id: bytes
     pipeline: str = ""
     """The steps that the session's blocks pass."""
+    probe_regions: Sequence[control_pb2.MemoryRegion] = ()
+    """A region to write and one to read, for a test of the path; none from an earlier release."""
 
 
 class ControlClient:
@@ -114,6 +119,11 @@ class ControlClient:
             max_block_bytes=answer.max_block_bytes,
             device=answer.device,
             offload=OffloadCapabilities(answer.offload_profile, offered),
+            transports=tuple(
+                TransportOffer(each.name, each.ports, each.memory_domain, each.socket)
+                for each in answer.transports
+                if each.name in TRANSPORTS
+            ),
             boot_id=answer.boot_id,
         )
 
@@ -124,7 +134,7 @@ class ControlClient:
         )
         return answer
 
-    def open_session(
+    def open_session(  # noqa: PLR0913 - most are optional
         self,
         client_name: str,
         namespace: Namespace,
@@ -134,6 +144,9 @@ class ControlClient:
         pipeline: str = "",
         service_class: str = "",
         layout: CacheLayout | None = None,
+        *,
+        transport_reason: str = "",
+        lacks_rdma: bool = False,
     ) -> ControlSession:
         """Attach to a namespace and connect; ``watch`` then holds the session open.
 
@@ -148,6 +161,8 @@ class ControlClient:
             queue_depth=queue_depth,
             pipeline=pipeline,
             service_class=service_class,
+            transport_reason=transport_reason,
+            lacks_rdma=lacks_rdma,
         )
         if layout is not None:
             told = request.cache_layout
@@ -165,6 +180,7 @@ class ControlClient:
             endpoint=convert.endpoint_from_message(answer.endpoint),
             queue_depth=answer.queue_depth,
             pipeline=answer.pipeline,
+            probe_regions=tuple(answer.probe_regions),
             boot_id=answer.boot_id,
         )
 

@@ -36,6 +36,8 @@ REMEDIES = {
     "nic_port_down": "check the cable, the switch and the interface's address",
     "nic_failed": "see `dmesg`, and restart the agent",
     "nic_error": "see `dmesg`, the log and the NIC's counters",
+    "rdma_not_used": "run `kvlane doctor --target` there; device.transports: rdma forbids TCP",
+    "udp_buffer_small": "raise net.core.rmem_max to 4 MiB and restart, or use `kvlane agent`",
     "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
     "certificate_expires": "renew it, because no new host or member connects after its end",

@@ -39,6 +39,10 @@ class Applicant:
     offers_psp: bool = False
     is_nvme_host: bool = False
     """The NVMe target has admitted it by its own lists, and makes its keys."""
+    transport: str = ""
+    """The agent finds it from the endpoint. The next two fields are the host's words."""
+    transport_reason: str = ""
+    lacks_rdma: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +53,15 @@ class OpenedSession:
     endpoint: QpEndpoint
     queue_depth: int
     pipeline: str = ""
+    probe_regions: Sequence[RemoteRegion] = ()
+
+
+class TransportUse(NamedTuple):
+    """The sessions of one transport and reason; the fields of the message of that name."""
+
+    name: str
+    reason: str
+    sessions: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +142,7 @@ class AgentStats:
     conversations: dict[str, int] = field(default_factory=dict)
     trouble_counters: list[str] = field(default_factory=list)
     """The names of the ``device_counters`` that are declared to count errors."""
+    transports: Sequence[TransportUse] = ()
 
 
 class AgentCore(Protocol):

@@ -36,6 +36,17 @@ from kvlane.settings.agent_settings import (
 from kvlane.settings.config import BYTES, parse_endpoint, setting
 from kvlane.tracing import check_collector
 from kvlane.verbs.backends import BACKENDS
+from kvlane.verbs.transports import (
+    RDMA,
+    ROCE,
+    SHM,
+    TCP,
+    TRANSPORTS,
+    binding_option,
+    require_known,
+    require_unbound,
+    transport_of,
+)
 
 if TYPE_CHECKING:
     from dpu_agent.tenants.table import Tenants
@@ -47,7 +58,8 @@ class ControlConfig:
 
     listen: str = setting(
         f"127.0.0.1:{DEFAULT_CONTROL_PORT}",
-        "host:port or [ipv6]:port of the control plane; port 0 picks a free port.",
+        "host:port or [ipv6]:port of the control plane and of blocks over TCP; port 0"
+        " picks a free port.",
         rule="Beyond loopback, set security.tls_directory.",
         check=parse_endpoint,
     )
@@ -80,10 +92,31 @@ class TracingConfig:
 
 @dataclass(frozen=True, slots=True)
 class DeviceConfig:
-    """The NIC that carries the data path."""
+    """The NIC and the other transports that carry blocks."""
 
     verbs: str = setting("emulator", "Verbs backend that serves the data path.", choices=BACKENDS)
     options: Mapping[str, object] = setting({}, "Options of the backend, which checks them itself.")
+    transports: tuple[str, ...] = setting(
+        (),
+        "Transports of blocks, in the order in which hosts try them. Empty means shm,tcp,udp, or "
+        "shm,rdma,tcp with an RDMA device.",
+        rule="rdma alone forbids a step down to TCP. With TLS, shm needs shared_directory.",
+    )
+    shared_directory: str = setting(
+        "",
+        "Folder through which other users and containers of this machine get shared memory.",
+        rule="Whoever can write to it is trusted. Hosts mount it at the same path.",
+    )
+
+    def validate(self) -> None:
+        """Raise ``ConfigError`` for a transport that this device rules out."""
+        require_known(self.transports)
+        require_unbound(self.transports, self.verbs, self.options)
+        for name in set(self.transports) & set(ROCE) - {transport_of(self.verbs, self.options)}:
+            needed = "ibverbs" if name == RDMA else "emulator"
+            raise ConfigError(f"transports: {name} needs another device; set verbs to {needed}")
+        if self.shared_directory and not self.shared_directory.startswith("/"):
+            raise ConfigError("shared_directory is relative; write an absolute path")
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +363,22 @@ class AgentConfig:
     backup: BackupConfig = BackupConfig()
     nvmeof: NvmeofConfig = NvmeofConfig()  # noqa: RUF009 - it is frozen
 
+    def transports(self) -> tuple[str, ...]:
+        """Return the transports that the agent serves, the preferred one first."""
+        device = self.device
+        own = transport_of(device.verbs, device.options)
+        if device.transports:
+            return tuple(dict.fromkeys(device.transports))
+        if binding_option(device.verbs, device.options) or self._is_on_gpu():
+            return (own,)
+        served = {own, TCP}
+        if device.shared_directory or not self.security.tls_directory:
+            served.add(SHM)
+        return tuple(name for name in TRANSPORTS if name in served)
+
+    def _is_on_gpu(self) -> bool:
+        return self.hbm.capacity_bytes > 0 and self.hbm.memory == "cuda"
+
     def tenant_table(self) -> Tenants:
         """Join all sections that name tenants, or raise ``ConfigError``."""
         from dpu_agent.tenants.table import Tenants  # it loads numba, which only an agent needs
@@ -348,6 +397,7 @@ class AgentConfig:
         """Raise ``ConfigError`` if sections contradict each other."""
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
+        self._check_transports()
         self._check_nvmeof(TenantSections(self.tenants, self.fairness, self.offload).fairness)
         for directory in filter(None, self.nvme.directories.split(":")):
             if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):
@@ -355,6 +405,21 @@ class AgentConfig:
                     f"backup.target lies in {directory}, and would be lost with it; name a folder "
                     f"on another device"
                 )
+
+    def _check_transports(self) -> None:
+        device = self.device
+        if self._is_on_gpu() and {SHM, TCP} & {device.verbs, *device.transports}:
+            raise ConfigError(
+                "hbm.memory is cuda, which only an RDMA device reaches; leave device.transports "
+                "empty, and set device.verbs to ibverbs"
+            )
+        if device.shared_directory and SHM not in self.transports():
+            raise ConfigError(
+                f"device.shared_directory is for shm, and this agent serves "
+                f"{', '.join(self.transports())}; add shm to device.transports"
+            )
+        if self.security.tls_directory and SHM in device.transports and not device.shared_directory:
+            raise ConfigError("with TLS, shm needs a folder; set device.shared_directory")
 
     def _check_nvmeof(self, fairness: FairnessConfig) -> None:
         nvmeof = self.nvmeof

@@ -9,9 +9,10 @@ from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.control.convert import require_same_major, version_from_message
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ProtocolError
-from kvlane.limits import MAX_REGIONS_PER_SESSION
+from kvlane.limits import MAX_REASON_CHARS, MAX_REGIONS_PER_SESSION
 
 MAX_CLIENT_NAME_CHARS = 128
+_TEXT_CHARS = {"client_name": MAX_CLIENT_NAME_CHARS, "transport_reason": MAX_REASON_CHARS}
 _ADDRESS_SPACE = 1 << 64
 
 
@@ -32,11 +33,10 @@ def require_complete(request: control_pb2.OpenSessionRequest) -> None:
         raise ProtocolError("queue_depth is 0; ask for at least 1 command in flight")
     if request.service_class not in ("", *SERVICE_CLASSES):
         raise ProtocolError(f"service_class is unknown; use one of {', '.join(SERVICE_CLASSES)}")
-    name = request.client_name
-    if len(name) > MAX_CLIENT_NAME_CHARS or not name.isprintable():
-        raise ProtocolError(
-            f"client_name must be printable, with at most {MAX_CLIENT_NAME_CHARS} characters"
-        )
+    for field, most in _TEXT_CHARS.items():
+        text = getattr(request, field)
+        if len(text) > most or not text.isprintable():
+            raise ProtocolError(f"{field} must be printable, with at most {most} characters")
 
 
 def regions_from_messages(messages: Sequence[control_pb2.MemoryRegion]) -> list[RemoteRegion]:

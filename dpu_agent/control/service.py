@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import asdict
 from typing import Any
 
 from grpc import aio
@@ -71,7 +72,10 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         more = ["conversations"] if getattr(self._core, "count_conversations", None) else []
         more += ["members"] if self.is_member else []
         protections = self._guard.features() if self._guard else []
+        transports = getattr(self._core, "transports", None)
+        offers = transports.offers() if transports else []
         return control_pb2.GetCapabilitiesResponse(
+            transports=[control_pb2.TransportOffer(**each._asdict()) for each in offers],
             features=(["offload", "pipelines"] if offered else []) + more + protections,
             offload=offered.operations() if offered else [],
             offload_profile=offered.name if offered else "",
@@ -111,6 +115,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             endpoint=convert.endpoint_message(opened.endpoint),
             queue_depth=opened.queue_depth,
             pipeline=opened.pipeline,
+            probe_regions=[asdict(each) for each in opened.probe_regions],
             boot_id=self._core.boot_id,
         )
 
@@ -121,7 +126,12 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         wishes = request.namespace.name, request.service_class, bool(request.endpoint.psp)
         given: list[Any] = [request.pipeline, None, None]
         if self._guard is not None:
-            given[1] = Applicant(identity_of(context), *wishes)
+            given[1] = Applicant(
+                identity_of(context),
+                *wishes,
+                transport_reason=request.transport_reason,
+                lacks_rdma=request.lacks_rdma,
+            )
         if request.HasField("cache_layout"):
             told = request.cache_layout
             given[2] = CacheLayout.of_numbers(list(told.numbers), told.model, told.rotation)

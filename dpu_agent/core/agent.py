@@ -37,6 +37,7 @@ from dpu_agent.core.lane import Lane
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
+from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import HostSession, SessionTable
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.deferred import Defer
@@ -147,7 +148,8 @@ class Agent:
         self._start_parts(ports, spin_us)
         self._nvme_lanes: list[Lane] = []
         self.nic_ports = NicPorts(self._lanes)
-        self.conditions.sources.append(self.nic_ports.causes)
+        self.transports = SessionTransports(self._lanes, self.nic_ports, self.guard.sessions)
+        self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
 
     def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
@@ -204,6 +206,8 @@ class Agent:
     ) -> OpenedSession:
         """Attach and connect; see ``AgentCore.open_session``."""
         applicant = applicant or Applicant(ANONYMOUS, namespace.name)
+        if not applicant.is_nvme_host:
+            applicant = replace(applicant, transport=self.transports.name_for(endpoint.gid))
         self.guard.terms_of(applicant)  # a stranger must learn nothing of the tenant's pipeline
         steps = await asyncio.to_thread(
             self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
@@ -219,14 +223,16 @@ class Agent:
         tenant = self._tenants.row_of(namespace.name)
         owner = self._owner_of(namespace)
 
-        def open_in(lane: Lane) -> QpEndpoint:
+        def open_in(lane: Lane) -> OpenedSession:
             assert lane.offload is not None
             lane.offload.pipelines[session_id] = steps
             facts = tenant, owner, steps.frame_bound if steps.text else None, terms
-            return lane.server.open(session_id, endpoint, regions, depth, *facts)
+            probed = lane.probe_regions() if applicant.transport_reason else []
+            local = lane.server.open(session_id, endpoint, regions, depth, *facts)
+            return OpenedSession(session_id, local, depth, steps.text, probed)
 
         try:
-            local = await self._open_in_first(lanes, session_id, endpoint.gid, open_in)
+            opened = await self._open_in_first(lanes, session_id, endpoint.gid, open_in)
         except BaseException:
             self._table.abandon(session_id)
             self.guard.sessions.pop(session_id, None)
@@ -237,18 +243,19 @@ class Agent:
                 self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
             )
         _log.info(
-            "sessions/%d open: %s, namespace %s, %d commands in flight",
+            "sessions/%d open: %s, namespace %s, %d commands in flight, over %s",
             session_id,
             client_name,
             namespace.name,
             depth,
+            applicant.transport or "NVMe",
         )
-        return OpenedSession(session_id, local, depth, steps.text)
+        return opened
 
     def _lanes_for(self, who: Applicant, gid: bytes) -> list[Lane]:
         if who.is_nvme_host:
             return self._nvme_lanes[:1]
-        if lanes := self.nic_ports.lanes_for(gid, self._clock()):
+        if lanes := self.nic_ports.lanes_for(gid, self._clock(), who.transport):
             return lanes
         raise CapacityError("the agent's NIC has failed; see its status, and restart it")
 
@@ -266,14 +273,14 @@ class Agent:
             each.worker.call(partial(each.server.close, session_id))
 
     async def _open_in_first(
-        self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], QpEndpoint]
-    ) -> QpEndpoint:
+        self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], T]
+    ) -> T:
         """Open a session in the first of these lanes whose port reaches the host."""
         lane, *others = lanes
         lane.sessions += 1
         self._lane_of[session_id], self._gid_of[session_id] = lane, gid
         try:
-            local = await self._run_with(lane, open_in)
+            opened = await self._run_with(lane, open_in)
         except BaseException as error:
             is_wanted = session_id in self._lane_of  # else it was closed meanwhile
             if is_wanted:
@@ -286,7 +293,7 @@ class Agent:
             return await self._open_in_first(others, session_id, gid, open_in)
         if isinstance(lane.device, WatchedDevice):
             _log.info("sessions/%d uses %s", session_id, lane.device.port_name)
-        return local
+        return opened
 
     async def watch_ports(self) -> None:
         """End the sessions of failed ports, so that their hosts connect through another."""
@@ -432,6 +439,7 @@ class Agent:
             device_counters=dict(counters),
             conditions=self.conditions.present,
             tenants=self._tenant_table.stats(self._stores, self._fairness),
+            transports=self.transports.uses(),
             trouble_counters=[name for group in CORE_COUNTERS for name in group.troubles()],
         )
         for add_to in self.status_sources:

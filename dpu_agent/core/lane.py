@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import SessionsConfig
 from dpu_agent.data.awaited import AwaitedBlocks
@@ -27,6 +28,10 @@ from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.server import OffloadServer
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
+from kvlane.limits import PROBE_BYTES
+from kvlane.verbs.backends import transport_of_device
+from kvlane.verbs.enums import AccessFlags
+from kvlane.verbs.protocols import MemoryRegion
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -48,6 +53,8 @@ class Lane:
     ) -> None:
         """Both callbacks come from the lane's thread; see ``CapsuleServer`` and ``DataWorker``."""
         self.device = blocks.pool.device
+        self.transport = transport_of_device(self.device)
+        self._probed: list[MemoryRegion] = []
         self.sessions = 0
         """The number of sessions on this lane; the agent updates it."""
         self._pool = blocks.pool
@@ -73,6 +80,20 @@ class Lane:
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function in the lane's thread, and return its result."""
         return await asyncio.wrap_future(self.worker.call(function))
+
+    def probe_regions(self) -> list[RemoteRegion]:
+        """Return the regions with which hosts test their path; called in the lane's thread.
+
+        Nobody can read the first or write the second, so they carry nothing between tenants.
+        """
+        if not self._probed:
+            memory = self.device.alloc(2 * PROBE_BYTES)
+            written = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE
+            self._probed = [
+                self.device.register(memory[:PROBE_BYTES], written),
+                self.device.register(memory[PROBE_BYTES:], AccessFlags.REMOTE_READ),
+            ]
+        return [RemoteRegion(each.addr, each.length, each.rkey) for each in self._probed]
 
     def add_offload(self, offload: Offload) -> None:
         """Give the lane an offload server, before its first session."""
@@ -145,4 +166,6 @@ class Lane:
             self.offload.close()
         if self._tier is not None:
             self._tier.close()
+        for region in self._probed:
+            region.close()
         self._pool.close()

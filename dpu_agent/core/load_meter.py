@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -81,10 +81,12 @@ class LoadMeter:
         stored_bytes = stored * self._lowest.usual_bytes
         if evicted:  # files evict in bursts, between which the last age holds
             self._age_s = ages_s / evicted
+        # Each transport has lanes of its own, and they share the same processors.
+        lanes = max(Counter(lane.transport for lane in self._lanes).values())
         return RecentLoad(
             self.count_sessions(),
-            len(self._lanes),
-            min(busy_s / (seconds or 1) / len(self._lanes), 1),
+            lanes,
+            min(busy_s / (seconds or 1) / lanes, 1),
             self._age_s if evicted or stored else 0,
             stored_bytes and seconds * self.room_bytes / stored_bytes,
         )

@@ -50,7 +50,7 @@ class NicPorts:
         self._health = dict(readings.items())
         for health in readings.values():
             self._incident = health.incident or self._incident
-        has_other = any(not self._trouble_of(lane) for lane in self._lanes)
+        has_other = any(not self._trouble_of(lane) for lane in self._lanes if _port_of(lane))
         return {
             lane: f"{self._trouble_of(lane)}; connect again"
             for lane in self._lanes
@@ -67,9 +67,9 @@ class NicPorts:
         }
         return {name: ", ".join(sorted(each - {""})) for name, each in texts.items() if any(each)}
 
-    def lanes_for(self, gid: bytes, now_ns: int) -> list[Lane]:
+    def lanes_for(self, gid: bytes, now_ns: int, transport: str = "") -> list[Lane]:
         """Return the lane with the fewest sessions of each port, in the order in which a host's
-        session should try them. A failed lane is left out."""
+        session should try them. A failed lane is left out, and so are other transports."""
 
         def rank(lane: Lane) -> tuple[bool, bool, int]:
             failed_at = self._avoided.get((gid, _port_of(lane)))
@@ -78,7 +78,7 @@ class NicPorts:
 
         best: dict[str, Lane] = {}
         for lane in sorted(self._lanes, key=rank):
-            if not self._health_of(lane).failure:
+            if not self._health_of(lane).failure and (not transport or lane.transport == transport):
                 best.setdefault(_port_of(lane), lane)
         return list(best.values())
 

@@ -28,6 +28,7 @@ from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.prefetch import PrefetchMode
 from kvlane.errors import ConfigError
 from kvlane.seams import Clock
+from kvlane.verbs.backends import transport_of_device
 from kvlane.verbs.protocols import Device
 
 _HBM, _MEMORY, _NVME = "hbm", "memory", "nvme"
@@ -132,6 +133,12 @@ class OpenedTiers:
 
     ports: Sequence[Blocks]
     lower: LowerTiers | None
+
+    @property
+    def workers(self) -> int:
+        """The number of lanes of one transport."""
+        transports = [transport_of_device(blocks.pool.device) for blocks in self.ports]
+        return transports.count(transports[0])
 
     @property
     def files(self) -> NvmeTier | None:

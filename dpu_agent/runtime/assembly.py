@@ -136,6 +136,8 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     blocks = LocalBlocks(tiers, sources, environment.now_ns)
     undo.callback(blocks.close)
     agent.watch_entries(config)
+    agent.transports.order = config.transports()
+    agent.transports.shared_directory = config.device.shared_directory
     _record_isolation(config, agent, tiers)
     _begin_upkeep(config, agent, opened.learnt)
     for thread in (*opened.threads, *(tiers.files.threads if tiers.files else ())):

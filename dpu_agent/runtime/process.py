@@ -24,6 +24,7 @@ from dpu_agent.core.open_tiers import open_tiers, policies_tried
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.assembly import OpenedParts, assemble, listen_and_start
 from dpu_agent.runtime.assembly import Ready as Ready
+from dpu_agent.runtime.devices import devices_of
 from dpu_agent.runtime.draining import drain, longest_stop_ms
 from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.reload import Reloader
@@ -112,11 +113,12 @@ def _run(
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
     workers = config.data.workers or workers_for(usable_processors())
-    devices = open_ports(config.device.verbs, config.device.options, workers)
     with ExitStack() as undo:
-        for device in devices:
-            undo.callback(device.close)
-        guard.protection = prepare_protection(devices[0], config.security)
+        devices: list[Device] = []
+        for verbs, options in devices_of(config):
+            ports = open_ports(verbs, options, workers)
+            devices += [undo.enter_context(closing(each)) for each in ports]
+            prepare_protection(ports[0], config.security)
         learnt = PolicyMemory(config.state.directory)
         for feature in (features := features_of(config)):
             feature.prepare(config)
@@ -134,7 +136,7 @@ def _run(
             undo.callback(events.close)
             threads.append(events.thread)
         opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads, causes)
-        _log.info("%d data workers", len(devices))
+        _log.info("%d data workers for each of %s", tiers.workers, ", ".join(config.transports()))
         try:
             return asyncio.run(_serve(opened, announce, signals, manager, stop_at_stdin_eof))
         finally:
@@ -164,7 +166,7 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
         policies += map(tenant.policy_in, ("store", "hbm", "nvme"))
     return [
         *(name for feature in features_of(config) for name in feature.kernel_sets(config)),
-        *device_sets(config.device.verbs, config.device.options),
+        *(name for device in devices_of(config) for name in device_sets(*device)),
         *agent_sets(policies, colder=colder),
         *([PSP] if config.security.tls_directory and config.device.verbs == "emulator" else []),
         *([TENANTS] if config.tenant_table().shares else []),

@@ -21,6 +21,7 @@ from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.settings.config import parse_endpoint
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.protocols import Device, QpOptions
+from kvlane.verbs.transports import SHM
 
 if TYPE_CHECKING:
     from kvlane.tls import TlsDirectory
@@ -45,8 +46,6 @@ class Guard:
         self.config, audit = config or SecurityConfig(), audit or AuditConfig()
         self.is_active = bool(self.config.tls_directory or audit.file)
         self.is_exposed = False
-        self.protection = "none"
-        """The ``protection_of`` the NIC that serves hosts."""
         self.tls: TlsDirectory | None = None
         if self.config.tls_directory:
             from kvlane import tls
@@ -108,10 +107,10 @@ class Guard:
                 f"{who.identity} may not use namespace {who.namespace!r}; grant it in the "
                 f"agent's policy file"
             )
-        if self.config.requires_psp() and self.protection != "local" and not who.offers_psp:
+        if self.config.requires_psp() and who.transport != SHM and not who.offers_psp:
             raise PermissionDeniedError(
-                "the agent refuses plain RoCEv2; leave the host's data_path empty, or set the "
-                "agent's security.data_path to plain too"
+                "the agent refuses plain RoCEv2 and TCP; leave the host's data_path empty, or set "
+                "the agent's security.data_path to plain too"
             )
         wanted = who.service_class or SessionTerms().service_class
         return SessionTerms(
@@ -133,7 +132,7 @@ class Guard:
         sessions = sum(entry.sessions for entry in own)
         stats = replace(stats, conditions=dict.fromkeys(stats.conditions, "ask an administrator"))
         tenants = [each for each in stats.tenants if self.policy.operations(identity, each.name)]
-        stats = replace(stats, tenants=tenants, conversations={})
+        stats = replace(stats, tenants=tenants, conversations={}, transports=())
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 
     def note(

@@ -69,6 +69,12 @@ class Client:
         return self._switch.pipeline
 
     @property
+    def transport(self) -> str:
+        """The way of the blocks: "shm", "rdma", "tcp" or "udp"; empty in an outage."""
+        session = self._switch.session
+        return "" if session is None else session.transport.name
+
+    @property
     def agent_metrics(self) -> str:
         """``host:port`` of a private emulated agent's metrics; empty if it serves none."""
         session = self._switch.session

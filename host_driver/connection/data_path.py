@@ -11,8 +11,13 @@ from host_driver.config import DriverConfig
 from host_driver.regions.staging import Staging
 from host_driver.regions.table import REMOTE_ACCESS, Region
 from kvlane.control.choices import require_protection
+from kvlane.control.v1.control_pb2 import MemoryRegion
+from kvlane.jit.progress import Patience
 from kvlane.verbs.backends import open_device, protection_of
-from kvlane.verbs.protocols import QpEndpoint, QpOptions, register_payload
+from kvlane.verbs.enums import SendFlags, WrOpcode
+from kvlane.verbs.protocols import DiallingQueuePair, QpEndpoint, QpOptions, register_payload
+from kvlane.verbs.records import SEND_WR, new_records
+from kvlane.verbs.self_test import await_completions
 
 
 class DataPath:
@@ -47,9 +52,32 @@ class DataPath:
         """The address of the queue pair, which the agent must know to connect."""
         return self._queue_pair.endpoint
 
-    def connect(self, remote: QpEndpoint, peer: AgentIdentity, depth: int) -> CommandQueue:
-        """Connect with the agent's queue pair and make the queue of commands over it."""
+    def connect(self, remote: QpEndpoint, address: str, timeout_ms: int) -> None:
+        """Connect with the queue pair of the agent at ``host:port``, or raise ``VerbsError``."""
         self._queue_pair.connect(remote)
+        if isinstance(self._queue_pair, DiallingQueuePair):
+            self._queue_pair.dial(address, timeout_ms)
+
+    def transfer(
+        self, opcode: WrOpcode, region: MemoryRegion, nbytes: int, count: int, timeout_ms: int
+    ) -> None:
+        """Write or read one of the agent's probe regions ``count`` times, before ``open_queue``.
+        Raise ``VerbsError`` if that fails."""
+        local = self.staging.region.memory_region
+        requests = new_records(SEND_WR, count)
+        requests["opcode"] = opcode
+        requests["send_flags"] = SendFlags.SIGNALED
+        requests["length"] = min(nbytes, local.length, region.length)
+        requests["local_addr"] = local.addr
+        requests["lkey"] = local.lkey
+        requests["remote_addr"] = region.addr
+        requests["rkey"] = region.rkey
+        self._queue_pair.post_send(requests)
+        patience = Patience(int(timeout_ms * 1_000_000))
+        await_completions(self.device, self._completion_queue, count, patience)
+
+    def open_queue(self, peer: AgentIdentity, depth: int) -> CommandQueue:
+        """Make the queue of commands over the connected queue pair."""
         self._queue = CommandQueue(
             self.device,
             self._queue_pair,

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import os
-import socket
 import threading
 import time
 from contextlib import ExitStack, closing
@@ -14,7 +11,7 @@ from host_driver.command_queue.faults import AgentIdentity
 from host_driver.command_queue.poller import Poller
 from host_driver.config import DriverConfig
 from host_driver.connection.data_path import DataPath
-from host_driver.connection.route import toward
+from host_driver.connection.path_finder import PathFinder, close_quietly, kernel_sets
 from host_driver.connection.session import Session
 from host_driver.control import AgentCapabilities, ControlClient, ControlSession
 from host_driver.emulated import (
@@ -34,7 +31,6 @@ from kvlane.errors import (
     ConfigError,
     DeadlineError,
     DrainingError,
-    KvlaneError,
     ProtocolError,
     SessionError,
     VersionMismatchError,
@@ -42,14 +38,8 @@ from kvlane.errors import (
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
 from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.self_test import self_test
-from kvlane.warm_ups import DRIVER, PSP, device_sets
-
-_logger = logging.getLogger(__name__)
-
-
-class _LargeBlocksError(SessionError, ConfigError):
-    """The agent refuses a namespace whose blocks exceed its limit. Callers catch either class."""
+from kvlane.verbs.transports import binding_option
+from kvlane.warm_ups import DRIVER
 
 
 class Opening:
@@ -109,9 +99,9 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
             "a private emulated agent has no TLS; leave the TLS directory out, or name the "
             "host:port of an agent"
         )
-    nic = device_sets(config.verbs, _on_link(emulated, config).device_options)
-    has_psp = config.verbs == "emulator" and config.wants_psp()
-    compile_ahead(emulated, [DRIVER, *nic, *([PSP] if has_psp else [])])
+    config = _on_link(emulated, config)
+    is_bound = binding_option(config.verbs, config.device_options)
+    compile_ahead(emulated, [DRIVER, *(kernel_sets(config) if is_bound else [])])
     warm_up()
     with ExitStack() as undo:
         spans = undo.enter_context(closing(CallSpans(config))) if config.tracing_endpoint else None
@@ -121,54 +111,21 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
         undo.callback(control.close)
         offered = control.get_capabilities()
         _require_usable(offered, namespace, config)
-        path = DataPath(_on_link(emulated, toward(address, config)))
+        path, opened, transport = PathFinder(control, offered, namespace, config).first_working()
         undo.callback(path.close)
-        self_test(path.device, time.monotonic_ns)
-        opened = _ask_for_session(control, offered, namespace, path, config)
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy
             poller = _start_poller(path, opened, config)
             session = Session(namespace, config, control, opened, path, poller, undo)
+            session.transport = transport
             session.agent_metrics = agent.metrics if agent else ""
             session.list_members = control.list_members if "members" in offered.features else None
             session.trace_to(spans)
             session.jobs.set_offered(offered.offload)
             return session
         except BaseException:
-            _close_quietly(control, opened)
+            close_quietly(control, opened)
             raise
-
-
-def _ask_for_session(
-    control: ControlClient,
-    agent: AgentCapabilities,
-    namespace: Namespace,
-    path: DataPath,
-    config: DriverConfig,
-) -> ControlSession:
-    try:
-        return control.open_session(
-            f"{socket.gethostname()}:{os.getpid()}",
-            namespace,
-            path.endpoint,
-            [path.staging.region.memory_region],
-            config.queue_depth,
-            config.pipeline,
-            config.service_class,
-            config.cache_layout,
-        )
-    except ConfigError as error:
-        if namespace.block_bytes > agent.max_block_bytes:
-            raise _LargeBlocksError(*error.args) from error
-        raise
-
-
-def _close_quietly(control: ControlClient, opened: ControlSession) -> None:
-    """Close a session after an error, without raising a second error."""
-    try:
-        control.close_session(opened.name)
-    except KvlaneError as error:
-        _logger.info("%s could not be closed: %s", opened.name, error)
 
 
 def _parsed(target: str) -> EmulatedOptions | None:
@@ -181,7 +138,7 @@ def _parsed(target: str) -> EmulatedOptions | None:
 
 def _on_link(emulated: EmulatedOptions | None, config: DriverConfig) -> DriverConfig:
     """Give the host's NIC the private agent's link, unless ``config`` names another."""
-    if emulated is None or config.verbs != "emulator":
+    if emulated is None or config.verbs != "emulator" or config.transports:
         return config
     if config.device_options.get("link", emulated.link) != emulated.link:
         return config
@@ -224,5 +181,5 @@ def _start_poller(path: DataPath, opened: ControlSession, config: DriverConfig) 
     depth = min(opened.queue_depth, config.queue_depth)
     if depth < 1:
         raise ProtocolError("the agent granted no command in flight")
-    queue = path.connect(opened.endpoint, AgentIdentity(opened.session_id, opened.boot_id), depth)
+    queue = path.open_queue(AgentIdentity(opened.session_id, opened.boot_id), depth)
     return Poller(path.device, queue, time.monotonic_ns, config.spin_us)

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.poller import Poller
 from host_driver.config import DriverConfig
+from host_driver.connection.choice import TransportChoice
 from host_driver.connection.data_path import DataPath
 from host_driver.connection.forking import belongs_to_this_process, why_left
 from host_driver.connection.session_watch import SessionState
@@ -94,6 +95,7 @@ class Session:
         self.draining = False
         self.is_left = False
         """True once the connection has moved on, and this session only ends its work."""
+        self.transport = TransportChoice("", "")
         self.address = control.target
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""

@@ -40,6 +40,7 @@ from kvlane.errors import (
     PermissionDeniedError,
     VersionMismatchError,
 )
+from kvlane.jit.progress import to_stderr
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
 
@@ -104,6 +105,7 @@ class AgentLink:
         self.figures = LinkFigures()
         self._memories: list[Any] = []
         self._refusals: set[str] = set()
+        self._transport = ""
         self._connect()
 
     @property
@@ -204,6 +206,10 @@ class AgentLink:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
         self.pipeline = session.pipeline
         self.figures.connects += 1
+        # Engines configure only their own loggers, so the driver's line would be lost.
+        if session.transport.name != self._transport and not _logger.isEnabledFor(logging.INFO):
+            to_stderr(str(session.transport))
+        self._transport = session.transport.name
 
     def _attempt(self, operation: Callable[[], T], otherwise: T) -> T:
         try:

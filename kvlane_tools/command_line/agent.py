@@ -20,7 +20,7 @@ from kvlane.jit import folder, shipped
 from kvlane.settings.config import load_mapping, read_mapping
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.launch import Launch, launch_options
-from kvlane_tools.command_line.overrides import add_settings
+from kvlane_tools.command_line.overrides import add_settings, put_setting
 
 
 class CannotStartError(click.ClickException):
@@ -78,6 +78,7 @@ def _log_to_stderr() -> None:
 @click.command()
 @options.config
 @click.option("--listen", help="host:port of the control plane; overrides control.listen.")
+@click.option("--capacity", help="Memory for blocks, as 8GiB; overrides store.capacity_bytes.")
 @click.option(
     "--set",
     "settings",
@@ -93,12 +94,13 @@ def agent(
     launch: Launch,
     path: Path | None,
     listen: str | None,
+    capacity: str | None,
     settings: tuple[str, ...],
     warm: bool,
     notify_socket: str,
     started_pid: int | None,
 ) -> None:
-    """Serve a block store to hosts over RDMA. SIGHUP reloads the file of --config."""
+    """Serve a block store over shared memory, RDMA and TCP. SIGHUP reloads --config."""
     had_settings = False
 
     def config() -> AgentConfig:
@@ -107,6 +109,8 @@ def agent(
         if had_settings and not mapping:  # an editor may be writing it
             raise ConfigError(f"{path} is empty now; write it whole, and reload again")
         had_settings = bool(mapping)
+        if capacity is not None:
+            put_setting(mapping, "store.capacity_bytes", capacity)
         add_settings(mapping, settings)
         loaded = load_mapping(AgentConfig, mapping, str(path or "--set"))
         if listen is None:

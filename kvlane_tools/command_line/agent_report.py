@@ -25,7 +25,7 @@ _MENDED = re.compile(
 """Counters of packet loss that the NIC repairs by retransmitting."""
 _TROUBLE = re.compile(
     r"_err(ors?)?$|_error$|fail|invalid|lost|overflow|dropped|damaged|unread|no_room|refused"
-    r"|aborted|policy_faults|full_|evicted_persistent|^link_psp_|reads_off"
+    r"|aborted|policy_faults|full_|evicted_persistent|^link_psp_|reads_off|^tcp_timeouts"
     r"|^rx_(runt|icrc|bad|unknown|wrong|no_receive|too_long|uc_gap)"
 )
 """Error counters of the store, its tiers and the NIC."""
@@ -83,6 +83,8 @@ class AgentReport:
     conversations: Mapping[str, int] = field(default_factory=dict)
     trouble_counters: Sequence[str] = ()
     """The counters that the agent declares as trouble. The NIC's are known by their names."""
+    transports: Sequence[Mapping[str, Value]] = ()
+    """The name, reason and number of sessions of each choice that hosts have made."""
 
     @classmethod
     def of(
@@ -94,6 +96,7 @@ class AgentReport:
             "kvlane_version": stats.kvlane_version,
             "boot_id": capabilities.boot_id.hex(),
             "device": capabilities.device,
+            "transports": [each.name for each in capabilities.transports],
             "uptime_ms": stats.uptime_ms,
             "sessions": stats.sessions,
             "draining": stats.draining,
@@ -124,6 +127,7 @@ class AgentReport:
             tenants=[_tenant_fields(each) for each in stats.tenants],
             conversations=dict(sorted(stats.conversations.items())),
             trouble_counters=list(stats.trouble_counters),
+            transports=[_fields_of(each) for each in stats.transports],
         )
 
     @property

@@ -11,6 +11,7 @@ from dpu_agent.config import AgentConfig
 from emulator.nic.options import NicOptions
 from kvlane.settings.config import BYTES, Setting, declaration, load_mapping
 from kvlane.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
+from kvlane.verbs.transports import TCP, UDP
 from kvlane_tools.command_line.agent import run_command
 from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings, put_setting
@@ -47,7 +48,11 @@ def _flag(short_name: str, path: str) -> click.Option:
 )
 @launch_options
 def emulate(launch: Launch, **flags: Any) -> None:
-    """Serve a block store to hosts over an emulated RDMA NIC; no hardware, no root."""
+    """Serve a block store to hosts over an emulated RDMA NIC; no hardware, no root.
+
+    A host that its packets cannot reach gets TCP, unless a link, faults, a capture or a switch is
+    named.
+    """
     run_command(
         lambda: config_of(flags), announce=launch.announce, stop_at_stdin_eof=launch.ends_with_stdin
     )
@@ -62,4 +67,7 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
     if flags.get("nvmeof"):
         put_setting(mapping, "nvmeof.listen", ",".join(flags["nvmeof"]))
     add_settings(mapping, flags["settings"])
+    config = load_mapping(AgentConfig, mapping, "command line")
+    if not config.device.transports and {UDP, TCP} <= set(config.transports()):
+        put_setting(mapping, "device.transports", [UDP, TCP])
     return load_mapping(AgentConfig, mapping, "command line")

@@ -21,6 +21,7 @@ from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Va
 
 _LINES_BESIDE_NAMESPACES = 16
 _MOST_TENANTS = 8
+_MOST_CHOICES = 4
 _LINES_OF_A_NAMESPACE = 2
 _DAY_MS = 86_400_000
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
@@ -104,7 +105,20 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     release = report.agent["kvlane_version"]
     named = f"kvlane {release}, " if release else ""
     yield "agent", f"{named}control API {report.agent['version']}"
+    yield from _transports(report)
     yield "NIC", str(report.agent["device"])
+
+
+def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:
+    served = report.agent.get("transports")
+    if served and isinstance(served, list):
+        yield "transports", ", ".join(served)
+    for use in report.transports[:_MOST_CHOICES]:
+        noun = "session" if use["sessions"] == 1 else "sessions"
+        reason = use["reason"] or "the host has an earlier release"
+        yield f"over {use['name']}", f"{use['sessions']} {noun} ({reason})"
+    if (more := len(report.transports) - _MOST_CHOICES) > 0:
+        yield "", f"{more:,} more reasons; --json lists them"
 
 
 def _tenant(tenant: Mapping[str, Any], counters: Mapping[str, Value]) -> str:

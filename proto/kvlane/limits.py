@@ -123,11 +123,13 @@ MAX_TCP_FRAME_BYTES = 256 << 10
 """A frame's payload stays in the processor's cache between its checksum and its copy."""
 MAX_TCP_READS = 256
 """The READs that one end of a data connection may await."""
+MAX_REASON_CHARS = 512
+"""The text in which a host tells why it has taken a transport."""
 PROBE_BYTES = 256 << 10
 """The size of the two regions of a lane with which hosts test their path."""
 
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 4
+CONTROL_MINOR = 5
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

@@ -70,7 +70,7 @@ class NvmeTarget:
             has_files=top.cold is not None,
         )
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
-        self._bridges = bridges = Bridges(top.pool.arena, len(parts.tiers.ports), settings, facts)
+        self._bridges = bridges = Bridges(top.pool.arena, parts.tiers.workers, settings, facts)
         self._sessions, self._is_started = Sessions(bridges), False
         try:
             self._ports = Ports(Links(self._subsystem, bridges), settings.ports(), config.device)

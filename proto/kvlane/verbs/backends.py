@@ -8,8 +8,10 @@ from typing import Any, Literal, Protocol, cast
 
 from kvlane.errors import ConfigError
 from kvlane.settings.config import setting
+from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import Device
+from kvlane.verbs.transports import RDMA, SHM, TCP, UDP
 
 BACKENDS: dict[str, str] = {
     "emulator": "emulator.backend",
@@ -77,6 +79,12 @@ def protection_of(device: object) -> Protection:
     """Say how a device treats ``QpOptions.protected``. A ``psp`` or ``tls`` device encrypts, a
     ``local`` one has no wire and ignores it, and the others raise ``VerbsError``."""
     return cast(Protection, getattr(device, "protection", "none"))
+
+
+def transport_of_device(device: object) -> str:
+    """Return the name of an open device's transport."""
+    of_packets = RDMA if isinstance(device, WatchedDevice) else UDP
+    return {"local": SHM, "tls": TCP}.get(protection_of(device), of_packets)
 
 
 def _find(backend: str) -> Backend:

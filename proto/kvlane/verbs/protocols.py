@@ -134,6 +134,14 @@ class QueuePair(Protocol):
         """Destroy: outstanding requests are flushed, no late write can land after this."""
 
 
+@runtime_checkable
+class DiallingQueuePair(Protocol):
+    """A queue pair over a stream, which one end opens after both have connected."""
+
+    def dial(self, address: str, timeout_ms: float) -> None:
+        """Open the stream to the peer's ``host:port``. This blocks."""
+
+
 RemoteRange = tuple[int, int, int]
 """The address, remote key and length of some of a peer's memory."""
 View = Callable[

@@ -21,6 +21,7 @@ PAYLOAD_BYTES = 16384
 LIMIT_NS = 300 * 1_000_000_000
 _REQUESTS = (WrOpcode.SEND, WrOpcode.RDMA_READ, WrOpcode.RDMA_WRITE)
 _WAIT_MS = 5.0
+_STATUS_NAMES = {each.value: each.name for each in WcStatus}
 
 _logger = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ def self_test(device: Device, clock: Clock) -> bool:
         near.connect(far.endpoint)
         far.connect(near.endpoint)
         _post(near, far, region)
-        _await(device, queue, len(_REQUESTS) + 1, clock)
+        await_completions(device, queue, len(_REQUESTS) + 1, Patience(LIMIT_NS, clock))
     except VerbsError as error:
         _logger.warning("%s cannot carry data to itself: %s", device.name, error)
         return False
@@ -67,17 +68,18 @@ def _post(near: QueuePair, far: QueuePair, region: MemoryRegion) -> None:
     near.post_send(requests)
 
 
-def _await(device: Device, queue: CompletionQueue, count: int, clock: Clock) -> None:
+def await_completions(
+    device: Device, queue: CompletionQueue, count: int, patience: Patience
+) -> None:
     """Drive the device until ``count`` completions came; ``VerbsError`` for a bad one."""
-    patience = Patience(LIMIT_NS, clock)
     completions = new_records(WC, count)
     while count and not patience.is_over():
         worked = device.progress()
         polled = queue.poll(completions)
         count -= polled
-        for status in completions.status[:polled]:
+        for status in completions["status"][:polled]:
             if status != WcStatus.SUCCESS:
-                raise VerbsError(f"a request ended with status {int(status)}")
+                raise VerbsError(f"a request ended with status {_STATUS_NAMES.get(status, status)}")
         if not worked and not polled:
             device.wait(_WAIT_MS)
     if count:

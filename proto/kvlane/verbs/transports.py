@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from kvlane.errors import ConfigError
 
@@ -22,6 +23,15 @@ TCP_GID_PREFIX = bytes.fromhex("fd6b766c616e6501")
 """Unique local prefixes (RFC 4193), by which an endpoint shows its transport."""
 
 _BINDING_OPTIONS = ("link", "faults", "pcap", "trace", "switch", "congestion_bps")
+
+
+class TransportOffer(NamedTuple):
+    """A transport of an agent; the fields of the message of that name."""
+
+    name: str
+    ports: int = 1
+    memory_domain: str = ""
+    socket: str = ""
 
 
 def require_known(names: Iterable[str]) -> None:
@@ -55,6 +65,13 @@ def binding_option(verbs: str, options: Mapping[str, object]) -> str:
     if verbs == "emulator":
         return next((name for name in _BINDING_OPTIONS if options.get(name)), "")
     return "" if transport_of(verbs, options) == RDMA else "verbs"
+
+
+def require_unbound(names: Iterable[str], verbs: str, options: Mapping[str, object]) -> None:
+    """Raise ``ConfigError`` if a setting ``transports`` would bypass a binding option."""
+    own = transport_of(verbs, options)
+    if (option := binding_option(verbs, options)) and set(names) - {own}:
+        raise ConfigError(f"transports: {option} is set, which allows only {own}; remove one")
 
 
 def memory_domain() -> str:

@@ -113,7 +113,7 @@ class GetCapabilitiesRequest(_message.Message):
     def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
 
 class GetCapabilitiesResponse(_message.Message):
-    __slots__ = ("version", "features", "max_capsule_bytes", "max_keys_per_capsule", "max_queue_depth", "max_block_bytes", "device", "boot_id", "offload", "offload_profile")
+    __slots__ = ("version", "features", "max_capsule_bytes", "max_keys_per_capsule", "max_queue_depth", "max_block_bytes", "device", "boot_id", "offload", "offload_profile", "transports")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     MAX_CAPSULE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +124,7 @@ class GetCapabilitiesResponse(_message.Message):
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
     OFFLOAD_FIELD_NUMBER: _ClassVar[int]
     OFFLOAD_PROFILE_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORTS_FIELD_NUMBER: _ClassVar[int]
     version: Version
     features: _containers.RepeatedScalarFieldContainer[str]
     max_capsule_bytes: int
@@ -134,7 +135,20 @@ class GetCapabilitiesResponse(_message.Message):
     boot_id: bytes
     offload: _containers.RepeatedCompositeFieldContainer[OffloadOperation]
     offload_profile: str
-    def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., features: _Optional[_Iterable[str]] = ..., max_capsule_bytes: _Optional[int] = ..., max_keys_per_capsule: _Optional[int] = ..., max_queue_depth: _Optional[int] = ..., max_block_bytes: _Optional[int] = ..., device: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., offload: _Optional[_Iterable[_Union[OffloadOperation, _Mapping]]] = ..., offload_profile: _Optional[str] = ...) -> None: ...
+    transports: _containers.RepeatedCompositeFieldContainer[TransportOffer]
+    def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., features: _Optional[_Iterable[str]] = ..., max_capsule_bytes: _Optional[int] = ..., max_keys_per_capsule: _Optional[int] = ..., max_queue_depth: _Optional[int] = ..., max_block_bytes: _Optional[int] = ..., device: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., offload: _Optional[_Iterable[_Union[OffloadOperation, _Mapping]]] = ..., offload_profile: _Optional[str] = ..., transports: _Optional[_Iterable[_Union[TransportOffer, _Mapping]]] = ...) -> None: ...
+
+class TransportOffer(_message.Message):
+    __slots__ = ("name", "ports", "memory_domain", "socket")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PORTS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_DOMAIN_FIELD_NUMBER: _ClassVar[int]
+    SOCKET_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    ports: int
+    memory_domain: str
+    socket: str
+    def __init__(self, name: _Optional[str] = ..., ports: _Optional[int] = ..., memory_domain: _Optional[str] = ..., socket: _Optional[str] = ...) -> None: ...
 
 class OffloadOperation(_message.Message):
     __slots__ = ("algorithm", "undo", "max_buffer_bytes", "key_bytes", "tag_bytes", "bytes_per_second")
@@ -153,7 +167,7 @@ class OffloadOperation(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., undo: bool = ..., max_buffer_bytes: _Optional[int] = ..., key_bytes: _Optional[int] = ..., tag_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout")
+    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout", "transport_reason", "lacks_rdma")
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +177,8 @@ class OpenSessionRequest(_message.Message):
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     SERVICE_CLASS_FIELD_NUMBER: _ClassVar[int]
     CACHE_LAYOUT_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORT_REASON_FIELD_NUMBER: _ClassVar[int]
+    LACKS_RDMA_FIELD_NUMBER: _ClassVar[int]
     client_version: Version
     client_name: str
     namespace: Namespace
@@ -172,7 +188,9 @@ class OpenSessionRequest(_message.Message):
     pipeline: str
     service_class: str
     cache_layout: CacheLayout
-    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ...) -> None: ...
+    transport_reason: str
+    lacks_rdma: bool
+    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ..., transport_reason: _Optional[str] = ..., lacks_rdma: bool = ...) -> None: ...
 
 class CacheLayout(_message.Message):
     __slots__ = ("model", "rotation", "numbers")
@@ -185,20 +203,22 @@ class CacheLayout(_message.Message):
     def __init__(self, model: _Optional[str] = ..., rotation: _Optional[str] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
-    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id")
+    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     QUEUE_DEPTH_FIELD_NUMBER: _ClassVar[int]
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
+    PROBE_REGIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     session_id: int
     endpoint: QpEndpoint
     queue_depth: int
     pipeline: str
     boot_id: bytes
-    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ...) -> None: ...
+    probe_regions: _containers.RepeatedCompositeFieldContainer[MemoryRegion]
+    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ...) -> None: ...
 
 class WatchSessionRequest(_message.Message):
     __slots__ = ("name",)
@@ -319,7 +339,7 @@ class NamespaceStats(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., sessions: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ...) -> None: ...
 
 class GetStatsResponse(_message.Message):
-    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters")
+    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters", "transports")
     class CommandsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -372,6 +392,7 @@ class GetStatsResponse(_message.Message):
     TENANTS_FIELD_NUMBER: _ClassVar[int]
     CONVERSATIONS_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_COUNTERS_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORTS_FIELD_NUMBER: _ClassVar[int]
     boot_id: bytes
     uptime_ms: int
     sessions: int
@@ -389,7 +410,18 @@ class GetStatsResponse(_message.Message):
     tenants: _containers.RepeatedCompositeFieldContainer[TenantStats]
     conversations: _containers.ScalarMap[str, int]
     trouble_counters: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ...) -> None: ...
+    transports: _containers.RepeatedCompositeFieldContainer[TransportUse]
+    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ..., transports: _Optional[_Iterable[_Union[TransportUse, _Mapping]]] = ...) -> None: ...
+
+class TransportUse(_message.Message):
+    __slots__ = ("name", "reason", "sessions")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    reason: str
+    sessions: int
+    def __init__(self, name: _Optional[str] = ..., reason: _Optional[str] = ..., sessions: _Optional[int] = ...) -> None: ...
 
 class TenantStats(_message.Message):
     __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes")

@@ -1,0 +1,55 @@
+"""The device of each transport that an agent serves."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from dpu_agent.config import AgentConfig
+from kvlane.settings.config import parse_endpoint
+from kvlane.verbs.transports import SHM, TCP, UDP, transport_of
+
+_LOOPBACK = "127.0.0.1"
+_SIOCGIFADDR = 0x8915
+_IFREQ_BYTES = 40
+_ADDRESS_IN_IFREQ = slice(20, 24)
+_MASK_COLUMN = 7
+
+
+def devices_of(config: AgentConfig) -> list[tuple[str, Mapping[str, object]]]:
+    """Return the backend and the options of each transport. That of ``device.verbs`` is first,
+    because it allocates the memory of the blocks."""
+    device = config.device
+    own = transport_of(device.verbs, device.options)
+    devices: dict[str, tuple[str, dict[str, object]]] = {own: (device.verbs, dict(device.options))}
+    devices.setdefault(SHM, ("emulator", {"link": "pcie"}))
+    devices.setdefault(TCP, (TCP, {}))
+    if device.shared_directory:
+        devices[SHM][1]["directory"] = device.shared_directory
+    if device.verbs == "emulator" and device.options.get("link", UDP) == UDP:
+        devices[UDP][1].setdefault("listen", f"{data_address(config.control.listen)}:0")
+    return [each for name, each in devices.items() if name in config.transports()]
+
+
+def data_address(listen: str) -> str:
+    """Return the one IPv4 address that the udp link takes for a control plane's ``host:port``."""
+    host, _ = parse_endpoint(listen)
+    with suppress(OSError, UnicodeError):
+        address = "0.0.0.0" if host == "::" else socket.gethostbyname(host)
+        return _address_of_widest_route() if address == "0.0.0.0" else address
+    return _LOOPBACK
+
+
+def _address_of_widest_route() -> str:
+    lines = Path("/proc/thread-self/net/route").read_text().splitlines()[1:]
+    routes = sorted(map(str.split, lines), key=lambda row: int(row[_MASK_COLUMN], 16).bit_count())
+    with socket.socket(type=socket.SOCK_DGRAM) as asked:
+        for interface, *_ in routes:
+            with suppress(OSError):
+                request = interface.encode().ljust(_IFREQ_BYTES, b"\0")
+                answer = fcntl.ioctl(asked, _SIOCGIFADDR, request)
+                return socket.inet_ntoa(answer[_ADDRESS_IN_IFREQ])
+    return _LOOPBACK

@@ -1,0 +1,97 @@
+"""The transports that a host tries with an agent, and the settings of its device for each."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from host_driver.config import DriverConfig
+from host_driver.connection.route import toward
+from kvlane.errors import ConfigError, VerbsError
+from kvlane.settings.config import load_mapping
+from kvlane.verbs.backends import options_type
+from kvlane.verbs.transports import (
+    RDMA,
+    ROCE,
+    SHM,
+    TCP,
+    TransportOffer,
+    binding_option,
+    memory_domain,
+    transport_of,
+)
+
+
+class TransportChoice(NamedTuple):
+    """A session's transport, and why it has no better one."""
+
+    name: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"blocks go over {self.name} ({self.reason})"
+
+
+def candidates(config: DriverConfig, offers: Sequence[TransportOffer]) -> list[TransportOffer]:
+    """Return the transports to try, in their order, or raise ``ConfigError`` if there is none."""
+    own = transport_of(config.verbs, config.device_options)
+    by_name = {offer.name: offer for offer in offers}
+    if binding_option(config.verbs, config.device_options):
+        return [by_name.get(own, TransportOffer(own))]
+    if config.device_options:  # a mistake must show even if another device is chosen
+        load_mapping(options_type(config.verbs), config.device_options, "device.options")
+    if not offers or by_name.keys() & ROCE:
+        by_name.setdefault(own, TransportOffer(own))
+    wanted = config.transport_names() or ((RDMA, TCP) if own == RDMA else tuple(by_name))
+    if found := [by_name[name] for name in wanted if name in by_name]:
+        return found
+    served = ", ".join(offer.name for offer in offers) or "only the NIC of an earlier release"
+    raise ConfigError(
+        f"this host takes {', '.join(wanted)}, and the agent serves {served}; change the host's "
+        f"transports or verbs, or the agent's device.transports"
+    )
+
+
+def reason_for_first(config: DriverConfig, offers: Sequence[TransportOffer]) -> str:
+    """Say why the first candidate is the first."""
+    if option := binding_option(config.verbs, config.device_options):
+        return f"the host sets {option}"
+    if config.transports or config.verbs != "emulator":
+        return f"the host sets {'transports' if config.transports else 'verbs'}"
+    if len(offers) <= 1:
+        return "the agent serves no other"
+    return "the agent is on this machine" if offers[0].name == SHM else "the agent prefers it"
+
+
+def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> DriverConfig:
+    """Return the settings for one transport; an error says why it cannot work here."""
+    folder = {"directory": os.path.dirname(offer.socket)} if offer.socket else {}
+    if offer.name == transport_of(config.verbs, config.device_options):
+        if offer.name == SHM:
+            return replace(config, device_options={**folder, **config.device_options})
+        return toward(address, config)
+    config = replace(config, transports="")
+    if offer.name == TCP:
+        return replace(config, verbs=TCP, device_options={})
+    if offer.name == RDMA:
+        traffic_class = config.device_options.get("traffic_class", 0)
+        options = {"near": "cpu", "traffic_class": traffic_class}
+        return replace(config, verbs="ibverbs", device_options=options)
+    if offer.name == SHM:
+        _require_shared(offer)
+        options = {"link": "pcie", "revocable": True, **folder}
+        return replace(config, verbs="emulator", device_options=options)
+    return toward(address, replace(config, verbs="emulator", device_options={}))
+
+
+def _require_shared(offer: TransportOffer) -> None:
+    if offer.socket and not os.path.exists(offer.socket):
+        folder = os.path.dirname(offer.socket)
+        raise VerbsError(f"the agent's {folder} is not here; mount it at the same path")
+    if not offer.socket and (not offer.memory_domain or offer.memory_domain != memory_domain()):
+        raise VerbsError(
+            "the agent has another machine, container or user; on one machine, set its "
+            "device.shared_directory"
+        )

@@ -1,0 +1,198 @@
+"""Open a session over the first transport on which full-sized packets go both ways."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import time
+from contextlib import ExitStack, closing, suppress
+from ipaddress import IPv6Address
+
+from host_driver.config import DriverConfig
+from host_driver.connection.choice import (
+    TransportChoice,
+    candidates,
+    device_config,
+    reason_for_first,
+)
+from host_driver.connection.data_path import DataPath
+from host_driver.control import AgentCapabilities, ControlClient, ControlSession
+from host_driver.emulated import compile_ahead
+from kvlane.errors import (
+    AgentUnreachableError,
+    ConfigError,
+    KvlaneError,
+    SessionError,
+    TransferError,
+    VerbsError,
+)
+from kvlane.limits import MAX_NAMED_PORTS, MAX_REASON_CHARS
+from kvlane.namespace import Namespace
+from kvlane.settings.config import parse_endpoint
+from kvlane.verbs.endpoint import QpEndpoint
+from kvlane.verbs.enums import WrOpcode
+from kvlane.verbs.self_test import PAYLOAD_BYTES, self_test
+from kvlane.verbs.transports import RDMA, ROCE, SHM, TCP, UDP, TransportOffer, transport_of
+from kvlane.warm_ups import PSP, device_sets
+
+PROBE_OPCODES = (WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ)
+"""The request for each of a session's probe regions."""
+_REMEDIES = {
+    SHM: "run both as one user, or let both write to the agent's device.shared_directory",
+    RDMA: "check the route, MTU and GID of both devices",
+    TCP: "let plain TCP through to that port, and no proxy that reads gRPC",
+    UDP: "let UDP of full size pass both ways without NAT, or use TCP: `kvlane agent`, and no "
+    "link, faults or capture at either end",
+}
+_logger = logging.getLogger(__name__)
+
+
+class _LargeBlocksError(SessionError, ConfigError):
+    """The agent refuses a namespace whose blocks exceed its limit. Callers catch either class."""
+
+
+class _DeadPathError(AgentUnreachableError, TransferError):
+    """The agent answers, and no data passes. Callers catch either class."""
+
+
+class UnusableTransportError(KvlaneError):
+    """One transport does not work, and another may."""
+
+    def __init__(self, error: KvlaneError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+def kernel_sets(config: DriverConfig) -> list[str]:
+    """Return the sets of kernels that the host's device needs."""
+    has_psp = config.verbs == "emulator" and config.wants_psp()
+    return [*device_sets(config.verbs, config.device_options), *([PSP] if has_psp else [])]
+
+
+def close_quietly(control: ControlClient, opened: ControlSession) -> None:
+    """Close a session after an error, without raising a second error."""
+    try:
+        control.close_session(opened.name)
+    except KvlaneError as error:
+        _logger.info("%s could not be closed: %s", opened.name, error)
+
+
+class PathFinder:
+    """The attempts of one handshake. A failed one leaves nothing behind."""
+
+    def __init__(
+        self,
+        control: ControlClient,
+        agent: AgentCapabilities,
+        namespace: Namespace,
+        config: DriverConfig,
+    ) -> None:
+        self._control = control
+        self._agent = agent
+        self._namespace = namespace
+        self._config = config
+        self.candidates = candidates(config, agent.transports)
+        self._failures: dict[str, KvlaneError] = {}
+
+    def first_working(self) -> tuple[DataPath, ControlSession, TransportChoice]:
+        """Return a connected path, its session and the choice, or raise a ``KvlaneError``."""
+        for offer in self.candidates:
+            choice = TransportChoice(offer.name, self._reason())
+            try:
+                path, opened = self.attempt(offer)
+            except UnusableTransportError as failure:
+                self._failures[offer.name] = failure.error
+                continue
+            level = logging.WARNING if RDMA in self._failures else logging.INFO
+            _logger.log(level, "kvlane: %s", choice)
+            return path, opened, choice
+        if len(self._failures) == 1:
+            raise self._failures.popitem()[1]
+        causes = " ".join(f"{name}: {error}." for name, error in self._failures.items())
+        raise _DeadPathError(f"no transport to {self._control.target} works. {causes}")
+
+    def attempt(self, offer: TransportOffer) -> tuple[DataPath, ControlSession]:
+        """Open a session over one transport, with a try for each of the agent's ports."""
+        if offer.ports == 0 and len(self.candidates) > 1:
+            raise UnusableTransportError(VerbsError("the agent's NIC has failed; restart it"))
+        for _ in range(min(offer.ports, MAX_NAMED_PORTS) - 1):
+            with suppress(UnusableTransportError):
+                return self._open(offer)
+        return self._open(offer)
+
+    def _reason(self) -> str:
+        causes = (f"{name}: {str(e).partition('; ')[0]}" for name, e in self._failures.items())
+        text = "; ".join(causes) or reason_for_first(self._config, self._agent.transports)
+        return "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS]
+
+    def _open(self, offer: TransportOffer) -> tuple[DataPath, ControlSession]:
+        with ExitStack() as undo:
+            try:
+                path = undo.enter_context(closing(self._open_device(offer)))
+                self_test(path.device, time.monotonic_ns)
+                opened = self._ask_for_session(path)
+            except VerbsError as error:
+                raise UnusableTransportError(error) from error
+            undo.callback(close_quietly, self._control, opened)
+            self._connect(offer.name, path, opened)
+            undo.pop_all()
+        return path, opened
+
+    def _open_device(self, offer: TransportOffer) -> DataPath:
+        try:
+            config = device_config(self._config, offer, self._control.target)
+            compile_ahead(None, kernel_sets(config))
+            return DataPath(config)
+        except (ConfigError, AgentUnreachableError) as error:
+            if offer.name == RDMA == transport_of(self._config.verbs, {}):
+                raise  # the user has named this device
+            raise UnusableTransportError(error) from error
+
+    def _ask_for_session(self, path: DataPath) -> ControlSession:
+        config = self._config
+        try:
+            return self._control.open_session(
+                f"{socket.gethostname()}:{os.getpid()}",
+                self._namespace,
+                path.endpoint,
+                [path.staging.region.memory_region],
+                config.queue_depth,
+                config.pipeline,
+                config.service_class,
+                config.cache_layout,
+                transport_reason=self._reason(),
+                lacks_rdma=RDMA in self._failures,
+            )
+        except ConfigError as error:
+            if self._namespace.block_bytes > self._agent.max_block_bytes:
+                raise _LargeBlocksError(*error.args) from error
+            raise
+
+    def _connect(self, name: str, path: DataPath, opened: ControlSession) -> None:
+        target = self._control.target
+        timeout_ms = self._config.control_timeout_ms
+        try:
+            path.connect(opened.endpoint, target, timeout_ms)
+            for opcode, region in zip(PROBE_OPCODES, opened.probe_regions, strict=False):
+                path.transfer(opcode, region, PAYLOAD_BYTES, 1, timeout_ms)
+        except VerbsError as error:
+            own = _address_of(path.endpoint) if name in ROCE else _source_address(target)
+            agent = _address_of(opened.endpoint) if name in ROCE else target
+            cause = f"no data passes between this host at {own} and the agent at {agent} ({error})"
+            raise UnusableTransportError(_DeadPathError(f"{cause}; {_REMEDIES[name]}")) from error
+
+
+def _address_of(endpoint: QpEndpoint) -> str:
+    gid = IPv6Address(endpoint.gid)
+    return f"{gid.ipv4_mapped or f'[{gid}]'}:{endpoint.udp_port}"
+
+
+def _source_address(target: str) -> str:
+    """Return this host's address on the route to ``host:port``, without sending a packet."""
+    with suppress(OSError):
+        family, *_, place = socket.getaddrinfo(*parse_endpoint(target))[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as asked:
+            asked.connect(place)
+            return str(asked.getsockname()[0])
+    return socket.gethostname()
