@@ -6,7 +6,6 @@ import json
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
-from pathlib import Path
 
 import click
 from rich.table import Table
@@ -17,6 +16,7 @@ from kvlane.report.terminal import cell, terminal_text
 from kvlane.settings.config import load_file, load_mapping
 from kvlane.verbs.backends import options_type
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import NamedAgent, names_agent
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, ExaminedMachine, Finding
 
@@ -24,16 +24,29 @@ _STYLES = {OK: "green", NOTE: "cyan", WARNING: "yellow", PROBLEM: "bold red"}
 
 
 @click.command()
-@options.config
+@names_agent
+@click.option(
+    "--namespace",
+    default="kvlane-doctor",
+    show_default=True,
+    help="The namespace of the trials with TARGET. Under a policy, write TENANT/doctor.",
+)
 @options.as_json
-def doctor(path: Path | None, as_json: bool) -> None:
+def doctor(agent: NamedAgent, namespace: str, as_json: bool) -> None:
     """Check this machine for an agent with the settings of --config, or the defaults.
+
+    With a TARGET, try each transport from this host to that agent instead. No block is stored.
 
     The exit code is 1 if a finding is a problem. Limits are those of this shell.
     """
-    config = load_file(AgentConfig, path) if path else AgentConfig()
-    load_mapping(options_type(config.device.verbs), config.device.options, "device.options")
-    findings = examine(ExaminedMachine(config))
+    if agent.target is not None:
+        from kvlane_tools.diagnosis.transports import check_transports  # it imports the driver
+
+        findings = check_transports(*agent.access(), namespace)
+    else:
+        config = load_file(AgentConfig, agent.path) if agent.path else AgentConfig()
+        load_mapping(options_type(config.device.verbs), config.device.options, "device.options")
+        findings = examine(ExaminedMachine(config))
     click.echo(
         findings_json(findings) if as_json else terminal_text(findings_table(findings)).rstrip()
     )

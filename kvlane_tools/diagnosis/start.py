@@ -41,6 +41,7 @@ from kvlane.settings.config import load_mapping, parse_endpoint
 from kvlane.system.processors import usable_processors
 from kvlane.tls import TlsDirectory
 from kvlane.verbs.backends import options_type
+from kvlane.verbs.transports import RDMA
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
 _IN_USE = os.strerror(errno.EADDRINUSE)
@@ -168,7 +169,10 @@ def _nic(config: AgentConfig) -> Iterator[Check]:
     nic = _emulated_nic(config)
     if config.cluster.listen:
         yield "cluster NIC", partial(_cluster_nic, config)
-    if config.security.requires_psp() and (nic is None or nic.link == RAW):
+    if config.device.shared_directory:
+        yield "shared memory", partial(_require_folder, Path(config.device.shared_directory))
+    is_plain = RDMA in config.transports() or (nic is not None and nic.link == RAW)
+    if config.security.requires_psp() and is_plain:
         yield "data path", partial(require_protection, "none", "security.data_path")
     if nic is not None:
         for name in filter(None, (nic.pcap, nic.trace)):
