@@ -44,18 +44,24 @@ def digests_of(paths: Collection[Path], began_ns: int) -> dict[Path, Record]:
         for path in missing:
             with claim(path) as is_free:
                 if is_free or is_overdue:
-                    found[path] = _remembered(path, began_ns) or _hashed(path)
+                    found[path] = remembered(path, Stamp.of(path), began_ns) or _hashed(path)
                     progress_s = time.monotonic()
         if found.keys().isdisjoint(missing):
             time.sleep(_CLAIM_POLL_S)
     return found
 
 
-def _remembered(path: Path, began_ns: int) -> Record | None:
-    stamp = Stamp.of(path)
-    oldest_ns = 0 if _has_reliable_times(stamp.device) else began_ns
+def record_once(path: Path, began_ns: int) -> None:
+    """Hash a small file now, unless a process has done so since ``began_ns``."""
+    if all(record.seen_ns < began_ns for record in records_of(path)):
+        _hashed(path)
+
+
+def remembered(path: Path, stamp: Stamp, began_ns: int) -> Record | None:
+    """Return the record of a file with exactly this stamp, if one holds for this start."""
+    oldest_ns = 0 if has_reliable_times(path) else began_ns
     for record in records_of(path):
-        if record.digest and record.stamp == stamp and record.seen_ns >= oldest_ns:
+        if record.stamp == stamp and record.seen_ns >= oldest_ns:
             return record
     return None
 
@@ -82,10 +88,20 @@ def _read(path: Path) -> Record:
     return Record(seen_ns, stamp, hash_file(path))
 
 
-def _has_reliable_times(device: int) -> bool:
-    number = f"{os.major(device)}:{os.minor(device)}"
-    with suppress(OSError):
+def has_reliable_times(path: Path) -> bool:
+    """Whether other bytes give a file another stamp."""
+    return file_system_of(path) not in _UNTIMED_FILE_SYSTEMS
+
+
+def file_system_of(path: Path) -> str:
+    """Return the type of a file's file system, or "" if it is unknown."""
+    with suppress(OSError), path.open("rb") as file:
+        device = os.fstat(file.fileno()).st_dev
+        number = f"{os.major(device)}:{os.minor(device)}"
+        # A file on Btrfs or OverlayFS may have another device than its mount.
+        details = Path(f"/proc/self/fdinfo/{file.fileno()}").read_text().splitlines()
         for mount in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-            if mount.split()[2] == number:
-                return mount.partition(" - ")[2].split()[0] not in _UNTIMED_FILE_SYSTEMS
-    return True
+            words = mount.split()
+            if words[2] == number or f"mnt_id:\t{words[0]}" in details:
+                return mount.partition(" - ")[2].split()[0]
+    return ""

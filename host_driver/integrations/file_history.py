@@ -16,8 +16,6 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from kvlane.jit import folder as kernel_cache
-
 MAX_RECORDS = 16
 """The number of records that are kept of each file."""
 
@@ -38,18 +36,13 @@ class Stamp(NamedTuple):
             own = os.fstat(file.fileno())
         return cls(own.st_dev, own.st_ino, own.st_size, own.st_mtime_ns, own.st_ctime_ns)
 
-    def equals_but_for_ctime(self, other: Stamp) -> bool:
-        """Whether two stamps differ at most as ``chmod`` and ``chown`` make them."""
-        return self._replace(ctime_ns=other.ctime_ns) == other
-
 
 class Record(NamedTuple):
     """A file's state at one time."""
 
     seen_ns: int
     stamp: Stamp
-    digest: str = ""
-    """Empty if the file was not read."""
+    digest: str
 
 
 def records_of(path: Path) -> list[Record]:
@@ -59,7 +52,8 @@ def records_of(path: Path) -> list[Record]:
         for file in _folder_of(path).glob("*.json"):
             with suppress(OSError, ValueError, TypeError):
                 seen_ns, stamp, digest = json.loads(file.read_bytes())
-                records.append(Record(int(seen_ns), Stamp(*map(int, stamp)), str(digest)))
+                if digest:  # earlier releases also recorded files that they had not read
+                    records.append(Record(int(seen_ns), Stamp(*map(int, stamp)), str(digest)))
     return sorted(records, reverse=True)
 
 
@@ -86,11 +80,17 @@ def claim(path: Path) -> Iterator[bool]:
         yield is_free
 
 
+def _cache_root() -> Path:
+    """Return kvlane's cache. ``kvlane.jit`` would import numba, which stops vLLM's CPU workers."""
+    caches = os.environ.get("XDG_CACHE_HOME") or Path("/", os.path.expanduser("~"), ".cache")
+    return Path(os.environ.get("KVLANE_CACHE_DIR") or Path(caches, "kvlane"))
+
+
 def _folder_of(path: Path) -> Path:
     """Return the folder of a file's records: in kvlane's cache, or else in the temporary folder."""
     name = blake2b(os.fsencode(path.absolute()), digest_size=16).hexdigest()
     with suppress(OSError):
-        folder = kernel_cache.wanted().parent / "digests-v1" / name
+        folder = _cache_root() / "digests-v1" / name
         folder.mkdir(parents=True, exist_ok=True)
         if os.access(folder, os.W_OK):
             return folder

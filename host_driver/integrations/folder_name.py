@@ -16,19 +16,46 @@ from hashlib import blake2b
 from pathlib import Path
 
 from host_driver.integrations.downloads import shaping_files
-from host_driver.integrations.file_digests import digests_of
-from host_driver.integrations.file_history import Record, Stamp, add_record, records_of
+from host_driver.integrations.file_digests import (
+    digests_of,
+    has_reliable_times,
+    record_once,
+    remembered,
+)
+from host_driver.integrations.file_history import Record, Stamp, records_of
 from host_driver.integrations.naming import weight_files
+from host_driver.integrations.write_watch import WriteWatch
 
 BY_FILES = "files"
 """A namespace's version of the weights, if the folders' name is in each key."""
-NOTED_VARIABLE = "KVLANE_NOTED_FOLDERS"
-"""Tells an engine's processes on this host which folders it has recorded before the load."""
 _NAME_BYTES = 16
 _START_WAIT_S = 5.0
 """The wait for the name, so that a small or remembered model shares from its first request."""
 
 _logger = logging.getLogger(__name__)
+
+
+class _Note:
+    """The state of an engine's files before their load."""
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        self.files = {folder: _model_files(folder) for folder in folders}
+        self.stamps = {path: Stamp.of(path) for files in self.files.values() for path in files}
+        self._watch = WriteWatch(self.stamps)
+
+    def proves(self, path: Path, hashed: Record, began_ns: int) -> bool:
+        """Whether a file had the hashed bytes when it was noted."""
+        noted = self.stamps[path]
+        if hashed.stamp == noted:
+            return has_reliable_times(path) or not self._watch.has_seen_writer(noted)
+        if earlier := remembered(path, noted, began_ns):
+            return earlier.digest == hashed.digest
+        is_same_inode = (hashed.stamp.device, hashed.stamp.inode) == (noted.device, noted.inode)
+        return is_same_inode and self._watch.proves_unwritten(path, noted)
+
+
+_notes: dict[int, _Note] = {}
+"""The note of this process's latest engine, by the time of its start."""
 
 
 class FolderName:
@@ -37,6 +64,7 @@ class FolderName:
     def __init__(self, folders: Sequence[Path], began_ns: int) -> None:
         self.value: bytes | None = None if folders else b""
         """The name; None until it is known, and empty without folders."""
+        self._note = _notes.get(began_ns)
         if folders:
             thread = threading.Thread(
                 target=self._find, args=(folders, began_ns), name="kvlane-hash", daemon=True
@@ -48,29 +76,41 @@ class FolderName:
 
     def _find(self, folders: Sequence[Path], began_ns: int) -> None:
         try:
-            listed = [_loaded_digests(folder, began_ns) for folder in folders]
+            listed = [_loaded_digests(folder, began_ns, self._note) for folder in folders]
             self.value = blake2b(ascii(listed).encode(), digest_size=_NAME_BYTES).digest()
         except OSError as error:
             _logger.warning("kvlane: %s, so this engine shares no blocks; restart it", error)
             self.value = os.urandom(_NAME_BYTES)
 
 
-def note_before_load(folders: Sequence[Path]) -> None:
-    """Record the state of the files that an engine is about to load, and begin to hash them."""
+def note_before_load(folders: Sequence[Path], began_ns: int) -> None:
+    """Note the files that an engine is about to load, and begin to hash them.
+
+    The first note of a start counts, in this process and in those that it forks.
+    """
+    if not folders or began_ns in _notes:
+        return
+    _notes.clear()
+    record_shaping_files(folders, began_ns)
     with suppress(OSError):  # FolderName reports it
-        files = [path for folder in folders for path in _model_files(folder)]
-        for path in files:
-            stamp = Stamp.of(path)
-            records = records_of(path)
-            if not records or records[0].stamp != stamp:
-                add_record(path, Record(time.time_ns(), stamp))
-        os.environ[NOTED_VARIABLE] = "\n".join(map(str, folders))
-        threading.Thread(target=_hash_ahead, args=(files,), name="kvlane-hash", daemon=True).start()
+        note = _Note(folders)
+        _notes[began_ns] = note
+        threading.Thread(
+            target=_hash_ahead, args=(list(note.stamps), began_ns), name="kvlane-hash", daemon=True
+        ).start()
 
 
-def _hash_ahead(files: Sequence[Path]) -> None:
+def record_shaping_files(folders: Sequence[Path], began_ns: int) -> None:
+    """Hash the small files, which an engine may read before it spawns the naming process."""
     with suppress(OSError):
-        digests_of(files, time.time_ns())
+        for folder in folders:
+            for path in shaping_files(folder):
+                record_once(path, began_ns)
+
+
+def _hash_ahead(files: Sequence[Path], began_ns: int) -> None:
+    with suppress(OSError):
+        digests_of(files, began_ns)
 
 
 def _model_files(folder: Path) -> list[Path]:
@@ -80,33 +120,32 @@ def _model_files(folder: Path) -> list[Path]:
     return sorted({*weight_files(folder), *shaping_files(folder), *others})
 
 
-def _loaded_digests(folder: Path, began_ns: int) -> list[tuple[str, str]]:
+def _loaded_digests(folder: Path, began_ns: int, note: _Note | None) -> list[tuple[str, str]]:
     if not folder.exists():
         raise OSError(f"{folder} was removed while the engine started")
-    records = digests_of(_model_files(folder), began_ns)
-    is_noted = str(folder) in os.environ.get(NOTED_VARIABLE, "").split("\n")
+    files = _model_files(folder)
+    if note and note.files.get(folder, files) != files:
+        raise OSError(f"{folder} has gained or lost files while the engine started")
+    records = digests_of(files, began_ns)
     for path, record in records.items():
-        if not _is_as_loaded(path, record, began_ns, is_noted=is_noted):
-            raise OSError(f"{path} may have changed while the engine started")
+        if not _is_as_loaded(path, record, began_ns, note):
+            cause = "nothing proves its bytes equal" if note else "kvlane's plugin had not noted it"
+            raise OSError(f"{path} may have changed while the engine started, and {cause}")
     return sorted((path.name, record.digest) for path, record in records.items())
 
 
-def _is_as_loaded(path: Path, hashed: Record, began_ns: int, *, is_noted: bool) -> bool:
-    """Whether a file had the hashed bytes when the engine started."""
+def _is_as_loaded(path: Path, hashed: Record, began_ns: int, note: _Note | None) -> bool:
+    """Whether a file had the hashed bytes when the engine loaded it."""
     parts = {part for end in (path.absolute(), path.resolve()) for part in (end, *end.parents)}
     if any(part.is_symlink() and part.lstat().st_mtime_ns > began_ns for part in parts):
         return False
+    if note and path in note.stamps:
+        now_ns = time.time_ns()  # another host's clock may have dated a record
+        seen = {each.digest for each in records_of(path) if began_ns <= each.seen_ns <= now_ns}
+        return seen <= {hashed.digest} and note.proves(path, hashed, began_ns)
+    # Without a note, ``cp -p`` looks like ``chmod``, and a rollback like ``touch``.
     may_be_moved = any(_may_be_moved(part, began_ns) for part in parts)
-    if hashed.stamp.ctime_ns <= began_ns and not may_be_moved:
-        return True
-    records = records_of(path)
-    before = next((record.stamp for record in records if record.seen_ns <= began_ns), None)
-    if before is None or not is_noted:
-        return False  # ``cp -p`` would look like ``chmod``, and a rollback like ``touch``
-    # The digest nearest to the start decides; it may be ``hashed`` itself.
-    alike = [each for each in (*records, hashed) if each.stamp.equals_but_for_ctime(before)]
-    alike.sort(key=lambda each: (each.stamp != before, each.seen_ns > began_ns))
-    return next((each.digest for each in alike if each.digest), None) == hashed.digest
+    return hashed.stamp.ctime_ns <= began_ns and not may_be_moved
 
 
 def _may_be_moved(path: Path, began_ns: int) -> bool:

@@ -19,15 +19,15 @@ from typing import Any
 import torch
 
 from host_driver.integrations.downloads import edited_files, has_replaced_weights, model_folder
-from host_driver.integrations.folder_name import BY_FILES, FolderName
+from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_arguments import argument, keyed_paths
+from host_driver.integrations.sglang_plugin import SCHEDULER
 
 with SGLANG.fitting():
     from sglang.srt.runtime_context import get_context
 
 _UPDATER = "sglang.srt.managers.scheduler_components.weight_updater"
-_SCHEDULER = "sglang.srt.managers.scheduler"
 _SERVER_ID = "kvlane/server"
 _ID_BYTES = 16
 
@@ -145,13 +145,27 @@ def folder_name() -> FolderName:
 def _folder_name_at(
     model: str | None, revision: str | None, others: tuple[str, ...], reloads: int
 ) -> FolderName:
+    is_first_load = not reloads and SCHEDULER in sys.modules  # the server has started this process
+    began_ns = _process_began_ns() if is_first_load else time.time_ns()
+    return FolderName(_local_folders(model, revision, others), began_ns)
+
+
+def note_folders() -> None:
+    """Note the local files that the server is about to load."""
+    folders = _local_folders(argument("model_path"), argument("revision"), tuple(keyed_paths()))
+    note_before_load(folders, _process_began_ns())
+
+
+def _local_folders(model: str | None, revision: str | None, others: tuple[str, ...]) -> list[Path]:
     folders = [Path(path) for path in (model, *others) if path and Path(path).exists()]
     if model and has_replaced_weights(download := model_folder(model, revision=revision)):
         folders.append(download)
-    began_ns = time.time_ns()
-    if not reloads and _SCHEDULER in sys.modules:  # the server has started this process
-        began_ns = int(import_module("psutil").Process().create_time() * 1e9)
-    return FolderName(folders, began_ns)
+    return folders
+
+
+@cache
+def _process_began_ns() -> int:
+    return int(import_module("psutil").Process().create_time() * 1e9)
 
 
 def _reported_version() -> str:

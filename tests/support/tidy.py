@@ -60,9 +60,9 @@ BANS = (
         "a field of the configuration, or an option of the command line",
         # Backups hide the AWS variables from their S3 client.
         rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/features/backup/buckets"
-        # Only variables reach a build under pip, its compilers, and the workers that vLLM starts.
+        # Only variables reach a build under pip, its compilers, and the plugins of engines.
         r"|kvlane_tools/build_backend|proto/kvlane/jit/target"
-        r"|host_driver/integrations/folder_name)\.py$",
+        r"|host_driver/integrations/file_history)\.py$",
     ),
     Ban(
         # All that conda-forge's Python 3.12 and 3.14 lack and that a network program might use.

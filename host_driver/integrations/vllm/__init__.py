@@ -24,6 +24,4 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     with VLLM.fitting():
-        # vLLM asks for the class while it configures an engine: its only call before the load.
-        import_module(f"{__name__}.model_identity").note_configured_folders()
         return getattr(import_module(_MODULES[name]), name)

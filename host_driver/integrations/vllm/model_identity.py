@@ -15,9 +15,13 @@ from host_driver.integrations.downloads import (
     has_replaced_weights,
     model_folder,
 )
-from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
+from host_driver.integrations.folder_name import (
+    BY_FILES,
+    FolderName,
+    note_before_load,
+    record_shaping_files,
+)
 from host_driver.integrations.naming import weight_files
-from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.integrations.vllm.keyed_settings import (
     KEYED_OF_DRAFT,
     unusual_loading,
@@ -57,18 +61,19 @@ def weights_of(model: Any, named: str, option: str) -> str:
 
 def folder_name_of(engine: Any, named: str) -> FolderName:
     """Begin to name the local folders of an engine that has loaded its weights."""
+    return FolderName(_hashed_folders(engine, named), _began_ns(engine))
+
+
+def note_folders(engine: Any, named: str, *, is_front_end: bool) -> None:
+    """Note the local files of an engine before their load. A front end reads no weights."""
+    note = record_shaping_files if is_front_end else note_before_load
+    note(_hashed_folders(engine, named), _began_ns(engine))
+
+
+def _began_ns(engine: Any) -> int:
     # vLLM's id of an engine begins with the time at which it was configured.
     began = re.match(r"[0-9]{19}", getattr(engine, "instance_id", ""))
-    return FolderName(_hashed_folders(engine, named), int(began[0]) if began else time.time_ns())
-
-
-def note_configured_folders() -> None:
-    """Record the state of the model's files, if the caller is vLLM and has yet to load them."""
-    engine = nearest_caller("VllmConfig")
-    transfer = nearest_caller("KVTransferConfig")
-    if engine and engine.model_config and transfer and not nearest_caller("KVCacheConfig"):
-        named = transfer.kv_connector_extra_config.get("weights_version", "")
-        note_before_load(_hashed_folders(engine, named))
+    return int(began[0]) if began else time.time_ns()
 
 
 def _hashed_folders(engine: Any, named: str) -> list[Path]:

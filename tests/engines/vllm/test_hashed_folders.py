@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from contextlib import ExitStack
 
 import pytest
+from vllm import plugins
 
 from host_driver.integrations import folder_name
 from host_driver.integrations.file_history import claim
@@ -80,16 +82,48 @@ def test_the_tier_caches_only_under_its_folders_name(weights, agent, monkeypatch
             finish(engine)
 
 
-def test_weights_that_are_copied_with_their_times_in_a_first_start_are_noticed(weights, tmp_path):
-    other = shutil.copy(weights, tmp_path / "other")
-    flip_bit(other)
+def chmod(file):
+    file.chmod(0o660)
+
+
+def flip_bit_and_restore_times(file):
+    before = file.stat()
+    flip_bit(file)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@pytest.mark.parametrize("change", [chmod, flip_bit_and_restore_times])
+@pytest.mark.parametrize(
+    ("connector", "extra", "is_noted"),
+    [
+        ("KvlaneConnector", {}, True),
+        ("MultiConnector", {"connectors": [{"kv_connector": "KvlaneConnector"}]}, True),
+        ("OffloadingConnector", {"secondary_tiers": [{"type": "KvlaneTier"}]}, True),
+        ("KvlaneConnector", {"weights_version": "named"}, False),
+        ("AnotherConnector", {"connectors": 2, "secondary_tiers": ["disk"]}, False),
+    ],
+)
+def test_the_plugin_tells_metadata_from_bytes_in_a_first_start(
+    weights, connector, extra, is_noted, change
+):
+    config = config_of(weights.parent)
+    config.kv_transfer_config.kv_connector = connector
+    config.kv_transfer_config.kv_connector_extra_config = extra
     with claim(weights):
-        config = config_of(weights.parent)
-        config.__post_init__()  # as the engine's core does
-        began_ns = int(config.instance_id)
-        wait_until(lambda: shutil.copy2(other, weights).stat().st_ctime_ns > began_ns)
-    assert folders_key(config) != folders_key(config)
+        plugins.load_general_plugins()  # as the core and each worker do
+        change(weights)
+        wait_until(lambda: chmod(weights) or weights.stat().st_ctime_ns > int(config.instance_id))
+    assert (folders_key(config) == folders_key(config)) == (is_noted and change is chmod)
     assert folders_key(config, "named") == b""
+
+
+def test_a_processor_file_that_changes_before_the_workers_start_is_noticed(weights):
+    file = weights.with_name("video_preprocessor_config.json")
+    file.write_text('{"size": 1}')
+    config = config_of(weights.parent)
+    file.write_text('{"size": 2}')
+    plugins.load_general_plugins()
+    assert folders_key(config) != folders_key(config)
 
 
 @pytest.mark.slow

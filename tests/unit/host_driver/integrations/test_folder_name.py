@@ -1,17 +1,21 @@
 """A model's folder is named by all its bytes, and only by those that the engine has loaded."""
 
+import multiprocessing
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from host_driver.integrations import file_digests, file_history, folder_name
+from host_driver.integrations import file_digests, file_history, folder_name, write_watch
 from host_driver.integrations.file_digests import hash_file
 from host_driver.integrations.folder_name import FolderName, note_before_load
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -22,9 +26,9 @@ WEIGHTS = "model.safetensors"
 @pytest.fixture(autouse=True)
 def cache(tmp_path_factory, monkeypatch):
     root = tmp_path_factory.mktemp("home") / "cache"
-    monkeypatch.setattr(file_history.kernel_cache, "wanted", lambda: root / "kernels")
+    monkeypatch.setenv("KVLANE_CACHE_DIR", str(root))
     monkeypatch.setattr(tempfile, "tempdir", str(root.parent))
-    monkeypatch.setenv(folder_name.NOTED_VARIABLE, "")
+    monkeypatch.setattr(folder_name, "_notes", {})
     return root
 
 
@@ -71,17 +75,21 @@ def begin():
 
 
 @pytest.fixture
-def prepare(folder, monkeypatch):
-    """Gives the folder its history before a start."""
-    monkeypatch.setattr(folder_name, "_hash_ahead", lambda _: None)
+def start(folder, monkeypatch):
+    """Begins a start after a history, and returns its time. Nothing is hashed before the load."""
+    monkeypatch.setattr(folder_name, "_hash_ahead", lambda *_: None)
 
-    def give(history):
+    def after(history):
         if "hashed" in history:
             name_of(folder)
+        if "remote" in history:
+            monkeypatch.setattr(write_watch, "_LOCAL_FILE_SYSTEMS", ())
+        began_ns = begin()
         if "noted" in history:
-            note_before_load([folder])
+            note_before_load([folder], began_ns)
+        return began_ns
 
-    return give
+    return after
 
 
 def chmod(folder):
@@ -97,6 +105,17 @@ def chown(folder):
 def touch(folder):
     for path in (folder, folder / WEIGHTS):
         os.utime(path)
+
+
+def run_touch(folder):
+    """The command opens the file for writing."""
+    subprocess.run(["touch", folder / WEIGHTS], check=True)
+
+
+def add_hard_link(folder):
+    link = Path(tempfile.mkdtemp(), WEIGHTS)
+    link.hardlink_to(folder / WEIGHTS)
+    return link
 
 
 def add_notes(folder):
@@ -136,22 +155,63 @@ def write_and_restore_times(folder):
     os.utime(folder / WEIGHTS, (0, 0))
 
 
+def write_through_hard_link(folder):
+    write_and_restore_times(add_hard_link(folder).parent)
+
+
+def write_through_open_mapping(folder):
+    mapping = np.memmap(folder / WEIGHTS)
+    mapping[0] += 1
+    os.utime(folder / WEIGHTS, (0, 0))
+    return mapping
+
+
+def write_through_closed_mapping(folder):
+    write_through_open_mapping(folder)
+
+
+def truncate_and_extend(folder):
+    for size_bytes in (0, len("old")):
+        os.truncate(folder / WEIGHTS, size_bytes)
+    os.utime(folder / WEIGHTS, (0, 0))
+
+
+def remove_file(folder):
+    (folder / WEIGHTS).unlink()
+
+
+def create_again(folder):
+    """The new file may get the former one's inode."""
+    remove_file(folder)
+    write_and_restore_times(folder)
+
+
 def remove(folder):
     shutil.rmtree(folder.resolve())
 
 
-NOTED = ("noted", "hashed and noted")
-HISTORIES = ("unseen", "hashed", *NOTED)
+WITH_DIGEST = ("hashed and noted", "remote, hashed and noted")
+WITH_PROOF = ("noted", *WITH_DIGEST)
+HISTORIES = ("unseen", "hashed", "remote and noted", *WITH_PROOF)
 REPLACEMENTS = (write, rename_file, swap_folders, swap_link)
+HIDDEN_WRITES = (
+    copy_with_times,
+    write_and_restore_times,
+    write_through_hard_link,
+    write_through_open_mapping,
+    write_through_closed_mapping,
+    truncate_and_extend,
+    create_again,
+)
 HARMLESS = [
-    *((history, add_notes) for history in HISTORIES),
-    *((history, change) for history in NOTED for change in (chmod, chown, chmod_among_new_files)),
-    ("hashed and noted", touch),
+    *product(HISTORIES, [add_notes]),
+    *product(WITH_PROOF, [chmod, chown, touch, add_hard_link, chmod_among_new_files]),
+    *product(WITH_DIGEST, [run_touch]),
 ]
 HARMFUL = [
-    *((history, change) for history in HISTORIES for change in (*REPLACEMENTS, remove)),
-    *((history, copy_with_times) for history in HISTORIES),
-    *((history, write_and_restore_times) for history in HISTORIES if history != "noted"),
+    *product(HISTORIES, [*REPLACEMENTS, *HIDDEN_WRITES, remove]),
+    ("noted", remove_file),
+    ("remote and noted", chmod),  # which is all that this host sees of another's hidden write
 ]
 
 
@@ -168,7 +228,7 @@ def test_one_changed_byte_changes_the_name(root, file, monkeypatch):
     assert len(names) == 3
 
 
-@pytest.mark.parametrize("change", [*REPLACEMENTS, copy_with_times, write_and_restore_times])
+@pytest.mark.parametrize("change", [*REPLACEMENTS, *HIDDEN_WRITES])
 def test_a_change_between_starts_gives_the_name_of_the_new_bytes(folder, change):
     old = name_of(folder)
     change(folder)
@@ -177,12 +237,9 @@ def test_a_change_between_starts_gives_the_name_of_the_new_bytes(folder, change)
 
 @pytest.mark.parametrize(("history", "change"), HARMLESS)
 @pytest.mark.parametrize("is_repeated", [False, True], ids=["in the load", "in each read too"])
-def test_changed_metadata_keeps_the_name(
-    folder, prepare, monkeypatch, history, change, is_repeated
-):
+def test_changed_metadata_keeps_the_name(folder, start, monkeypatch, history, change, is_repeated):
     expected = name_of_copy(folder)
-    prepare(history)
-    began_ns = begin()
+    began_ns = start(history)
     change(folder)
     if is_repeated:
         before_each_read(monkeypatch, lambda _: change(folder))
@@ -190,10 +247,9 @@ def test_changed_metadata_keeps_the_name(
 
 
 @pytest.mark.parametrize(("history", "change"), HARMFUL)
-def test_bytes_that_change_in_the_load_get_a_random_name(folder, prepare, caplog, history, change):
-    prepare(history)
-    began_ns = begin()
-    change(folder)
+def test_bytes_that_change_in_the_load_get_a_random_name(folder, start, caplog, history, change):
+    began_ns = start(history)
+    _kept_open = change(folder)
     assert name_of(folder, began_ns) != name_of(folder, began_ns)
     assert "shares no blocks; restart it" in caplog.text
 
@@ -207,22 +263,69 @@ def test_bytes_that_change_in_the_hashing_get_a_random_name(folder, monkeypatch,
 
 
 @pytest.mark.parametrize("history", ["unseen", "noted"])
-def test_a_rollback_in_the_load_does_not_get_the_former_name(folder, prepare, history):
+def test_a_rollback_in_the_load_does_not_get_the_former_name(folder, start, history):
     former = name_of(folder)
     write(folder)
-    prepare(history)
-    began_ns = begin()
+    began_ns = start(history)
     (folder / WEIGHTS).write_text("old")
     os.utime(folder / WEIGHTS, (0, 0))
     assert name_of(folder, began_ns) != former
 
 
 def test_a_touch_keeps_the_name_once_the_first_start_has_hashed_ahead(folder):
-    note_before_load([folder])
-    wait_until(lambda: file_history.records_of(folder / WEIGHTS)[0].digest)
     began_ns = begin()
-    touch(folder)
+    note_before_load([folder], began_ns)
+    wait_until(lambda: file_history.records_of(folder / WEIGHTS))
+    run_touch(folder)
     assert name_of(folder, began_ns) == name_of_copy(folder)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("change", [chmod, write_and_restore_times])
+def test_a_note_serves_each_forked_worker(folder, start, change):
+    began_ns = start("noted")
+    change(folder)
+    note_before_load([folder], began_ns)
+    for _ in range(2):
+        with multiprocessing.get_context("fork").Pool(1) as worker:
+            name = worker.apply(name_of, (folder, began_ns))
+        assert (name == name_of_copy(folder)) == (change is chmod)
+
+
+@pytest.mark.parametrize("content", ["old", "new"])
+def test_a_spawned_worker_notices_code_that_changed_before_its_note(folder, start, content):
+    (folder / "modeling.py").write_text("old")
+    began_ns = start("hashed and noted")
+    (folder / "modeling.py").write_text(content)
+    folder_name._notes.clear()
+    note_before_load([folder], began_ns)
+    assert (name_of(folder, began_ns) == name_of_copy(folder)) == (content == "old")
+
+
+def test_a_write_that_sets_no_time_gets_a_random_name():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
+        folder = Path(name)
+        write(folder)
+        began_ns = begin()
+        note_before_load([folder], began_ns)
+        wait_until(lambda: file_history.records_of(folder / WEIGHTS))
+        np.memmap(folder / WEIGHTS)[0] += 1
+        assert name_of(folder, began_ns) != name_of(folder, began_ns)
+
+
+@pytest.mark.slow
+def test_the_plugins_import_no_numba():
+    """vLLM's CPU workers fail if it is imported before they start."""
+    modules = ("sglang_plugin", "vllm.plugin", "vllm.model_identity")
+    imports = ", ".join(f"host_driver.integrations.{module}" for module in modules)
+    program = f"import sys, {imports}; assert 'llvmlite' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_former_record_without_a_digest_names_nothing(folder):
+    stamp = file_history.Stamp.of(folder / WEIGHTS)
+    file_history.add_record(folder / WEIGHTS, file_history.Record(time.time_ns(), stamp, ""))
+    assert name_of(folder) == name_of_copy(folder)
 
 
 @pytest.mark.parametrize("has_home", [True, False])
@@ -256,7 +359,7 @@ def test_a_damaged_record_keeps_the_name(folder, cache, damage):
 def test_the_history_of_a_file_is_bounded(folder, cache):
     stamp = file_history.Stamp.of(folder / WEIGHTS)
     for _ in range(2 * file_history.MAX_RECORDS):
-        file_history.add_record(folder / WEIGHTS, file_history.Record(time.time_ns(), stamp))
+        file_history.add_record(folder / WEIGHTS, file_history.Record(time.time_ns(), stamp, "0"))
     assert len(list(cache.rglob("*.json"))) == file_history.MAX_RECORDS
 
 

@@ -1,0 +1,32 @@
+"""The plugin that notes a model's files before SGLang loads them.
+
+Every SGLang beside kvlane runs it, so it imports little unless the server may use kvlane.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from importlib import import_module
+
+from kvlane.errors import ConfigError
+
+SCHEDULER = "sglang.srt.managers.scheduler"
+
+
+def register() -> None:
+    """Hook the start of a scheduler, which has its resolved arguments and then loads the model."""
+    if SCHEDULER in sys.modules:
+        hooks = import_module("sglang.srt.plugins.hook_registry")
+        target = f"{SCHEDULER}.Scheduler.__init__"
+        hooks.HookRegistry.register(target, _note_files, hooks.HookType.BEFORE)
+
+
+def _note_files(*_: object, **__: object) -> None:
+    # A release that does not fit is reported by the storage, if the server uses it.
+    with suppress(ImportError, AttributeError, ValueError, ConfigError):
+        argument = import_module("sglang.srt.runtime_context").get_context().config_leaf
+        settings = str(argument("hicache_storage_backend_extra_config"))
+        may_be_kvlane = "KvlaneHiCache" in settings or settings.startswith("@")  # a file
+        if argument("hicache_storage_backend") == "dynamic" and may_be_kvlane:
+            import_module("host_driver.integrations.sglang_weights").note_folders()

@@ -1,0 +1,70 @@
+"""The plugin that notes a model's files before vLLM loads them.
+
+Every vLLM beside kvlane runs it, so it imports little unless the engine uses kvlane.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import wraps
+from importlib import import_module
+from typing import Any
+
+from host_driver.integrations.vllm.callers import nearest_caller
+
+_CONNECTOR = "KvlaneConnector"
+_TIER = "KvlaneTier"
+
+
+def register() -> None:
+    """Note the files now, and whenever a core or a worker begins by asking for the plugins."""
+    plugins: Any = import_module("vllm.plugins")
+    load = plugins.load_general_plugins
+
+    @wraps(load)
+    def load_and_note() -> None:
+        load()
+        _note_files(nearest_caller("VllmConfig"))
+
+    # vLLM runs no plugin again in a forked process, or for a second engine.
+    plugins.load_general_plugins = load_and_note
+    _note_files(nearest_caller("VllmConfig"))
+    if arguments := sys.modules.get("vllm.engine.arg_utils"):
+        _follow_configurations(arguments.EngineArgs)
+
+
+def _follow_configurations(arguments: Any) -> None:
+    create = arguments.create_engine_config
+
+    @wraps(create)
+    def create_and_note(*args: Any, **kwargs: Any) -> Any:
+        engine = create(*args, **kwargs)
+        _note_files(engine, is_front_end=True)
+        return engine
+
+    arguments.create_engine_config = create_and_note
+
+
+def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
+    if engine and engine.model_config and engine.kv_transfer_config:
+        for settings in _own_settings(vars(engine.kv_transfer_config)):
+            identity = import_module("host_driver.integrations.vllm.model_identity")
+            named = settings.get("weights_version", "")
+            identity.note_folders(engine, named, is_front_end=is_front_end)
+
+
+def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the settings of kvlane's connectors and tiers, also inside a ``MultiConnector``."""
+    extra = transfer.get("kv_connector_extra_config") or {}
+    if transfer.get("kv_connector") == _CONNECTOR:
+        return [extra]
+    found = [each for child in _listed(extra, "connectors") for each in _own_settings(child)]
+    if not nearest_caller("WorkerWrapperBase"):  # a tier runs in the core
+        found += [tier for tier in _listed(extra, "secondary_tiers") if tier.get("type") == _TIER]
+    return found
+
+
+def _listed(extra: dict[str, Any], key: str) -> list[dict[str, Any]]:
+    """Return a list of settings. Other connectors may use the key in their own way."""
+    values = extra.get(key)
+    return [each for each in values if isinstance(each, dict)] if isinstance(values, list) else []
