@@ -389,7 +389,12 @@ options_type = NicOptions
 def open_device(options: Mapping[str, object]) -> EmulatedDevice | PcieDevice:
     """Open an emulated NIC; see ``NicOptions`` for what ``options`` may hold."""
     chosen = load_mapping(NicOptions, options, where="device.options")
-    return PcieDevice(channels=chosen.channels) if chosen.link == PCIE else EmulatedDevice(chosen)
+    return _open_pcie(chosen, 1) if chosen.link == PCIE else EmulatedDevice(chosen)
+
+
+def _open_pcie(options: NicOptions, device_count: int) -> PcieDevice:
+    channels = options.channels or automatic_channels(device_count)
+    return PcieDevice(channels=channels, directory=options.directory)
 
 
 def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
@@ -403,7 +408,8 @@ def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
                 f"{host} is IPv6, and the udp link has IPv4 only; name an IPv4 address"
             )
         listen = f"{'127.0.0.1' if host == '0.0.0.0' else host}:0"
-        chosen = replace(chosen, link=UDP, listen=listen, channels=0, pcap="", trace="")
+        chosen = replace(chosen, channels=0, directory="")
+        chosen = replace(chosen, link=UDP, listen=listen, pcap="", trace="")
     device = EmulatedDevice(chosen, None if is_raw else VirtualAddressing())
     facts = device.nic, device.pd, device.mtu_bytes, host
     return CmPort(cast(Device, device), *facts, is_raw=is_raw)
@@ -423,8 +429,7 @@ def open_ports(
     ``listen`` names a UDP port, they use consecutive ports or raise ``ConfigError``."""
     chosen = load_mapping(NicOptions, options, where="device.options")
     if chosen.link == PCIE:
-        channels = chosen.channels or automatic_channels(count)
-        return [PcieDevice(channels=channels) for _ in range(count)]
+        return [_open_pcie(chosen, count) for _ in range(count)]
     alone = chosen.link == RAW or chosen.pcap or chosen.trace
     with ExitStack() as undo:
         devices: list[EmulatedDevice] = []

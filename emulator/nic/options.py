@@ -57,6 +57,12 @@ class NicOptions(SharedNicOptions):
         "File that gets one line of JSON for every packet, change of state, "
         "retransmission and NAK; empty for none. Tracing is slow.",
     )
+    directory: str = setting(
+        "",
+        "Directory of the pcie link's sockets, for peers of other users or in other containers; "
+        "empty admits only this user in this network namespace.",
+        rule="Both ends need the same directory. Whoever can write it is trusted.",
+    )
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for a bad value or combination."""
@@ -69,6 +75,8 @@ class NicOptions(SharedNicOptions):
                     )
         elif self.channels != AUTO_CHANNELS:
             raise ConfigError(f"channels: only the pcie link has them; write link: {PCIE}, or 0")
+        elif self.directory:
+            raise ConfigError(f"directory: only the pcie link has one; write link: {PCIE}")
         links.require_batching(self.link, self.batching)
         links.require_switch(self.link, self.switch)
         links.require_line_rate(self.congestion_bps, self.dcqcn)

@@ -45,11 +45,18 @@ class RefusedError(Exception):
 class Connections:
     """A device's control socket, peers and queue pairs."""
 
-    def __init__(self, state: State, board: Board, allocations: Allocations, reach: Reach) -> None:
+    def __init__(
+        self,
+        socket: ControlSocket,
+        state: State,
+        board: Board,
+        allocations: Allocations,
+        reach: Reach,
+    ) -> None:
         self._state = state
         self._board = board
         self._allocations = allocations
-        self._socket = ControlSocket()
+        self._socket = socket
         self.gid = self._socket.gid
         self._epoll = select.epoll()
         self._epoll.register(self._socket.fileno(), select.EPOLLIN)
@@ -62,7 +69,7 @@ class Connections:
         """Threads that wait for copies to end."""
         self._offers: dict[int, dict[tuple[bytes, int], Offer]] = {}
         self._told: dict[bytes, list[QpLink]] = {}
-        """Connected queue pairs by peer GID. These peers get MAP and UNMAP messages."""
+        """Connected queue pairs by peer GID. Trusted peers get MAP and UNMAP messages."""
         self._refused: set[Refusal] = set()
         """Refusal reasons that have been logged."""
         self._has_lost_memory = False
@@ -78,12 +85,15 @@ class Connections:
         return self._waits > 0
 
     def connect(self, qp: QpLink, remote: QpEndpoint) -> None:
-        """Send CONNECT and the shared memory to the peer; attach if its CONNECT has arrived."""
+        """Send CONNECT to the peer; attach if its CONNECT has arrived."""
         if not is_local(remote.gid):
             raise VerbsError(
                 f"the peer's GID {remote.gid.hex()} is not a pcie address: both ends need "
                 f"link: pcie"
             )
+        self.attend()
+        if qp.other_users_gid == remote.gid:
+            raise VerbsError(f"no memory is shared: {refusal_text(Refusal.OTHER_USER)}")
         hello = Message(MessageKind.CONNECT, qp.handle, remote.qp_num, self._board.address)
         self._send(remote.gid, hello, (qp.channel, self._board))
         qp.remote = remote
@@ -93,10 +103,8 @@ class Connections:
         entry.state = QpState.RTS
         entry.remote_number = remote.qp_num
         self._told.setdefault(remote.gid, []).append(qp)
-        for allocation in self._allocations.announced():
-            self._tell_map(remote.gid, allocation)
-            if remote.gid not in self._told:
-                return  # the peer was given up for not reading, and this queue pair has failed
+        if self._socket.vouches_for(remote.gid):
+            self._tell_all_maps(remote.gid)
         self._take_offer(qp)
 
     def announce(self, allocation: Allocation) -> None:
@@ -119,8 +127,15 @@ class Connections:
             for gid in list(self._told):
                 self._try_send(gid, Message(MessageKind.UNMAP, map_id))
 
+    def _tell_all_maps(self, gid: bytes) -> None:
+        for allocation in self._allocations.announced():
+            self._tell_map(gid, allocation)
+
     def _tell_map(self, gid: bytes, allocation: Allocation) -> None:
-        self._try_send(gid, Message(MessageKind.MAP, allocation.map_id), (allocation.shared,))
+        """Share memory with a trusted peer. Its user may be unknown until its CONNECT arrives."""
+        is_vouched = self._socket.vouches_for(gid)
+        if any(is_vouched or qp.peer is not None for qp in self._told.get(gid, ())):
+            self._try_send(gid, Message(MessageKind.MAP, allocation.map_id), (allocation.shared,))
 
     def _try_send(self, gid: bytes, message: Message, files: tuple[File, ...] = ()) -> None:
         """Send a message, and log instead of raising if the peer is gone or stalled."""
@@ -179,11 +194,11 @@ class Connections:
             except RefusedError as error:
                 self._refuse(received, error)
             return
-        if not received.is_trusted:
-            self._socket.dropped += 1
-            return
         if message.kind is MessageKind.REFUSE:
             self._take_refusal(received)
+            return
+        if not received.is_trusted:
+            self._socket.dropped += 1
             return
         peer = self._peers.find(received.gid)
         if peer is None or peer.pid != received.pid:
@@ -209,6 +224,7 @@ class Connections:
     def _take_introduction(self, received: Received) -> None:
         theirs, ours = received.message.first, received.message.second
         if not received.is_trusted:
+            self._note_other_user(received)
             raise RefusedError(Refusal.OTHER_USER)
         qp = self.qps.get(index_of(ours))
         if qp is None or qp.handle != ours:
@@ -234,10 +250,19 @@ class Connections:
             raise RefusedError(Refusal.NO_CAPACITY, str(error)) from error
         self._take_offer(qp)
 
+    def _note_other_user(self, received: Received) -> None:
+        """Fail the queue pair that awaits another user's device, or its later ``connect``."""
+        qp = self.qps.get(index_of(received.message.second))
+        if qp is not None:
+            qp.other_users_gid = received.gid
+            if qp.awaits(received.gid, received.message.first):
+                self._fail(qp)
+
     def _offer(self, received: Received) -> Offer:
         """Map the channel and board of a CONNECT; undo everything on failure."""
         message = received.message
-        who = Introduction(received.gid, received.pid, message.third, received.pidfd)
+        bell = self._socket.bell_address(received.gid)
+        who = Introduction(received.gid, received.pid, message.third, received.pidfd, bell)
         with ExitStack() as undo:
             channel = map_of_peer(received.fds[0], CHANNEL_BYTES)
             undo.callback(channel.close)
@@ -297,6 +322,9 @@ class Connections:
         entry.outbound = offer.channel.address
         entry.attached = 1
         self._stop_waiting(qp)
+        if not self._socket.vouches_for(offer.peer.gid):
+            self._tell_all_maps(offer.peer.gid)
+        kernels.kick_sleepers(self._state.address)
 
     def _drop_offers(self, qp: QpLink, refusal: Refusal) -> None:
         """Refuse and release the queue pair's remaining offers."""

@@ -2,8 +2,7 @@
 
 Each device has a control socket and a bell, named after its GID. A sender is identified by its
 socket's name and by credentials from Linux. Unread messages are charged to the sending socket, so a
-full one is bypassed with a temporary socket. Receivers accept those only from their own user and
-from root.
+full one is bypassed with a temporary socket. Receivers accept those only from a trusted user.
 """
 
 from __future__ import annotations
@@ -18,13 +17,16 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from emulator.pcie import messages
 from emulator.pcie.layout import MAX_WAITING_MESSAGES, PEER_CAPACITY
+from emulator.pcie.socket_places import AbstractNamespace, SocketDirectory, new_socket
 from kvlane.errors import CapacityError, VerbsError
+from kvlane.system.descriptors import pidfd_open
+from kvlane.verbs.transports import SHM_GID_PREFIX
 
 FIRST_DELAY_NS = 1_000_000
 MAX_DELAY_NS = 100_000_000
@@ -32,7 +34,7 @@ NOT_DUE = 0
 
 _log = logging.getLogger(__name__)
 _CREDENTIALS = struct.Struct("iii")
-_MAX_FDS = 2
+_MAX_FDS = 3
 _SO_PASSPIDFD, _SCM_PIDFD = 76, 4  # since Linux 6.5; socket has no names for them
 _ANCILLARY_BYTES = (
     socket.CMSG_SPACE(_CREDENTIALS.size) + socket.CMSG_SPACE(4) + socket.CMSG_SPACE(4 * _MAX_FDS)
@@ -49,6 +51,11 @@ class File(Protocol):
     @property
     def fd(self) -> int:
         """The descriptor; negative once the file is closed."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Descriptor:
+    fd: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +158,7 @@ class Received:
     pidfd: int = -1
     """The sender's pidfd; negative if Linux provided none."""
     is_trusted: bool = True
-    """Whether the sender runs as this user or as root."""
+    """Whether the sender runs as this user, or can write the directory."""
     has_lost_fds: bool = False
 
     def close(self) -> None:
@@ -162,13 +169,24 @@ class Received:
 class ControlSocket:
     """The sockets of a device, under a new GID."""
 
-    def __init__(self) -> None:
-        self.gid = messages.GID_PREFIX + secrets.token_bytes(16 - len(messages.GID_PREFIX))
-        self._socket = _bound(messages.socket_name(self.gid))
+    def __init__(self, directory: str = "") -> None:
+        self.gid = SHM_GID_PREFIX + secrets.token_bytes(16 - len(SHM_GID_PREFIX))
+        self._place = SocketDirectory(directory) if directory else AbstractNamespace()
+        self._pidfd = -1
+        with ExitStack() as opened:
+            opened.callback(self._place.close)
+            self._socket = opened.enter_context(new_socket())
+            self._bell = opened.enter_context(new_socket())
+            self._place.bind(self._socket, messages.socket_name(self.gid))
+            self._place.bind(self._bell, messages.bell_name(self.gid))
+            if directory:
+                # Before Linux 6.5, a peer in another PID namespace has no other way to get it.
+                self._pidfd = pidfd_open(os.getpid())
+                opened.callback(os.close, self._pidfd)
+            self._opened = opened.pop_all()
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         with suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_PASSPIDFD, 1)
-        self._bell = _bound(messages.bell_name(self.gid))
         for own in (self._socket, self._bell):
             own.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         self.backlogs = Backlogs(self._try)
@@ -184,12 +202,22 @@ class ControlSocket:
         """The bell's descriptor, which both receives and sends wake-ups."""
         return self._bell.fileno()
 
+    def bell_address(self, gid: bytes) -> bytes:
+        """Return the address of a peer's bell."""
+        return self._place.address(messages.bell_name(gid))
+
+    def vouches_for(self, gid: bytes) -> bool:
+        """Whether a device is trusted before any message from it."""
+        return self._place.vouches_for(gid)
+
     def send(self, gid: bytes, message: messages.Message, files: Sequence[File] = ()) -> None:
         """Send a message, or queue it in order. Closing a file cancels its queued message.
 
         Raise ``VerbsError`` if the device does not exist, or ``CapacityError`` if its queue is
         full.
         """
+        if message.kind is messages.MessageKind.CONNECT and self._pidfd >= 0:
+            files = (*files, _Descriptor(self._pidfd))
         parcel = Parcel(message.encode(), files)
         if gid in self.backlogs or not self._try(gid, parcel):
             self.backlogs.append(gid, parcel, time.monotonic_ns())
@@ -200,16 +228,30 @@ class ControlSocket:
             self._try(gid, Parcel(message.encode()))
 
     def _try(self, gid: bytes, parcel: Parcel) -> bool:
-        fds = array.array("i", [file.fd for file in parcel.files])
-        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)] if fds else []
-        if _sent(self._socket, gid, parcel.data, ancillary):
+        if self._sent(self._socket, gid, parcel):
             return True
         try:
-            further = _bound(messages.new_sender_name(self.gid))
+            with new_socket() as further:
+                further.bind(AbstractNamespace().address(messages.new_sender_name(self.gid)))
+                return self._sent(further, gid, parcel)
         except OSError:
             return False  # no descriptor is left for it
-        with further:
-            return _sent(further, gid, parcel.data, ancillary)
+
+    def _sent(self, sender: socket.socket, gid: bytes, parcel: Parcel) -> bool:
+        """Send a datagram; return False if there is no room, or raise if there is no receiver."""
+        fds = array.array("i", [file.fd for file in parcel.files])
+        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)] if fds else []
+        address = self._place.address(messages.socket_name(gid))
+        try:
+            sender.sendmsg([parcel.data], ancillary, socket.MSG_NOSIGNAL, address)
+        except OSError as error:
+            if error.errno in _FULL:
+                return False
+            raise VerbsError(
+                f"no pcie device with GID {gid.hex()} on this host ({error.strerror}): both ends "
+                f"need link: pcie, {self._place.requirement}"
+            ) from error
+        return True
 
     def receive(self, most: int) -> Iterator[Received]:
         """Yield up to ``most`` messages. The caller must close each one."""
@@ -221,9 +263,14 @@ class ControlSocket:
             except BlockingIOError:
                 return
             pid, uid, pidfd, fds = _parse(ancillary)
-            trusted = uid in (0, os.geteuid())
+            if len(fds) == _MAX_FDS:
+                _close_all((pidfd,))
+                pidfd = fds[-1]
+                fds = fds[:-1]
             message, sender = messages.Message.decode(data), messages.read_sender_name(address)
-            is_known = sender is not None and (sender.is_main or trusted)
+            trusted = sender is not None and self._place.trusts(sender.gid, uid)
+            is_named = sender is not None and sender.is_main and self._place.has_unique_names
+            is_known = trusted or is_named
             if message is None or sender is None or not is_known or flags & socket.MSG_TRUNC:
                 _close_all((*fds, pidfd))
                 self._note_dropped(pid)
@@ -235,45 +282,15 @@ class ControlSocket:
         self.dropped += 1
         if self.dropped == 1:
             _log.warning(
-                "process %d sent a datagram that is not a pcie message of this version; further "
-                "ones are only counted (messages_dropped)",
+                "process %d sent a datagram that is not a pcie message of this version, or not "
+                "from a trusted device; further ones are only counted (messages_dropped)",
                 pid,
             )
 
     def close(self) -> None:
         """Close both sockets and discard queued messages."""
         self.backlogs.clear()
-        self._socket.close()
-        self._bell.close()
-
-
-def _sent(
-    sender: socket.socket,
-    gid: bytes,
-    data: bytes,
-    ancillary: list[tuple[int, int, array.array[int]]],
-) -> bool:
-    """Send a datagram; return False if there is no room, or raise if there is no receiver."""
-    try:
-        sender.sendmsg([data], ancillary, socket.MSG_NOSIGNAL, messages.socket_name(gid))
-    except OSError as error:
-        if error.errno in _FULL:
-            return False
-        raise VerbsError(
-            f"no pcie device with GID {gid.hex()} on this host ({error.strerror}): both ends "
-            f"need link: pcie, and one host and network namespace"
-        ) from error
-    return True
-
-
-def _bound(name: bytes) -> socket.socket:
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    try:
-        made.bind(name)
-    except OSError:
-        made.close()
-        raise
-    return made
+        self._opened.close()
 
 
 def _parse(ancillary: list[tuple[int, int, bytes]]) -> tuple[int, int, int, tuple[int, ...]]:

@@ -16,6 +16,7 @@ from emulator.driving.faults import fault_error, verb_calls
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.channels import AUTO_CHANNELS, Channels
 from emulator.pcie.connections import Connections
+from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.layout import MAX_MESSAGE_BYTES
 from emulator.pcie.mapping import advise_huge_pages
 from emulator.pcie.peers import QpLink, Reach, why_not_reached
@@ -139,8 +140,11 @@ class PcieDevice:
     max_message_bytes = MAX_MESSAGE_BYTES
     protection = "local"
 
-    def __init__(self, reach: Reach = why_not_reached, channels: int = AUTO_CHANNELS) -> None:
+    def __init__(
+        self, reach: Reach = why_not_reached, channels: int = AUTO_CHANNELS, *, directory: str = ""
+    ) -> None:
         kernels.compile_kernels()
+        socket = ControlSocket(directory)
         self.state = State()
         self._context = self.state.context
         self._board = Board()
@@ -148,7 +152,7 @@ class PcieDevice:
         self._loans: dict[int, int] = {}
         """The ID of each borrowed allocation, by the key of its region."""
         self._kick = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._connections = Connections(self.state, self._board, self._allocations, reach)
+        self._connections = Connections(socket, self.state, self._board, self._allocations, reach)
         self._context.board = self._board.address
         self._context.pid = os.getpid()
         self._context.reaches_itself = int(reach(os.getpid(), self._board.address) == 0)

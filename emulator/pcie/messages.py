@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import struct
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
-GID_PREFIX = bytes.fromhex("fd6b766c616e6500")
-"""A unique local prefix (RFC 4193) that marks the GIDs of pcie devices."""
+from kvlane.verbs.transports import SHM_GID_PREFIX
 
-_NAME = b"\0kvlane-pcie-"
+NAME_PREFIX = b"kvlane-pcie-"
 _BELL = b"-bell"
 _SENDER = b"-also-"
 _SENDER_DIGITS = 16
@@ -24,7 +24,8 @@ class MessageKind(IntEnum):
     """Kinds of control message, with the meaning of their three numbers."""
 
     CONNECT = 1
-    """Sender's queue pair, receiver's queue pair, board address. Files: channel and board."""
+    """Sender's queue pair, receiver's queue pair, board address. Files: channel and board,
+    and in a directory also the sender's pidfd."""
     MAP = 2
     """ID of an allocation. File: its memory."""
     UNMAP = 3
@@ -60,7 +61,8 @@ REFUSAL_TEXTS = {
     Refusal.UNSEEN: "the sending process is in a PID namespace that the receiving one cannot see, "
     "and Linux is older than 6.5; share the PID namespace",
     Refusal.GIVEN_UP: "earlier queue pairs of the two devices were given up; close them first",
-    Refusal.OTHER_USER: "the receiving process accepts only its own user and root",
+    Refusal.OTHER_USER: "the two processes run as different users; run both as one user, or give "
+    "both a directory that they can write (the NIC option directory)",
 }
 
 
@@ -96,7 +98,7 @@ class Message:
 
 def socket_name(gid: bytes) -> bytes:
     """Return the name of a device's control socket."""
-    return _NAME + gid.hex().encode()
+    return NAME_PREFIX + gid.hex().encode()
 
 
 def bell_name(gid: bytes) -> bytes:
@@ -111,7 +113,7 @@ def new_sender_name(gid: bytes) -> bytes:
 
 def is_local(gid: bytes) -> bool:
     """Whether a GID belongs to a pcie device."""
-    return len(gid) == 16 and gid.startswith(GID_PREFIX)
+    return len(gid) == 16 and gid.startswith(SHM_GID_PREFIX)
 
 
 class SenderName(NamedTuple):
@@ -119,21 +121,26 @@ class SenderName(NamedTuple):
 
     gid: bytes
     is_main: bool
-    """Whether this is the device's control socket. Any process can bind the temporary names."""
+    """Whether this is the device's abstract control socket. Any process can bind the temporary
+    names, or a file of the same name elsewhere."""
 
 
-def read_sender_name(name: object) -> SenderName | None:
+def read_sender_name(address: str | bytes | None) -> SenderName | None:
     """Parse a sender's socket name; return ``None`` if it names no pcie device."""
-    if not isinstance(name, bytes) or not name.startswith(_NAME):
+    # Python gives a path as text, and an abstract name as bytes that begin with NUL.
+    is_path = isinstance(address, str)
+    name = os.fsencode(address or b"")
+    name = os.path.basename(name) if is_path else name[1:]
+    if not name.startswith(NAME_PREFIX):
         return None
     device, also, digits = name.partition(_SENDER)
     if also and len(digits) != _SENDER_DIGITS:
         return None
     try:
-        gid = bytes.fromhex(device[len(_NAME) :].decode())
+        gid = bytes.fromhex(device[len(NAME_PREFIX) :].decode())
     except ValueError:
         return None
     # Another spelling of the same number is another socket's name.
     if not is_local(gid) or device != socket_name(gid):
         return None
-    return SenderName(gid, is_main=not also)
+    return SenderName(gid, is_main=not also and not is_path)

@@ -14,7 +14,6 @@ import numpy as np
 
 from emulator.pcie import layout
 from emulator.pcie.mapping import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
-from emulator.pcie.messages import bell_name
 from emulator.pcie.state import State
 from kvlane.errors import CapacityError, ProtocolError
 from kvlane.native._sleep_kernels import load_word, store_word
@@ -77,6 +76,7 @@ class Introduction:
     """The board's address in the peer's process, used to probe access to its memory."""
     pidfd: int = -1
     """The peer's pidfd, if Linux provided one. The message's receiver closes it."""
+    bell_address: bytes = b""
 
 
 class PeerDevice:
@@ -95,7 +95,7 @@ class PeerDevice:
         self.pidfd = os.dup(came) if came >= 0 else pidfd_open(self.pid)
         self.maps = new_records(layout.MAP, layout.MAP_CAPACITY)
         self._mappings: dict[int, Mapping] = {}
-        self.bell_address = np.frombuffer(_AF_UNIX + bell_name(self.gid), np.uint8)
+        self.bell_address = np.frombuffer(_AF_UNIX + introduction.bell_address, np.uint8)
 
     def map(self, map_id: int, fd: int) -> None:
         """Map one of the peer's allocations. On failure, copies use system calls instead."""
@@ -221,6 +221,8 @@ class QpLink:
         self.remote: QpEndpoint | None = None
         self.awaits_peer = False
         """Whether ``connect`` was called and the peer's CONNECT has not arrived yet."""
+        self.other_users_gid = b""
+        """The last device whose CONNECT was refused because of its user."""
         self.is_open = True
 
     def awaits(self, gid: bytes, number: int) -> bool:

@@ -180,6 +180,10 @@ class End:
         cannot_reach()
         cannot_be_reached()
 
+    def run(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Call a function in this end's process."""
+        return function(*args)
+
     def warnings(self) -> list[str]:
         """Return the link's warnings since the last call."""
         texts, self._warnings.texts = self._warnings.texts, []
@@ -254,9 +258,9 @@ class EndProcess:
     def go_on(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
-    def renew(self) -> None:
-        """Another ``End`` in place of the present one."""
-        self.call("renew")
+    def renew(self, **options: Any) -> None:
+        """Another ``End`` in place of the present one, with these options of its device."""
+        self.call("renew", **options)
 
     def end(self) -> None:
         self.process.kill()
@@ -286,7 +290,7 @@ def _serve(link: Connection, prepare: Callable[[], None] | None) -> None:
             return
         if method == "renew":
             end.close()
-            end = End(PcieDevice())
+            end = End(PcieDevice(**options))
             link.send(None)
             continue
         try:
