@@ -394,7 +394,7 @@ def open_device(options: Mapping[str, object]) -> EmulatedDevice | PcieDevice:
 
 def _open_pcie(options: NicOptions, device_count: int) -> PcieDevice:
     channels = options.channels or automatic_channels(device_count)
-    return PcieDevice(channels=channels, directory=options.directory)
+    return PcieDevice(channels=channels, directory=options.directory, revocable=options.revocable)
 
 
 def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
@@ -408,7 +408,7 @@ def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
                 f"{host} is IPv6, and the udp link has IPv4 only; name an IPv4 address"
             )
         listen = f"{'127.0.0.1' if host == '0.0.0.0' else host}:0"
-        chosen = replace(chosen, channels=0, directory="")
+        chosen = replace(chosen, channels=0, directory="", revocable=False)
         chosen = replace(chosen, link=UDP, listen=listen, pcap="", trace="")
     device = EmulatedDevice(chosen, None if is_raw else VirtualAddressing())
     facts = device.nic, device.pd, device.mtu_bytes, host

@@ -63,6 +63,11 @@ class NicOptions(SharedNicOptions):
         "empty admits only this user in this network namespace.",
         rule="Both ends need the same directory. Whoever can write it is trusted.",
     )
+    revocable: bool = setting(
+        False,
+        "Whether closing a queue pair or region of the pcie link also takes the memory from a "
+        "peer that is stopped in mid-copy. Memory that is not from alloc is then copied twice.",
+    )
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for a bad value or combination."""
@@ -77,6 +82,8 @@ class NicOptions(SharedNicOptions):
             raise ConfigError(f"channels: only the pcie link has them; write link: {PCIE}, or 0")
         elif self.directory:
             raise ConfigError(f"directory: only the pcie link has one; write link: {PCIE}")
+        elif self.revocable:
+            raise ConfigError(f"revocable: only the pcie link needs it; write link: {PCIE}")
         links.require_batching(self.link, self.batching)
         links.require_switch(self.link, self.switch)
         links.require_line_rate(self.congestion_bps, self.dcqcn)

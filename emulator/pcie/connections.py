@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.control_socket import ControlSocket, File, Received
-from emulator.pcie.layout import CHANNEL_BYTES, MAX_OFFERS, MESSAGES_PER_TURN
+from emulator.pcie.layout import CHANNEL_BYTES, HIDDEN_BOARD, MAX_OFFERS, MESSAGES_PER_TURN
 from emulator.pcie.mapping import Mapping, map_of_peer
 from emulator.pcie.messages import Message, MessageKind, Refusal, is_local, refusal_text
 from emulator.pcie.peers import Copy, Introduction, PeerDevice, Peers, QpLink, Reach
@@ -23,6 +23,8 @@ from kvlane.verbs.protocols import QpEndpoint
 _log = logging.getLogger(__name__)
 QUIET_TIMEOUT_S = 2.0
 """A peer that needs longer for one copy of 256 KiB is considered stopped."""
+REVOCABLE_QUIET_TIMEOUT_S = 0.25
+"""The same for a revocable device. It outlasts two periods of a processor quota."""
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 10e-6, 1e-3
 
 
@@ -94,7 +96,8 @@ class Connections:
         self.attend()
         if qp.other_users_gid == remote.gid:
             raise VerbsError(f"no memory is shared: {refusal_text(Refusal.OTHER_USER)}")
-        hello = Message(MessageKind.CONNECT, qp.handle, remote.qp_num, self._board.address)
+        board_address = HIDDEN_BOARD if self._allocations.revocable else self._board.address
+        hello = Message(MessageKind.CONNECT, qp.handle, remote.qp_num, board_address)
         self._send(remote.gid, hello, (qp.channel, self._board))
         qp.remote = remote
         qp.awaits_peer = True
@@ -392,8 +395,8 @@ class Connections:
 
     def await_quiet(
         self, lock: AbstractContextManager[None], buffer: object, only: QpLink | None = None
-    ) -> None:
-        """Wait for the peers' running copies, on all queue pairs or ``only`` one.
+    ) -> bool:
+        """Wait for running copies, on all queue pairs or ``only`` one; return whether all ended.
 
         The lock is released between polls. A peer that times out is stopped or hostile and is given
         up. ``buffer`` is then kept until that process dies, so the memory is not reused.
@@ -401,13 +404,19 @@ class Connections:
         with lock:
             qps = [*self.qps.values(), *self.parting] if only is None else [only]
             copies = [Copy(qp.channel, qp.peer) for qp in qps if qp.peer is not None]
+            early = [qp for qp in qps if self._allocations.revocable and qp.has_early_copy()]
+            for qp in early:
+                if qp.is_open:
+                    self._fail(qp)
             if all(copy.has_ended() for copy in copies):
-                return
+                return not early
             self._waits += 1
             for copy in copies:
                 copy.peer.users += 1
         try:
             self._await_copies(lock, copies)
+            with lock:
+                return not early and all(copy.has_ended() for copy in copies)
         finally:
             with lock:
                 self._waits -= 1
@@ -419,7 +428,9 @@ class Connections:
 
     def _await_copies(self, lock: AbstractContextManager[None], copies: list[Copy]) -> None:
         """Poll until each copy has ended; give up the peers that miss the deadline."""
-        deadline_s, pause_s = time.monotonic() + QUIET_TIMEOUT_S, 0.0
+        timeout_s = REVOCABLE_QUIET_TIMEOUT_S if self._allocations.revocable else QUIET_TIMEOUT_S
+        deadline_s = time.monotonic() + timeout_s
+        pause_s = 0.0
         while True:
             with lock:
                 late = time.monotonic() > deadline_s

@@ -44,6 +44,8 @@ class PcieRegion:
         self.addr = int(buffer.ctypes.data)
         self.length = int(buffer.nbytes)
         self.lkey = self.rkey = key
+        self.was_shared = False
+        """Whether peers were ever told to reach it through a mapping."""
 
     def close(self) -> None:
         """Deregister: no access after this returns."""
@@ -141,21 +143,31 @@ class PcieDevice:
     protection = "local"
 
     def __init__(
-        self, reach: Reach = why_not_reached, channels: int = AUTO_CHANNELS, *, directory: str = ""
+        self,
+        reach: Reach = why_not_reached,
+        channels: int = AUTO_CHANNELS,
+        *,
+        directory: str = "",
+        revocable: bool = False,
     ) -> None:
         kernels.compile_kernels()
         socket = ControlSocket(directory)
         self.state = State()
         self._context = self.state.context
         self._board = Board()
-        self._allocations = Allocations()
+        self._allocations = Allocations(revocable=revocable)
+        self._revocable = revocable
+        self._bounced_keys: set[int] = set()
+        """A revocable device's remote keys of memory that is not shared."""
         self._loans: dict[int, int] = {}
         """The ID of each borrowed allocation, by the key of its region."""
         self._kick = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._connections = Connections(socket, self.state, self._board, self._allocations, reach)
         self._context.board = self._board.address
         self._context.pid = os.getpid()
-        self._context.reaches_itself = int(reach(os.getpid(), self._board.address) == 0)
+        self._context.reaches_itself = (
+            not revocable and reach(os.getpid(), self._board.address) == 0
+        )
         self._context.kick_fd = self._kick
         self._channels = Channels(channels)
         self._context.channels = self._channels.address
@@ -177,8 +189,8 @@ class PcieDevice:
 
     @property
     def moves_alone(self) -> bool:
-        """Whether transfers need no help from the memory's owner: none was bounced so far."""
-        return not self._context.bounced_bytes
+        """Whether transfers need no help from the memory's owner: none was or will be bounced."""
+        return not self._context.bounced_bytes and not self._bounced_keys
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Zeroed pages that peers can map."""
@@ -201,7 +213,7 @@ class PcieDevice:
                 found = self._allocations.borrow(int(buffer.ctypes.data), int(buffer.nbytes))
             if found is None:
                 advise_huge_pages(int(buffer.ctypes.data), int(buffer.nbytes))
-            elif access & REMOTE:
+            elif access & REMOTE and not found[0].is_withdrawn:
                 allocation, offset = found
                 place = (allocation.map_id, offset)
                 self._connections.announce(allocation)
@@ -214,6 +226,9 @@ class PcieDevice:
             if loan is not None:
                 self._loans[key] = loan
             self._regions[key] = PcieRegion(self, buffer, key)
+            self._regions[key].was_shared = place != NOWHERE
+            if self._revocable and access & REMOTE and place == NOWHERE:
+                self._bounced_keys.add(key)
             return self._regions[key]
 
     def deregister(self, region: PcieRegion, buffer: NDArray[np.uint8]) -> None:
@@ -224,12 +239,32 @@ class PcieDevice:
             is_first = self._regions.pop(region.lkey, None) is not None
             if is_first:
                 self._board.revoke(region.lkey)
-        self._connections.await_quiet(self.lock, buffer)
+                self._bounced_keys.discard(region.lkey)
+        if not self._revocable:
+            self._connections.await_quiet(self.lock, buffer)
+        elif region.was_shared and not self._connections.await_quiet(self.lock, None):
+            self._take_memory_back()
         with self.lock:
             if is_first:
                 self._board.forget(region.lkey)
             self._end_loan(self._loans.pop(region.lkey, None))
             self._release_if_closed()
+
+    def _take_memory_back(self) -> None:
+        """Detach all shared memory, since a stopped peer may finish its copy to any part of it."""
+        with self.lock:
+            shared = self._allocations.announced()
+            for allocation in shared:
+                allocation.is_withdrawn = True
+            for key, region in self._regions.items():
+                if region.was_shared:
+                    self._board.unshare(key)
+                    self._bounced_keys.add(key)
+        # The running copies of other peers must land before the pages are replaced.
+        self._connections.await_quiet(self.lock, None)
+        with self.lock:
+            for allocation in shared:
+                self._allocations.detach(allocation)
 
     def _end_loan(self, map_id: int | None) -> None:
         if map_id is not None:
@@ -265,7 +300,9 @@ class PcieDevice:
             elif self._released:
                 return
         # Wait even if another thread closed it, so that no write lands after this returns.
-        self._connections.await_quiet(self.lock, None, qp)
+        is_quiet = self._connections.await_quiet(self.lock, None, qp)
+        if self._revocable and not is_quiet:
+            self._take_memory_back()
         with self.lock:
             self._connections.part(qp)
             self._release_if_closed()

@@ -26,6 +26,8 @@ REGION_CAPACITY = 1 << 16
 REGION_INDEX_MASK = REGION_CAPACITY - 1
 """A key is the index of its region, with random bits above."""
 NO_MAP = -1
+HIDDEN_BOARD = 0
+"""The board address in a revocable device's CONNECT. The probe at it fails, so peers bounce."""
 
 REGION = np.dtype(
     [
@@ -38,6 +40,8 @@ REGION = np.dtype(
         ("_spare", "i8", 2),
     ]
 )
+REGION_MAP_ID = 32
+"""Offset of ``map_id``."""
 BOARD_BYTES = BOARD_REGIONS + REGION_CAPACITY * REGION.itemsize
 assert REGION.itemsize == CACHE_LINE_BYTES
 
@@ -165,7 +169,8 @@ CONTEXT = np.dtype(
         ("messages_dropped", "i8"),  # invalid messages, and those that lost their descriptors
     ]
 )
-COUNTERS = tuple(CONTEXT.names or ())[-12:]
+_CONTEXT_FIELDS = tuple(CONTEXT.names or ())
+COUNTERS = _CONTEXT_FIELDS[_CONTEXT_FIELDS.index("tx_bytes") :]
 SCRATCH_WORDS = 32
 
 QP = np.dtype(

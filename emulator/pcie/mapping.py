@@ -19,12 +19,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
+from kvlane.native._sleep_kernels import add_to_word
 from kvlane.system import descriptors
 
 _STATUS_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` in stat(2)."""
 _SEALS = descriptors.F_SEAL_SHRINK | descriptors.F_SEAL_GROW
 _MAP_FIXED = 0x10  # mmap has no name for it
+_MAP_NORESERVE = 0x4000
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 _MADV_HUGEPAGE = 14
 _MADV_POPULATE_WRITE = 23
@@ -52,6 +54,7 @@ class Mapping:
         wish = _free_huge_pages(nbytes) if is_large else 0
         self.address = _mmap(wish, nbytes, protection, mmap.MAP_SHARED, fd)
         self.nbytes = nbytes
+        self.is_private = False
         if is_large:
             advise_huge_pages(self.address, nbytes)
 
@@ -70,7 +73,7 @@ class Mapping:
 
     def keep_to_itself(self, fd: int) -> None:
         """Make the mapping copy-on-write, or a private copy if ``fd`` is closed (negative)."""
-        if not self.nbytes:
+        if not self.nbytes or self.is_private:
             return
         try:
             # Try elsewhere first: if huge pages are short, the current mapping must survive.
@@ -81,6 +84,20 @@ class Mapping:
             flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
             _mmap(self.address, self.nbytes, _READ_WRITE, flags, -1)
             ctypes.memmove(self.address, copied, self.nbytes)
+
+    def make_private(self, fd: int) -> None:
+        """Make the mapping copy-on-write in one step. Unwritten pages still show the file."""
+        if self.is_private:
+            return
+        flags = mmap.MAP_PRIVATE | _MAP_FIXED | _MAP_NORESERVE
+        _mmap(self.address, self.nbytes, _READ_WRITE, flags, fd)
+        self.is_private = True
+
+    def copy_all_pages(self) -> None:
+        """Give a private mapping its own copy of each page, and lose no other thread's write."""
+        if _libc.madvise(self.address, self.nbytes, _MADV_POPULATE_WRITE) != 0:  # before Linux 5.14
+            for page in range(self.address, self.address + self.nbytes, mmap.PAGESIZE):
+                add_to_word(page, 0)
 
     def close(self) -> None:
         """Unmap."""
@@ -158,13 +175,13 @@ class SharedFile:
             self.fd = -1
 
 
-def shared_memory(nbytes: int) -> SharedFile:
+def shared_memory(nbytes: int, *, may_use_pool: bool = True) -> SharedFile:
     """Allocate and populate zeroed memory that peers may map, in huge pages if possible.
 
     Raise ``VerbsError`` without memory, or ``CapacityError`` without file descriptors.
     """
     try:
-        shared = _in_reserved_huge_pages(nbytes)
+        shared = _in_reserved_huge_pages(nbytes) if may_use_pool else None
         if shared is None:
             shared = SharedFile(_NAME, _whole(max(nbytes, 1), mmap.PAGESIZE))
             if not shared.mapping.populate():

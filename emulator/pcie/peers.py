@@ -165,6 +165,8 @@ class Peers:
         self._by_gid[peer.gid] = peer
         self._free.pop()
         self._enter(peer, self._reach(introduction.pid, introduction.board_address))
+        if introduction.board_address == layout.HIDDEN_BOARD:
+            self.table.is_bounced[peer.index] = 2  # the peer wants it, so no warning is due
         return peer, True
 
     def _enter(self, peer: PeerDevice, why_not_reached: int) -> None:
@@ -240,6 +242,12 @@ class QpLink:
     def _is_remote(self, gid: bytes, number: int) -> bool:
         remote = self.remote
         return remote is not None and (remote.gid, remote.qp_num) == (gid, number)
+
+    def has_early_copy(self) -> bool:
+        """Whether a peer is copying although its CONNECT has not been read yet."""
+        if self.peer is not None or not self.channel.mapping.nbytes:
+            return False
+        return bool(load_word(self.channel.mapping.address + layout.CHANNEL_ACTIVE) & 1)
 
     def tell_closed(self) -> None:
         """Write a verdict into the channel, so that the peer starts no new request."""

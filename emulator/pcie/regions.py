@@ -34,12 +34,15 @@ class Allocation:
     announced: bool = False
     is_borrowed: bool = False
     """True for memory of another device in this process; only the descriptor is this device's."""
+    is_withdrawn: bool = False
+    """True once peers must not use their mappings of it; transfers are then bounced."""
 
 
 class Allocations:
     """A device's live allocations."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, revocable: bool = False) -> None:
+        self.revocable = revocable
         self._by_start: dict[int, Allocation] = {}
         self._starts: list[int] = []
         self._free_ids = deque(range(layout.MAP_CAPACITY))
@@ -55,7 +58,8 @@ class Allocations:
             raise CapacityError(
                 f"{layout.MAP_CAPACITY} allocations are in use; allocate fewer and larger ones"
             )
-        shared = shared_memory(nbytes)
+        # The pool of huge pages may have no room for the copy that ``detach`` makes.
+        shared = shared_memory(nbytes, may_use_pool=not self.revocable)
         start = shared.mapping.address
         bisect.insort(self._starts, start)
         self._by_start[start] = Allocation(shared, self._free_ids.popleft())
@@ -82,9 +86,12 @@ class Allocations:
     def borrow(self, addr: int, length: int) -> tuple[Allocation, int] | None:
         """Find a range in another device's allocations, so that peers can map it through this one.
 
-        The caller keeps the memory alive until ``give_back``.
+        The caller keeps the memory alive until ``give_back``. A revocable device neither borrows
+        nor lends, because ``detach`` would cut off the other device's peers.
         """
         for other in list(_allocations):
+            if self.revocable or other.revocable:
+                continue
             for start, theirs in list(other._by_start.items()):
                 is_inside = 0 <= addr - start <= theirs.shared.mapping.nbytes - length
                 if is_inside and self._free_ids and (shared := theirs.shared.duplicate()):
@@ -100,8 +107,17 @@ class Allocations:
             self._returned.append(map_id)
 
     def announced(self) -> list[Allocation]:
-        """Return the allocations that peers have been told to map."""
-        return [a for a in (*self._by_start.values(), *self._borrowed.values()) if a.announced]
+        """Return the allocations that peers have been told to map, except detached ones."""
+        every = (*self._by_start.values(), *self._borrowed.values())
+        return [each for each in every if each.announced and each.shared.fd >= 0]
+
+    def detach(self, allocation: Allocation) -> None:
+        """Move an allocation to private pages at the same address. Peers keep the old pages."""
+        shared = allocation.shared
+        if shared.fd >= 0:
+            shared.mapping.make_private(shared.fd)
+            shared.mapping.copy_all_pages()
+            shared.close_file()
 
     def sweep(self) -> list[int]:
         """Free the garbage-collected allocations; return the IDs that peers must unmap."""
@@ -180,6 +196,11 @@ class Board:
     def revoke(self, key: int) -> None:
         """Invalidate a key. Copies that have already started may still be running."""
         store_word(self._key_address(key & layout.REGION_INDEX_MASK), 0)
+
+    def unshare(self, key: int) -> None:
+        """Make peers bounce a region. Copies that have already started may still be running."""
+        entry = self._key_address(key & layout.REGION_INDEX_MASK)
+        store_word(entry + layout.REGION_MAP_ID, layout.NO_MAP)
 
     def forget(self, key: int) -> None:
         """Free a revoked key's entry, once no peer copies with the key."""

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from emulator.pcie.device import PcieDevice, PcieQp
 from emulator.pcie.peers import why_not_reached
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpEndpoint, QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.verbs_backends import ALL_ACCESS, PATIENCE_S, completions
@@ -158,11 +158,14 @@ class End:
         self.deregister(name)
         del self._memory[name]
 
-    def copy_for_ever(self, qp: int, local: Place, remote: Place) -> None:
-        """Write one piece of memory to another until this process is killed."""
+    def copy_for_ever(
+        self, qp: int, local: Place, remote: Place, opcode: WrOpcode = WrOpcode.RDMA_WRITE
+    ) -> None:
+        """Repeat a transfer until it fails, or this process is killed."""
         while True:
-            self.request(qp, WrOpcode.RDMA_WRITE, local, remote)
-            self.completions(1)
+            self.request(qp, opcode, local, remote)
+            if self.completions(1)[0].status != WcStatus.SUCCESS:
+                return
 
     def counters(self) -> dict[str, int]:
         return self.device.counters()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import threading
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,10 +11,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from emulator.backend import open_device
+from emulator.pcie import mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
+from tests.support.waiting import wait_until
 
 _NBYTES = 8 << 20
 _TRIES = 1000
@@ -53,6 +57,10 @@ def stop_in_mid_copy(victim: End, writer: EndProcess) -> None:
     local = writer.call("alloc", "local", _NBYTES)
     connect(victim, writer, 0)
     writer.start("copy_for_ever", 0, local, target)
+    stop_when_active(victim, writer)
+
+
+def stop_when_active(victim: End, writer: EndProcess) -> None:
     words = victim.channel(0)
     seen = 0
     for _ in range(_TRIES):
@@ -146,3 +154,108 @@ def test_an_owner_that_is_killed_ends_what_it_was_to_copy(opcode: WrOpcode) -> N
     finally:
         near.end()
         far.end()
+
+
+@pytest.fixture
+def revocable() -> Iterator[End]:
+    end = End(open_device({"link": "pcie", "revocable": True}))
+    yield end
+    end.close()
+
+
+@pytest.fixture(scope="module")
+def lasting_process() -> Iterator[EndProcess]:
+    process = EndProcess()
+    yield process
+    process.end()
+
+
+@pytest.fixture
+def peer(lasting_process: EndProcess) -> Iterator[EndProcess]:
+    lasting_process.renew()
+    yield lasting_process
+    lasting_process.go_on()
+
+
+def drive_until_failed(victim: End, peer: EndProcess) -> None:
+    """Resume a peer in ``copy_for_ever``, and serve it until its transfer fails."""
+    peer.go_on()
+    wait_until(lambda: not victim.device.progress() and victim.state(0) != QpState.RTS)
+    peer.result()
+
+
+@pytest.mark.hard
+@pytest.mark.slow
+@pytest.mark.parametrize("closed", ["queue pair", "region"])
+@pytest.mark.parametrize("kind", ["alloc", "borrow"])
+@pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
+def test_a_stopped_peer_loses_revocable_memory(
+    revocable: End, peer: EndProcess, opcode: WrOpcode, kind: str, closed: str
+) -> None:
+    target = getattr(revocable, kind)("target", _NBYTES)
+    assert revocable.device.moves_alone == (kind == "alloc")
+    local = peer.call("alloc", "local", _NBYTES)
+    connect(revocable, peer, 0)
+    peer.start("copy_for_ever", 0, local, target, opcode)
+    if kind == "alloc":
+        stop_when_active(revocable, peer)
+    else:
+        copied = "rx_bytes" if opcode is WrOpcode.RDMA_WRITE else "tx_bytes"
+        wait_until(lambda: revocable.device.progress() and revocable.counters()[copied])
+        peer.stop()
+    # A write after the close would copy the pages itself, and hide one that was left shared.
+    if opcode is WrOpcode.RDMA_WRITE:
+        revocable.memory("target")[:] = 7
+    if closed == "region":
+        revocable.deregister("target")
+    else:
+        revocable.close_qp(0)
+    if opcode is WrOpcode.RDMA_READ:
+        revocable.memory("target")[:] = 7
+    drive_until_failed(revocable, peer)
+    assert (revocable.memory("target") == 7).all()
+    assert not np.frombuffer(peer.call("content", "local"), np.uint8).any()
+    assert peer.call("warnings") == []
+
+
+@pytest.mark.slow
+def test_detached_memory_still_serves_other_peers(revocable: End, peer: EndProcess) -> None:
+    spare = revocable.alloc("spare", 4096)
+    stop_in_mid_copy(revocable, peer)
+    well = End(PcieDevice())
+    try:
+        ours, theirs = revocable.open_qp(), well.open_qp()
+        well.connect(0, ours)
+        revocable.connect(1, theirs)
+        local = well.alloc("local", 4096)
+        well.fill("local", b"x" * 4096)
+        well.device.progress()
+        revocable.close_qp(0)
+        drive_until_failed(revocable, peer)
+        well.request(0, WrOpcode.RDMA_WRITE, local, spare)
+        revocable.device.progress()
+        assert well.completions(1)[0].status == WcStatus.SUCCESS
+        assert revocable.content("spare") == b"x" * 4096
+    finally:
+        well.close()
+
+
+@pytest.mark.parametrize("can_populate", [True, False])
+def test_detaching_loses_no_write_of_another_thread(monkeypatch, can_populate: bool) -> None:
+    if not can_populate:
+        monkeypatch.setattr(mapping, "_MADV_POPULATE_WRITE", -1)  # unknown, as before Linux 5.14
+    shared = mapping.shared_memory(1 << 20, may_use_pool=False)
+    peers = mapping.map_of_peer(shared.fd)
+    written, untouched = np.split(shared.mapping.words(), 2)
+    thread = threading.Thread(target=lambda: [np.add(written, 1, out=written) for _ in range(500)])
+    thread.start()
+    try:
+        shared.mapping.make_private(shared.fd)
+        shared.mapping.copy_all_pages()
+        peers.words()[:] = -1
+    finally:
+        thread.join()
+    assert (written == 500).all()
+    assert not untouched.any()
+    peers.close()
+    shared.close()
