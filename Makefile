@@ -162,8 +162,9 @@ copies-soak: setup ## Destroy and partition members with copies, and scale a clu
 roce-soak: setup ## Run a million operations over faulty links; ARGS='--operations n --seed n'
 	$(BIN)/python -m tests.soak.roce $(ARGS)
 
-fuzz-soak: setup ## Fuzz the NIC and the NVMe target; ARGS='--minutes n --seed n'
+fuzz-soak: setup ## Fuzz the NIC, TCP and the NVMe target; ARGS='--minutes n --seed n'
 	$(BIN)/python -m tests.soak.fuzz $(ARGS)
+	$(BIN)/python -m tests.soak.tcp $(ARGS)
 	$(BIN)/python -m tests.soak.nvmeof $(ARGS)
 
 crash-soak: setup ## Test the segment log, an agent and backups against kills and power failures

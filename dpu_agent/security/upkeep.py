@@ -16,7 +16,8 @@ _LOOK_EVERY_S = 0.25
 _COUNT_EVERY_S = 1.0
 _ITSELF = "agent"
 REJECTED = re.compile(
-    r"^link_psp_(?!unsent)|remote_access_err|^rx_(runt|icrc|bad|unknown|wrong)|^refused_messages_total$"
+    r"^link_psp_(?!unsent)|remote_access_err|^rx_(runt|icrc|bad|unknown|wrong)"
+    r"|^refused_messages_total$|^tcp_\w+_errors$"
 )
 """Counters of packets that a NIC or a member has rejected."""
 _log = logging.getLogger(__name__)

@@ -74,6 +74,8 @@ HOSTS = (
     Host("team-a/vllm Qwen/Qwen3-8B rank 0", tenant="team-a"),  # the agents' settings encrypt
     Host("team-b", AES, "team-b"),
 )
+TRANSPORTS = ("tcp", "udp", "shm")
+"""Hosts take them in turn, and a member prefers another one after each start."""
 CODED = Host("coded", f"fast,{AES}")
 
 
@@ -96,7 +98,10 @@ class Member:
     def dpu(self, host: Host) -> SyncDpu:
         if host not in self.sessions:
             config = DriverConfig(
-                pipeline=host.pipeline, staging_bytes=1 << 20, cache_layout=LAYOUT
+                pipeline=host.pipeline,
+                staging_bytes=1 << 20,
+                cache_layout=LAYOUT,
+                transports=TRANSPORTS[(self.run + len(self.sessions)) % len(TRANSPORTS)],
             )
             namespace = Namespace(name=host.namespace, kv_dtype="bfloat16" * (host is CODED))
             self.sessions[host] = host_driver.connect_sync(
@@ -466,6 +471,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
     def _options(self, member: Member) -> Iterator[str]:
         yield f"--nvme={':'.join(map(str, member.directories))}"
         yield shared(answer_timeout_ms=2000, call_timeout_ms=5000, copies=self._copies)
+        first = (member.run + 1) % len(TRANSPORTS)
+        yield f"--set=device.transports=[{','.join(TRANSPORTS[first:] + TRANSPORTS[:first])}]"
         yield from ("--nvme-capacity=32MiB", "--nvme-segment=2MiB")
         for setting in ("target", "restore_from"):
             yield f"--set=backup.{setting}={member.folder / 'target'}"

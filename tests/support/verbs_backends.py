@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ BACKENDS: dict[str, tuple[str, dict[str, object]]] = {
     "pyverbs": ("pyverbs", {}),
     "pcie": ("emulator", {"link": "pcie"}),
     "tcp": ("tcp", {}),
+    "tcp-tls": ("tcp", {}),
 }
 """A backend's name in tests -> its registered name and device options."""
 UNDER_RUN = os.environ.get("KVLANE_TEST_VERBS")
@@ -43,6 +45,9 @@ def device_of(backend: str) -> Iterator[Device]:
     with nullcontext() if UNDER_RUN else installed(FabricConfig()):
         name, options = BACKENDS.get(backend, (backend, {}))
         device = open_device(name, options)
+        if backend == "tcp-tls":
+            create = device.create_qp
+            device.create_qp = lambda cq, chosen: create(cq, replace(chosen, protected=True))
         try:
             yield device
         finally:
