@@ -26,7 +26,7 @@ class SecurityConfig:
     )
     data_path: str = setting(
         "",
-        "psp refuses sessions whose packets are not encrypted, and plain allows them. Empty "
+        "psp refuses sessions that neither PSP nor TLS encrypts, and plain allows them. Empty "
         "means psp with TLS, else plain.",
         rule="Give all members of a cluster the same value.",
     )

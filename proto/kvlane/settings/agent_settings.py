@@ -230,7 +230,7 @@ class DataConfig:
 
     workers: int = setting(
         0,
-        "Number of worker threads, each with its own port; 0 starts one for every two processors "
+        "Number of worker threads of each transport; 0 starts one for every two processors "
         "that affinity and control group allow, and at least one.",
         rule="A busy worker uses a whole core. UDP ports are consecutive: 3 workers at 4791 use "
         "4791 to 4793; port 0 picks free ones. A raw link, a capture or a trace has one worker.",
