@@ -58,7 +58,8 @@ class Strangers:
         """Return the oldest stranger of the host that has the most, if there are too many."""
         if self._count <= descriptors.most_unidentified():
             return None
-        return next(iter(max(self._by_host.values(), key=len)))
+        of_host = max(self._by_host.values(), key=len)
+        return next(iter(of_host))
 
     def count_refusal(self, arrival: Arrival, cause: str) -> None:
         """Count a refusal. Anyone can cause one, so each cause gets one audit record a second."""
