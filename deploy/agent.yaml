@@ -8,16 +8,11 @@ control:
   listen: "127.0.0.1:50057"
 
 device:
-  # The software NIC, which speaks RoCEv2 over an ordinary UDP socket.
-  verbs: emulator
-  options:
-    # The address at which hosts reach this NIC. For hosts on other machines, use the DPU's address
-    # on their network. 0.0.0.0 does not work, because queue pairs advertise this address. Each lane
-    # (data.workers) takes one port, counting up from this one; open them all in the firewall.
-    listen: "127.0.0.1:4791"
-    # 0 takes the largest RoCE MTU that fits the interface of that address: 1024 on Ethernet,
-    # 4096 on loopback and with jumbo frames. Each host does the same; the smaller one is used.
-    mtu_bytes: 0
+  # Empty lets each host take the best transport that works; see docs/network.md.
+  transports: []
+  # A folder through which other users and containers get shared memory. The agent trusts whoever
+  # can open it.
+  shared_directory: ""
 
 store:
   # Leave 4 GB of memory, and more for the index of an SSD tier.
@@ -51,7 +46,7 @@ sessions:
   watch_grace_ms: 10000
 
 data:
-  # The number of lanes: threads that serve commands, each with its own port and sessions.
+  # The number of lanes: threads that serve commands, each with its own sessions.
   # 0 starts one for every two available processors.
   workers: 0
 

@@ -17,7 +17,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.control.health import LIVENESS
 from dpu_agent.runtime.draining import longest_stop_ms
 from dpu_agent.runtime.features import CATALOGUE
-from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
+from kvlane.limits import DEFAULT_CONTROL_PORT
 from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.system.release import installed_release
 from kvlane_tools.command_line.main import main
@@ -40,6 +40,7 @@ VALUES = {
     "everything": {
         "serviceDaemonSet": FROM_DPF,
         "stateHostPath": "/mnt/a b: #c",
+        "sharedHostPath": "/run/a b #c",
         "tlsSecret": "123",
         "config": {"store": {"capacity_bytes": 1 << 30}, "cluster": {"key_file": "/keys/ring"}},
         "extraArgs": ["--set=cluster.listen=$(POD_IP):50058"],
@@ -88,6 +89,8 @@ def test_the_parts_of_a_scaled_cluster_name_each_other() -> None:
         "None",
         members["spec"]["serviceName"],
     )
+    (shared,) = (each for each in service["spec"]["ports"] if each["port"] == DEFAULT_CONTROL_PORT)
+    assert (shared["name"], shared["appProtocol"]) == ("tcp-control", "tcp")
     assert service["spec"]["selector"] == pod["metadata"]["labels"]
     assert parts["PodDisruptionBudget"]["spec"]["selector"] == members["spec"]["selector"]
     assert "--set=cluster.seeds=[kv-members.default.svc:50058]" in arguments_of(pod["spec"])
@@ -179,8 +182,8 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
     ports = {each["name"]: each["containerPort"] for each in container["ports"]}
     assert ports == {name: parse_endpoint(each)[1] for name, each in listens.items() if each}
     assert ports["control"] == DEFAULT_CONTROL_PORT
-    if config.device.verbs == "emulator":
-        assert parse_endpoint(config.device.options["listen"])[1] == ROCE_V2_UDP_PORT
+    assert "listen" not in config.device.options
+    assert config.device.shared_directory == VALUES.get(name, {}).get("sharedHostPath", "")
     assert container["readinessProbe"]["grpc"] == {"port": ports["health"]}
     for probe in "startupProbe", "livenessProbe":
         assert container[probe]["grpc"] == {"port": ports["health"], "service": LIVENESS}
@@ -194,6 +197,7 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
     }
     paths |= {
         config.nvme.directories,
+        config.device.shared_directory,
         config.security.tls_directory,
         os.path.dirname(config.cluster.key_file),
     }

@@ -12,7 +12,6 @@ import pytest
 import yaml
 
 from dpu_agent.config import AgentConfig, DeviceConfig
-from emulator.nic.options import AUTO_MTU, NicOptions
 from kvlane.hardware.options import HardwareOptions
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
 from kvlane.settings.config import load_file, load_mapping
@@ -51,17 +50,14 @@ def check_command(words: list[str]) -> None:
     assert {word for word in words if word.startswith("-")} <= known
 
 
-def test_example_configuration_is_the_default_but_for_the_port_of_the_nic() -> None:
+def test_example_configuration_is_the_default() -> None:
     config, default = agent_config(), AgentConfig()
     assert config.control == default.control
     assert config.store == default.store
     assert config.sessions == default.sessions
     assert config.metrics == default.metrics
     assert config.events == default.events
-    assert config.device.verbs == default.device.verbs == "emulator"
-    nic = load_mapping(NicOptions, config.device.options)
-    assert nic == NicOptions(listen=f"127.0.0.1:{ROCE_V2_UDP_PORT}")
-    assert config.device.options["mtu_bytes"] == AUTO_MTU
+    assert config.device == default.device
 
 
 def test_example_for_rdma_devices_differs_in_the_device_alone() -> None:
@@ -84,11 +80,23 @@ def test_the_drop_in_for_rdma_devices_lifts_what_the_unit_forbids() -> None:
 def test_ports_are_those_of_the_contract() -> None:
     config = agent_config()
     assert config.control.listen.endswith(f":{DEFAULT_CONTROL_PORT}")
-    assert str(config.device.options["listen"]).endswith(f":{ROCE_V2_UDP_PORT}")
-    assert image_words("EXPOSE") == [f"{DEFAULT_CONTROL_PORT}/tcp", f"{ROCE_V2_UDP_PORT}/udp"]
+    assert image_words("EXPOSE") == [f"{DEFAULT_CONTROL_PORT}/tcp"]
     prose = (DEPLOY / "README.md").read_text()
     assert f"TCP {DEFAULT_CONTROL_PORT}" in prose
-    assert f"UDP {ROCE_V2_UDP_PORT}" in prose
+
+
+def test_no_file_takes_the_port_of_rdma_cards() -> None:
+    taken = re.compile(rf"(:|[pP]ort: ){ROCE_V2_UDP_PORT}|{ROCE_V2_UDP_PORT}/udp")
+    assert taken.search("listen=$(POD_IP):4791")
+    files = [path for path in DEPLOY.rglob("*") if path.is_file()]
+    assert not [path for path in files if taken.search(path.read_text())]
+
+
+def test_the_printed_container_listens_at_its_published_port() -> None:
+    for text in (CONTAINERFILE, (DEPLOY / "README.md").read_text()):
+        ((port, command),) = re.findall(r"podman run .* -p \d+:(\d+) (.*)", text)
+        check_command(command.split())
+        assert command.endswith(f"--listen 0.0.0.0:{port}")
 
 
 def test_unit_starts_a_command_that_exists() -> None:

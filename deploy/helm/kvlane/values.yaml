@@ -8,6 +8,7 @@ imagePullSecrets: []
 # The agent's file; `kvlane config show` lists the settings. The chart sets the addresses.
 config:
   device:
+    # emulator needs no device, and also serves TCP and shared memory.
     # pyverbs needs an RDMA device among serviceDaemonSet.resources.
     verbs: emulator
   store:
@@ -15,6 +16,9 @@ config:
 
 # A directory on each node for the nvme tier, owned by user 4791. Empty turns the tier off.
 stateHostPath: ""
+# A directory on each node, owned by user 4791. Pods that mount it get shared memory instead of TCP,
+# and the agent trusts them.
+sharedHostPath: ""
 # A Secret with ca.pem, cert.pem and key.pem. Without it, any client that reaches a node is served.
 tlsSecret: ""
 

@@ -62,8 +62,8 @@ spec:
         - --set=control.listen=0.0.0.0:50057
         - --set=control.health_listen=0.0.0.0:50059
         - --set=metrics.listen=0.0.0.0:9464
-        {{- if eq .Values.config.device.verbs "emulator" }}
-        - --set=device.options.listen=$(POD_IP):4791
+        {{- with .Values.sharedHostPath }}
+        - {{ printf "--set=device.shared_directory=%s" (toJson .) | toJson }}
         {{- end }}
         {{- if $hasFiles }}
         - --set=nvme.directories=/var/lib/kvlane
@@ -128,6 +128,9 @@ spec:
         {{- if .Values.tlsSecret }}
         - {name: tls, mountPath: /run/kvlane/tls, readOnly: true}
         {{- end }}
+        {{- with .Values.sharedHostPath }}
+        - {name: shared-directory, mountPath: {{ toJson . }}}
+        {{- end }}
         {{- range .Values.extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
@@ -141,6 +144,9 @@ spec:
     {{- end }}
     {{- with .Values.stateHostPath }}
     - {name: state, hostPath: {path: {{ toJson . }}, type: Directory}}
+    {{- end }}
+    {{- with .Values.sharedHostPath }}
+    - {name: shared-directory, hostPath: {path: {{ toJson . }}, type: Directory}}
     {{- end }}
     {{- with .Values.tlsSecret }}
     - {name: tls, secret: {secretName: {{ toJson . }}, defaultMode: 288}}

@@ -43,8 +43,9 @@ spec:
   publishNotReadyAddresses: true
   selector: {{ $labels }}
   ports:
-    - {name: control, port: 50057}
-    - {name: gossip, port: 50058}
+    # Blocks share these two ports, so a service mesh must pass them on as plain TCP.
+    - {name: tcp-control, port: 50057, appProtocol: tcp}
+    - {name: tcp-gossip, port: 50058, appProtocol: tcp}
     - {name: metrics, port: 9464}
 ---
 apiVersion: policy/v1
