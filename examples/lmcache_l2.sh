@@ -9,7 +9,7 @@ set -eu
 target=${1-}
 if [ -z "$target" ]; then
     target=127.0.0.1:50058
-    kvlane emulate --listen "$target" --link pcie --workers 2 &
+    kvlane agent --listen "$target" --set data.workers=2 &
     trap 'kill $!' EXIT
     until kvlane status "$target" >/dev/null 2>&1; do sleep 1; done
 fi
@@ -19,7 +19,6 @@ lmcache bench l2 --no-skip-verify --num-keys 16 --in-flight 4 --data-size-kb 204
   "module_path": "host_driver.integrations.lmcache",
   "class_name": "KvlaneL2Adapter",
   "adapter_params": {
-    "target": "'"$target"'",
-    "driver": {"device_options": {"link": "pcie"}}}}'
+    "target": "'"$target"'"}}'
 
 kvlane status "$target"

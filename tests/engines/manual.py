@@ -59,7 +59,7 @@ def running(command: list[str], is_ready: Callable[[], bool]) -> Iterator[subpro
 
 @contextmanager
 def printed_agent(command: list[str]) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    """Run a printed ``kvlane emulate``; yield its target and its process."""
+    """Run a printed ``kvlane agent``; yield its target and its process."""
 
     def answers() -> bool:
         return subprocess.run([command[0], "status", target], capture_output=True).returncode == 0

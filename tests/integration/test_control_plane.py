@@ -331,7 +331,7 @@ async def test_nothing_listening_is_told_with_the_way_to_start_an_agent() -> Non
         bound_not_listening.bind(("127.0.0.1", 0))
         target = f"127.0.0.1:{bound_not_listening.getsockname()[1]}"
         client = ControlClient(target, timeout_ms=GIVE_UP_S * 1000)
-        with pytest.raises(AgentUnreachableError, match="kvlane emulate") as caught:
+        with pytest.raises(AgentUnreachableError, match="`kvlane agent`") as caught:
             await asyncio.to_thread(client.get_capabilities)
         assert target in str(caught.value)
         client.close()

@@ -95,7 +95,7 @@ async def test_state_can_be_asked_for(dpu: Dpu) -> None:
 
 
 async def test_nobody_listening_says_how_to_start_an_agent() -> None:
-    with pytest.raises(AgentUnreachableError, match="kvlane emulate"):
+    with pytest.raises(AgentUnreachableError, match="`kvlane agent`"):
         await host_driver.connect("127.0.0.1:1")
 
 

@@ -8,6 +8,7 @@ import re
 import shlex
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -36,7 +37,8 @@ from kvlane.settings.config import parse_endpoint
 from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates
 from kvlane_tools.command_line.main import main
-from tests.support.agent_process import AgentProcess
+from tests.engines.manual import aimed_at, running
+from tests.support.ports import held_address
 from tests.support.repository import ROOT
 from tests.support.secured_agent import HOST, POLICY, SecuredAgent
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -91,18 +93,27 @@ def served_certificate(agent: SecuredAgent, address: str = "") -> str:
         return ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True) or b"")
 
 
+def is_listening(target: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(parse_endpoint(target)) == 0
+
+
 def test_the_manual_leads_to_a_protected_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     block = (ROOT / "docs/security.md").read_text().split("```sh\n")[1].split("```")[0]
-    certs, emulate, *uses = block.splitlines()
+    certs, start, *uses = block.splitlines()
     assert 1 <= len(uses) <= 2
     monkeypatch.chdir(tmp_path)
     assert CliRunner().invoke(main, shlex.split(certs)[1:]).exit_code == 0
-    assert emulate.startswith("kvlane emulate ")
-    with AgentProcess(*shlex.split(emulate.replace(":50057", ":0"))[2:-1]) as started:
+    assert start.startswith("kvlane agent ")
+    command = [str(Path(sys.executable).with_name("kvlane")), *shlex.split(start)[1:-1]]
+    with (
+        held_address() as target,
+        running(aimed_at(target, command), lambda: is_listening(target)),
+    ):
         for line in (*uses, "kvlane status 127.0.0.1:50057 --tls-directory tls/gpu1"):
-            words = shlex.split(line.replace("127.0.0.1:50057", started.control))
+            words = shlex.split(line.replace("127.0.0.1:50057", target))
             done = CliRunner().invoke(main, words[1:])
             assert done.exit_code == 0, done.output
     assert "mutual TLS; PSP required; no policy" in done.output

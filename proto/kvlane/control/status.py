@@ -86,8 +86,8 @@ def error_of(failure: grpc.RpcError, target: str, timeout_ms: int) -> KvlaneErro
                 f"certificate names this address."
             )
         return AgentUnreachableError(
-            f"no kvlane agent answers at {target} ({text}). Start one with `kvlane emulate`, "
-            f"or on the DPU with `kvlane agent --config agent.yaml`, and check the address."
+            f"no kvlane agent answers at {target} ({text}). Start one with `kvlane agent`, "
+            f"and check the address."
         )
     if named is None and code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return DeadlineError(

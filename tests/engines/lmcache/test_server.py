@@ -12,8 +12,8 @@ OBJECTS = CHUNKS_PER_REQUEST * REQUESTS
 
 @pytest.mark.slow
 def test_a_new_server_has_what_the_last_one_stored() -> None:
-    emulate, serve = printed("docs/engines.md", "--l2-adapter")
-    with printed_agent(emulate) as (target, _):
+    start, serve = printed("docs/engines.md", "--l2-adapter")
+    with printed_agent(start) as (target, _):
         with LmcacheServer(aimed_at(target, serve)) as server:
             first = server.run_client()
             assert len(first) == REQUESTS

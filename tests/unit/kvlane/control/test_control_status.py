@@ -128,7 +128,7 @@ def test_class_of_a_newer_agent_falls_back_to_the_status(
 def test_unavailable_without_a_class_says_how_to_start_an_agent() -> None:
     error = error_of(Failure(grpc.StatusCode.UNAVAILABLE, "connection refused", None), TARGET, 100)
     assert type(error) is AgentUnreachableError
-    for part in (TARGET, "kvlane emulate", "kvlane agent --config agent.yaml", "refused"):
+    for part in (TARGET, "`kvlane agent`", "refused"):
         assert part in str(error)
 
 
