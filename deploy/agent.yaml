@@ -11,7 +11,7 @@ device:
   # Empty lets each host take the best transport that works; see docs/network.md.
   transports: []
   # A folder through which other users and containers get shared memory. The agent trusts whoever
-  # can open it.
+  # can write to it.
   shared_directory: ""
 
 store:

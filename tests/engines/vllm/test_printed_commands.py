@@ -82,9 +82,9 @@ def printed_server(command, model, target, *options):
     ],
 )
 def test_the_printed_server_gives_equal_tokens_cold_warm_and_with_a_killed_agent(
-    page, options, model
+    page, options, model, capfd
 ):
-    emulate, serve = printed(page, "KvlaneConnector")
+    start, serve = printed(page, "KvlaneConnector")
 
     def complete():
         answer = post(f"{url}/v1/completions", **new_request(0), ignore_eos=True)
@@ -99,7 +99,7 @@ def test_the_printed_server_gives_equal_tokens_cold_warm_and_with_a_killed_agent
         return loaded
 
     with (
-        printed_agent(emulate) as (target, agent),
+        printed_agent(start) as (target, agent),
         printed_server(serve, model, target, *options) as url,
     ):
         cached, cold = complete()
@@ -110,15 +110,16 @@ def test_the_printed_server_gives_equal_tokens_cold_warm_and_with_a_killed_agent
         os.killpg(agent.pid, signal.SIGKILL)
         agent.wait()
         assert [loaded_tokens(), loaded_tokens()] == [0, 0]
+    assert "kvlane: blocks go over shm" in "".join(capfd.readouterr())
 
 
 @pytest.mark.slow
 def test_a_prefill_engine_feeds_a_decode_engine_also_after_a_sleep(model, tmp_path):
-    emulate, serve = printed("docs/engines.md", "KvlaneConnector")
+    start, serve = printed("docs/engines.md", "KvlaneConnector")
     (tmp_path / "proxy.py").write_text(printed_block("docs/engines.md", "do_remote_decode"))
     proxy = runpy.run_path(str(tmp_path / "proxy.py"))
     with (
-        printed_agent(emulate) as (target, _),
+        printed_agent(start) as (target, _),
         ExitStack() as servers,
         ThreadPoolExecutor() as starts,
     ):
