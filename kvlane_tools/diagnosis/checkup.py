@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from dpu_agent.base.descriptors import PER_HOST
 from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.nvme import segment_bytes_of
@@ -73,7 +74,7 @@ def _limits(machine: ExaminedMachine) -> Iterator[Finding]:
     shape = top_shape(config)
     segment_bytes = segment_bytes_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     segments = len(_directories(machine)) * config.nvme.capacity_bytes // segment_bytes
-    wanted = segments + config.sessions.max_sessions + _BESIDE_FILES
+    wanted = segments + config.sessions.max_sessions * PER_HOST + _BESIDE_FILES
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     found = f"{most:,} allowed, the agent needs {wanted:,}"
     yield judged(most >= wanted, PROBLEM, "open files", found, "raise ulimit -n, or LimitNOFILE=")
