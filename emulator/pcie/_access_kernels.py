@@ -11,7 +11,7 @@ from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
 from kvlane.jit import kernel
 from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.verbs.enums import AccessFlags, WcStatus
+from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 
 _REGION_BYTES = int(layout.REGION.itemsize)
 _ADDR, _LENGTH, _ACCESS, _MAP_ID, _MAP_OFFSET = 8, 16, 24, 32, 40
@@ -23,6 +23,7 @@ assert (layout.REGION.names or ())[:6] == (
     "map_id",
     "map_offset",
 )
+assert _MAP_ID == layout.REGION_MAP_ID
 _MAX_WORD = (1 << 63) - 1
 
 UNREACHABLE = foreign.UNREACHABLE
@@ -82,7 +83,18 @@ def _place(peer: Any, wanted: tuple[int, int, int], writes: bool) -> tuple[bool,
     if not permitted or not is_inside(addr, length, start, load_acquire(region + _LENGTH)):
         return False, 0, 0
     map_id, map_offset = load_acquire(region + _MAP_ID), load_acquire(region + _MAP_OFFSET)
+    if load_acquire(region) != rkey:  # a revocable owner reuses an entry without waiting
+        return False, 0, 0
     return True, int(map_id), mapped_at(peer, map_id, map_offset, addr - start, length)
+
+
+@kernel
+def reads_unshared(peer: Any, entry: Any) -> bool:
+    """Whether a request is a permitted READ of bytes that the peer does not share."""
+    if entry.opcode != WrOpcode.RDMA_READ.value or entry.length == 0:
+        return False
+    permitted, map_id, _ = _place(peer, (entry.remote_addr, entry.rkey, entry.length), False)
+    return permitted and map_id == layout.NO_MAP
 
 
 @kernel

@@ -3,6 +3,8 @@
 A WRITE travels as PUT fragments. A READ sends one GET per chunk, and the owner puts the bytes in
 the landing area of the requester's channel. Both are complete when the owner's head has passed
 them, so they finish before any later SEND.
+
+With a revocable owner this is the usual path, so both ends copy at once and without system calls.
 """
 
 from __future__ import annotations
@@ -11,17 +13,18 @@ from typing import Any
 
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
-from emulator.pcie._access_kernels import opens
-from emulator.pcie._channel_kernels import sum_over
+from emulator.pcie._access_kernels import is_inside, opens, reads_unshared
+from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import enter_error
 from emulator.pcie._foreign_kernels import fetch_own, store_own
 from kvlane.jit import kernel
 from kvlane.native.atomics import store_release
-from kvlane.native.rawmem import publish
+from kvlane.native.rawmem import copy, publish
 from kvlane.verbs.enums import AccessFlags, WcStatus
 
 _ADDRESS, _NBYTES, _KEY = 1, 2, 3
 _WISH_BYTES = 8
+_SLOT_WISH_BYTES = 16
 _WISH_SCRATCH = 80
 
 STALLED = -1
@@ -31,7 +34,7 @@ FAULTED = -2
 
 
 @kernel
-def put_chunk(context: Any, qp: Any, entry: Any) -> int:
+def put_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
     """Send the next bytes of a WRITE; return their count, ``STALLED`` or ``FAULTED``."""
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
@@ -40,9 +43,14 @@ def put_chunk(context: Any, qp: Any, entry: Any) -> int:
     source = entry.local_addr + qp.sq_offset
     target, first = ring.begin(qp.outbound, qp.tx_tail, header, nbytes)
     rest = nbytes - first
-    if not fetch_own(context, source, target, first):
-        return FAULTED
-    if not fetch_own(context, source + first, qp.outbound + layout.CHANNEL_RING, rest):
+    wrapped = qp.outbound + layout.CHANNEL_RING
+    if peer.is_revocable:
+        copy(target, source, first)
+        copy(wrapped, source + first, rest)
+    elif not (
+        fetch_own(context, source, target, first)
+        and fetch_own(context, source + first, wrapped, rest)
+    ):
         return FAULTED
     qp.tx_tail = ring.publish(qp.outbound, qp.tx_tail, nbytes)
     qp.put_end = entry.ring_end = qp.tx_tail
@@ -52,33 +60,67 @@ def put_chunk(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def ask_or_collect(context: Any, qp: Any, entry: Any) -> int:
-    """Send a GET or collect its answer; return the bytes collected, ``STALLED`` or ``FAULTED``."""
-    nbytes = min(layout.CHUNK_BYTES, entry.length - qp.sq_offset)
+def _slot_count(peer: Any) -> int:
+    return layout.LANDING_SLOTS if peer.is_revocable else 1
+
+
+@kernel
+def ask_or_collect(context: Any, qp: Any, peer: Any, entry: Any) -> int:
+    """Send a GET or collect an answer; return the bytes collected, ``STALLED`` or ``FAULTED``."""
     if qp.get_end == 0:
-        return _ask(context, qp, entry, nbytes)
-    if ring.taken(qp.outbound, qp.tx_head, qp.tx_tail) < qp.get_end:
+        qp.ask_next = qp.sq_next
+        qp.ask_offset = qp.sq_offset
+    if _ask(context, qp, peer):
+        return 0
+    if qp.get_end == 0 or ring.taken(qp.outbound, qp.tx_head, qp.tx_tail) < qp.get_end:
         return STALLED
-    qp.get_end = 0
+    slot_bytes = layout.LANDING_BYTES // _slot_count(peer)
+    nbytes = min(slot_bytes, entry.length - qp.sq_offset)
+    slot = qp.gets_collected % _slot_count(peer)
+    source = qp.inbound + layout.CHANNEL_LANDING + slot * slot_bytes
     target = entry.local_addr + qp.sq_offset
-    if not store_own(context, qp.inbound + layout.CHANNEL_LANDING, target, nbytes):
+    qp.gets_collected += 1
+    qp.get_end += ring.footprint(_SLOT_WISH_BYTES)  # no other fragment lies between two GETs
+    if qp.gets_collected == qp.gets_asked:
+        qp.get_end = 0
+    if peer.is_revocable:
+        copy_shared(context.channels, target, source, nbytes, entry.sum_addr)
+    elif store_own(context, source, target, nbytes):
+        sum_over(entry.sum_addr, target, nbytes)
+    else:
         return FAULTED
-    sum_over(entry.sum_addr, target, nbytes)
     context.bounced_bytes += nbytes
     return int(nbytes)
 
 
 @kernel
-def _ask(context: Any, qp: Any, entry: Any, nbytes: int) -> int:
-    if not ring.has_space(qp.outbound, qp.tx_tail, _WISH_BYTES):
-        return STALLED
+def _ask(context: Any, qp: Any, peer: Any) -> bool:
+    """Send the next GET of a series of READs, if a slot is free; return whether one was sent."""
+    slots = _slot_count(peer)
+    if qp.gets_asked - qp.gets_collected == slots or qp.ask_next == qp.sq_tail:
+        return False
+    entry = layout.send_entry_at(qp.sq, qp.ask_next % qp.sq_depth)
+    if qp.ask_next != qp.sq_next and not reads_unshared(peer, entry):
+        return False
+    wish_bytes = _SLOT_WISH_BYTES if peer.is_revocable else _WISH_BYTES
+    if not ring.has_space(qp.outbound, qp.tx_tail, wish_bytes):
+        return False
+    slot_bytes = layout.LANDING_BYTES // slots
+    nbytes = min(slot_bytes, entry.length - qp.ask_offset)
     wish = context.scratch + _WISH_SCRATCH
     store_release(wish, nbytes)
-    header = (layout.FragmentKind.GET.value, entry.remote_addr + qp.sq_offset, entry.rkey)
-    qp.tx_tail = ring.put(qp.outbound, qp.tx_tail, header, wish, _WISH_BYTES)
-    qp.get_end = qp.tx_tail
+    store_release(wish + _WISH_BYTES, qp.gets_asked % slots * slot_bytes)
+    header = (layout.FragmentKind.GET.value, entry.remote_addr + qp.ask_offset, entry.rkey)
+    qp.tx_tail = ring.put(qp.outbound, qp.tx_tail, header, wish, wish_bytes)
+    if qp.get_end == 0:
+        qp.get_end = qp.tx_tail
+    qp.gets_asked += 1
+    qp.ask_offset += nbytes
+    if qp.ask_offset == entry.length:
+        qp.ask_next += 1
+        qp.ask_offset = 0
     qp.news |= layout.News.MESSAGE.value
-    return 0
+    return True
 
 
 @kernel
@@ -99,8 +141,12 @@ def serve(context: Any, qp: Any, kind: int, ready: int) -> int:
     else:
         moved = ring.header_word(qp.inbound, qp.rx_head + layout.RING_HEADER_BYTES, 0)
         status = WcStatus.REM_INV_REQ_ERR.value
-        if nbytes == _WISH_BYTES and 0 <= moved <= layout.LANDING_BYTES:
-            status = _fetch(context, qp, (addr, moved, key))
+        offset = 0
+        if nbytes == _SLOT_WISH_BYTES:
+            offset = ring.header_word(qp.inbound, qp.rx_head + layout.RING_HEADER_BYTES, 1)
+        is_wish = nbytes in (_WISH_BYTES, _SLOT_WISH_BYTES)
+        if is_wish and is_inside(offset, moved, 0, layout.LANDING_BYTES):
+            status = _fetch(context, qp, (addr, moved, key), offset)
     if status != 0:
         enter_error(qp, status)
         return 0
@@ -126,12 +172,12 @@ def _store(context: Any, qp: Any, place: tuple[int, int, int]) -> int:
 
 
 @kernel
-def _fetch(context: Any, qp: Any, place: tuple[int, int, int]) -> int:
+def _fetch(context: Any, qp: Any, place: tuple[int, int, int], offset: int) -> int:
     """Copy the bytes at (address, length, key) to the landing area; return the ``WcStatus``."""
     addr, nbytes, key = place
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_READ.value):
         return WcStatus.REM_ACCESS_ERR.value
-    if not fetch_own(context, addr, qp.outbound + layout.CHANNEL_LANDING, nbytes):
+    if not fetch_own(context, addr, qp.outbound + layout.CHANNEL_LANDING + offset, nbytes):
         return WcStatus.REM_ACCESS_ERR.value
     context.tx_bytes += nbytes
     return 0

@@ -133,12 +133,12 @@ def _move_chunk(context: Any, qp: Any, entry: Any) -> int:
 @kernel
 def _bounce_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
     """Let the owner of the memory copy: see ``_bounce_kernels``."""
-    if peer.is_bounced == 0:
+    if peer.is_bounced == 0 and not peer.is_revocable:
         peer.is_bounced = 1
         context.remarks = context.attend_due = 1
     if entry.opcode == _READ:
-        return ask_or_collect(context, qp, entry)
-    return put_chunk(context, qp, entry)
+        return ask_or_collect(context, qp, peer, entry)
+    return put_chunk(context, qp, peer, entry)
 
 
 @kernel
@@ -198,6 +198,8 @@ def retire(context: Any, qp: Any) -> int:
             break
         end_oldest(context, qp, WcStatus.SUCCESS.value)
         ended += 1
+    if 0 < qp.get_end <= head and not qp.halted:
+        return ended  # the verdict is about a later GET than the one that waits to be collected
     if verdict != WcStatus.SUCCESS.value and qp.sq_done < qp.sq_tail and has_room(context, qp):
         fail_oldest(context, qp, believable(verdict))
         ended += 1

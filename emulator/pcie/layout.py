@@ -63,6 +63,8 @@ RING_BYTES = 256 << 10
 CHANNEL_LANDING = CHANNEL_RING + RING_BYTES
 """Written by the sender: the bytes that the receiver requested with ``FragmentKind.GET``."""
 LANDING_BYTES = 256 << 10
+LANDING_SLOTS = 8
+"""GETs under way to a revocable peer. Others may be too old for slots, and get one at a time."""
 CHANNEL_BYTES = CHANNEL_LANDING + LANDING_BYTES
 
 RING_HEADER_BYTES = 32
@@ -76,7 +78,8 @@ class FragmentKind(IntEnum):
     PUT = 0x100
     """Bytes for the receiver's memory."""
     GET = 0x101
-    """One word: the number of bytes that the receiver must copy to the landing area."""
+    """The number of bytes that the receiver must copy to the landing area. An optional second word
+    is their offset in it."""
 
 
 class Sleeping(IntEnum):
@@ -192,7 +195,11 @@ QP = np.dtype(
         ("tx_head", "i8"),  # last validated head of the peer's ring
         ("tx_tail", "i8"),
         ("put_end", "i8"),  # the peer's head when it has carried out every PUT; 0: it has
-        ("get_end", "i8"),  # the peer's head when it has carried out the GET under way; 0: none
+        ("get_end", "i8"),  # the peer's head when it has carried out the oldest GET; 0: none
+        ("gets_asked", "i8"),
+        ("gets_collected", "i8"),
+        ("ask_next", "i8"),  # the request that the next GET belongs to
+        ("ask_offset", "i8"),  # bytes of that request that have been asked for
         ("awaited_map", "i8"),  # 1 + ID of the last mapping that a request waited for
         ("active", "i8"),
         ("news", "i8"),  # News
@@ -227,6 +234,7 @@ PEER = np.dtype(
         ("maps", "i8"),  # address of MAP_CAPACITY records of MAP
         ("pidfd", "i8"),
         ("why_not_reached", "i8"),  # errno of process_vm_readv; 0: its memory is reached
+        ("is_revocable", "i8"),  # 1: the peer wants its memory bounced
         ("is_bounced", "i8"),  # 1: the warning is due; 2: it was logged
         ("bell_address", "i8"),  # address of its bell's sockaddr_un
         ("bell_address_bytes", "i8"),

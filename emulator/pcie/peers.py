@@ -165,8 +165,7 @@ class Peers:
         self._by_gid[peer.gid] = peer
         self._free.pop()
         self._enter(peer, self._reach(introduction.pid, introduction.board_address))
-        if introduction.board_address == layout.HIDDEN_BOARD:
-            self.table.is_bounced[peer.index] = 2  # the peer wants it, so no warning is due
+        self.table.is_revocable[peer.index] = introduction.board_address == layout.HIDDEN_BOARD
         return peer, True
 
     def _enter(self, peer: PeerDevice, why_not_reached: int) -> None:

@@ -57,7 +57,8 @@ class End:
         self._qps: list[PcieQp] = []
         self._memory: dict[str, NDArray[np.uint8]] = {}
         self._regions: dict[str, Any] = {}
-        self._sums = np.zeros(0, np.uint32)
+        self._sums: list[NDArray[np.uint32]] = []
+        """The checksums of each ``request``, kept because its READs may still be running."""
 
     def open_qp(self, **options: int) -> QpEndpoint:
         """The next queue pair."""
@@ -136,13 +137,14 @@ class End:
         requests["local_addr"], requests["length"], requests["lkey"] = local
         requests["remote_addr"], _, requests["rkey"] = remote
         if opcode is WrOpcode.RDMA_READ:
-            self._sums = np.full(count, SUM_SEED, np.uint32)
-            requests["sum_addr"] = self._sums.ctypes.data + self._sums.itemsize * np.arange(count)
+            sums = np.full(count, SUM_SEED, np.uint32)
+            self._sums.append(sums)
+            requests["sum_addr"] = sums.ctypes.data + sums.itemsize * np.arange(count)
         self._qps[qp].post_send(requests)
 
     def sums(self) -> list[int]:
         """Checksums of the READs of the last ``request``, each continued from ``SUM_SEED``."""
-        return [int(value) for value in self._sums]
+        return [int(value) for value in self._sums[-1]]
 
     def completions(self, count: int) -> list[Done]:
         """Exactly so many, waited for."""
