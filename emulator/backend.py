@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from emulator.link.addressing import Addressing, VirtualAddressing
 from emulator.link.faults import FaultPlan
+from emulator.link.socket_buffer import why_small
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.links import PCIE, RAW, UDP, LinkPlace, open_link
 from emulator.nic.options import NicOptions
@@ -25,6 +26,7 @@ from emulator.nic.softnic import SoftNic
 from emulator.pcie.channels import automatic_channels
 from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
+from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.jit import JIT_ENABLED
 from kvlane.settings.config import load_mapping, parse_endpoint
@@ -230,6 +232,7 @@ class EmulatedQp:
             )
             for old, new in (QpState.INIT, QpState.RTR), (QpState.RTR, QpState.RTS):
                 engine.qps.modify(self._index, replace(path, qp_state=new), _mask(old, new))
+            engine.qps.cut_reads(self._index)
 
     def post_recv(self, requests: RecordArray) -> None:
         """Post receives."""
@@ -323,6 +326,8 @@ class EmulatedDevice:
         self.calls: VerbCalls = self._nic.calls
         self.name = self._shared.name
         self.protection = "psp" if options.link == UDP else "none"
+        self.small_buffer = why_small(self._nic.link.receive_window_bytes, MAX_READ_WINDOW_BYTES)
+        """The cause and remedy if the socket's buffer shrinks the window; otherwise empty."""
         self._pd = self.pd = next(_domains)
         self._qps: weakref.WeakSet[EmulatedQp] = weakref.WeakSet()
         self._cqs: weakref.WeakSet[EmulatedCq] = weakref.WeakSet()

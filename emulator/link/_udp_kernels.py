@@ -32,6 +32,7 @@ UDP_PORT = np.dtype(
         ("coalescing", "i8"),  # whether one read may bring several frames
         ("segmentation", "i8"),  # whether one call may send several frames
         ("segmentation_proven", "i8"),  # 1 once a segmented send has succeeded
+        ("unsegmented_port", "i8"),  # peers on this UDP port get no segments; 0 for none
         ("lost_sending", "i8"),
         ("lost_receiving", "i8"),
         ("too_long_bytes", "i8"),  # length of the first frame that exceeded the MTU, or 0

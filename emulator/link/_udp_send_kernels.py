@@ -135,7 +135,7 @@ def _send_refused(port: Any, burst_address: int, group: Any, peer: int, code: in
 def _send_group(port: Any, burst_address: int, arena: int, group: Any, peer: int) -> int:
     """Send a group, in one call if possible; return how many frames are sent or lost."""
     frames = group.end - group.first
-    if frames > 1 and peer == port.refusing_peer:
+    if frames > 1 and (peer == port.refusing_peer or peer & 0xFFFF == port.unsegmented_port):
         return int(send_frames(port, burst_address, group.first, group.end) - group.first)
     sockets.put_name(port.outward_parts + udp.NAME_AT, peer)
     nbytes = group.stop - group.start

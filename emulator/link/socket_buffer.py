@@ -20,3 +20,14 @@ def enlarge_buffers(any_socket: socket.socket, nbytes: int) -> int:
         except OSError:  # not privileged, or under qemu-user
             any_socket.setsockopt(socket.SOL_SOCKET, option, nbytes)
     return any_socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+
+
+def why_small(window_bytes: int, wanted_bytes: int) -> str:
+    """Return the cause and remedy if a socket holds less data than wanted; otherwise nothing."""
+    if window_bytes >= wanted_bytes:
+        return ""
+    return (
+        f"Linux limits the emulated NIC's socket buffer, so only {window_bytes >> 10} KiB move "
+        f"per round trip; set net.core.rmem_max and net.core.wmem_max to {DEFAULT_BUFFER_BYTES}, "
+        f"or grant CAP_NET_ADMIN"
+    )

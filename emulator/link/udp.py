@@ -2,7 +2,8 @@
 
 The socket hides the IP header, which the ICRC covers. Both ends therefore assume Linux's values for
 an unconnected socket: identification 0 and "don't fragment". The type of service is real, so
-switches can set ECN marks. Peers that check whole headers, such as HCAs, need the raw link.
+switches can set ECN marks. Segments count the identification up, so a peer that may check the real
+header gets none. Such a peer, an HCA or the raw link, needs port 4791 at both ends.
 
 System calls dominate the cost, so frames are batched; see ``emulator.link.batching``.
 """
@@ -28,6 +29,7 @@ from emulator.link.frames import Burst
 from emulator.link.gid import gid_of_halves
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, TRUESIZE_FACTOR, enlarge_buffers
 from kvlane.errors import ConfigError
+from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.native.calls import Callbacks
 from kvlane.verbs.records import new_records
 
@@ -78,6 +80,8 @@ class UdpLink(CompiledLink):
         self._port.rule = rule.rule
         self._port.gid_hi, self._port.gid_lo, self._port.udp_port = hi, lo, self.udp_port
         self._port.segmentation, self._port.coalescing = chosen[:2]
+        if batching == AUTO and address[1] == ROCE_V2_UDP_PORT:
+            self._port.unsegmented_port = ROCE_V2_UDP_PORT
         self._group = new_records(GROUP, 1)
         self._port.group = self._group.ctypes.data
         self._add_messages()

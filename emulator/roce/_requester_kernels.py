@@ -202,11 +202,19 @@ def _assign(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
+def _is_cut(qp: Any, wqe: Any) -> bool:
+    """Whether a request is a READ that is asked for in parts, each after the last has arrived."""
+    return bool(wqe.opcode == _READ and 0 < qp.read_part * qp.mtu < wqe.length)
+
+
+@kernel
 def _may_transmit(qp: Any, wqe: Any) -> bool:
     """Check fence, window, READ limits and PSN space. A READ larger than its window goes alone."""
     if (wqe.send_flags & SendFlags.FENCE.value) != 0 and qp.rd_outstanding > 0 and wqe.sent == 0:
         return False
     outstanding = psn_span(qp.tx_psn, qp.una_psn)
+    if _is_cut(qp, wqe):
+        return bool(outstanding == 0)
     if wants_response(wqe.opcode):
         if qp.rd_outstanding >= qp.max_rd_atomic:
             return False
@@ -240,9 +248,18 @@ def _emit_read_request(nic: Any, qp: Any, wqe: Any) -> None:
     """Request the part of a READ that has not arrived yet."""
     address = emit.begin_frame(nic, qp, Opcode.RC_RDMA_READ_REQUEST.value, qp.tx_psn, True)
     missing = wqe.length - wqe.received
-    emit.put_reth(address + emit.BTH_BYTES, wqe.remote_addr + wqe.received, wqe.rkey, missing)
+    asked = missing
+    if _is_cut(qp, wqe):
+        # Parts end at fixed offsets, because a repeated request must lie within the original.
+        part_bytes = qp.read_part * qp.mtu
+        asked = min(missing, part_bytes - wqe.received % part_bytes)
+    emit.put_reth(address + emit.BTH_BYTES, wqe.remote_addr + wqe.received, wqe.rkey, asked)
     emit.finish_frame(nic, address, emit.BTH_BYTES + emit.RETH_BYTES, 0)
-    _await_response(qp, psn_diff(wqe.last_psn, qp.tx_psn) + 1)
+    if asked == missing:
+        _await_response(qp, psn_diff(wqe.last_psn, qp.tx_psn) + 1)
+    else:
+        qp.tx_psn = psn_add(qp.tx_psn, asked // qp.mtu)
+        qp.asked_psn = qp.tx_psn
 
 
 @kernel

@@ -273,6 +273,11 @@ class QpTable:
             self.dcqcn.write_into(self._memory[index][6][: DCQCN.itemsize // 8].view(DCQCN))
         start_pacing(qp, int(self.congestion_algorithm), self.line_rate_bps)
 
+    def cut_reads(self, index: int) -> None:
+        """Make a connected queue pair request a READ in parts that the link's buffer holds."""
+        qp = self.table[index]
+        qp.read_part = self._window_packets(self._window_bytes, int(qp.mtu))
+
     def _window_packets(self, limit_bytes: int, mtu_bytes: int) -> int:
         return max(_MIN_WINDOW_PACKETS, min(self._window_bytes, limit_bytes) // mtu_bytes)
 

@@ -158,6 +158,7 @@ QP = int_record(
     "una_psn",  # oldest unacknowledged
     "asked_psn",  # PSN after the last packet that requested an ACK
     "window",  # packets that may be unacknowledged before one more is sent
+    "read_part",  # most packets that one READ request asks for; 0 for no limit
     "read_window",  # limit of read_packets
     "max_rd_atomic",
     "rd_outstanding",

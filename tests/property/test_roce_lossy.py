@@ -17,7 +17,7 @@ from kvlane.jit import JIT_ENABLED
 from kvlane.verbs.enums import QpType, WrOpcode
 from tests.support.bad_link import Odds
 from tests.support.datagram_workload import run_datagrams
-from tests.support.rc_workload import HEAVY, LIGHT, TIGHT, Load, Outcome, Plan, run_plan
+from tests.support.rc_workload import CUT, HEAVY, LIGHT, TIGHT, Load, Outcome, Plan, run_plan
 
 # 25 operations in each direction of 1 to 3 connections; fewer examples when every packet is
 # interpreted.
@@ -47,8 +47,8 @@ def plans(most: float, *loads: Load, endless: bool) -> st.SearchStrategy[Plan]:
     )
 
 
-wild_plans = plans(0.2, LIGHT, TIGHT, endless=True)
-mild_plans = plans(0.02, LIGHT, TIGHT, HEAVY, endless=False)
+wild_plans = plans(0.2, LIGHT, TIGHT, CUT, endless=True)
+mild_plans = plans(0.02, LIGHT, TIGHT, CUT, HEAVY, endless=False)
 
 
 @pytest.mark.hard

@@ -34,11 +34,15 @@ class Load:
     """Length of rare large slots; 0 = there are none."""
     window_packets: int = 0
     """Size of the send window and of the READ window; 0 lets the transport engine choose."""
+    read_part_packets: int = 0
+    """Most packets that one READ request asks for; 0 for no limit."""
 
 
 LIGHT = Load()
 TIGHT = Load(40_000, window_packets=4)
 """Small windows, and messages that do not fit them."""
+CUT = Load(40_000, window_packets=4, read_part_packets=3)
+"""The same, with READs requested in parts."""
 HEAVY = Load(300_000)
 """Messages that do not fit the windows that the engine chooses."""
 
@@ -153,6 +157,7 @@ class RcWorkload:
             qp.access = int(FLUSHABLE)
             if self.plan.endless:
                 qp.retry_count = qp.retries_left = 1 << 30
+            qp.read_part = self.plan.load.read_part_packets
             if self.plan.load.window_packets:
                 qp.window = qp.read_window = self.plan.load.window_packets
         there, back = (
