@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -16,7 +15,8 @@ import host_driver
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH
 from kvlane.trace import read_trace
-from kvlane_tools.bench.peers.children.requests_child import Buffers, serve
+from kvlane_tools.bench.peers.children.driver_child import DriverRequests
+from kvlane_tools.bench.peers.children.requests_child import serve
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.peers.requests import REDIS_PY, MooncakeRequests, RedisRequests
@@ -44,21 +44,23 @@ Side = Callable[[], tuple[float, int]]
 """Serves one round, and returns the seconds and the blocks hit."""
 
 
-@dataclass(frozen=True, slots=True)
-class _DriverRequests:
-    dpu: host_driver.SyncDpu
+def first_chains(trace: Path | None, requests: int) -> list[list[int]]:
+    """Return the blocks of each of the first requests of a trace, or of synthetic chats."""
+    first = islice(read_trace(trace) if trace else chat_requests(1), requests)
+    chains = [list(request.block_ids) for request in first if request.block_ids]
+    blocks = len({block for chain in chains for block in chain})
+    if not 0 < blocks <= MOST_BLOCKS:
+        raise ConfigError(
+            f"the first {requests} requests have {blocks} different blocks; pass a trace with "
+            f"1 to {MOST_BLOCKS}"
+        )
+    return chains
 
-    def match(self, keys: list[bytes]) -> int:
-        return self.dpu.match(keys)
 
-    def retrieve(self, keys: list[bytes], into: Buffers) -> Sequence[Any]:
-        statuses = self.dpu.retrieve(keys, into).statuses.tobytes()
-        return into[: len(statuses) - len(statuses.lstrip(b"\0"))]
-
-    def store(self, keys: list[bytes], blocks: Buffers) -> None:
-        result = self.dpu.store(keys, blocks)
-        if result.statuses.tobytes().strip(b"\0") and not result.ok.all():
-            raise KvlaneError(f"a block was not stored: {result}")
+def room_blocks(chains: list[list[int]]) -> int:
+    """Return the capacity of a store for these requests."""
+    blocks = len({block for chain in chains for block in chain})
+    return max(int(blocks * _SPARE), 3 * max(map(len, chains)), _LEAST_BLOCKS)
 
 
 def run(
@@ -70,15 +72,8 @@ def run(
 ) -> Report:
     """Measure the first requests of ``trace``, or else synthetic chat requests."""
     report = Report()
-    first = islice(read_trace(trace) if trace else chat_requests(1), requests)
-    chains = [list(request.block_ids) for request in first if request.block_ids]
-    blocks = len({block for chain in chains for block in chain})
-    if not 0 < blocks <= MOST_BLOCKS:
-        raise ConfigError(
-            f"the first {requests} requests have {blocks} different blocks; pass a trace with "
-            f"1 to {MOST_BLOCKS}"
-        )
-    capacity_blocks = max(int(blocks * _SPARE), 3 * max(map(len, chains)), _LEAST_BLOCKS)
+    chains = first_chains(trace, requests)
+    capacity_blocks = room_blocks(chains)
     for block_bytes in sizes_bytes:
         with ExitStack() as undo:
             sides = _sides(chains, capacity_blocks, block_bytes, undo, report)
@@ -98,7 +93,7 @@ def _sides(
     def ours(link: str, *targets: str) -> Side:
         config = driver_config(link, DEFAULT_QUEUE_DEPTH)
         hosts = [undo.enter_context(host_driver.connect_sync(t, config=config)) for t in targets]
-        return lambda: serve([*map(_DriverRequests, hosts)], chains, next(salts), block_bytes)
+        return lambda: serve([*map(DriverRequests, hosts)], chains, next(salts), block_bytes)
 
     sides = {
         link: ours(link, emulated_target(link, capacity_blocks, block_bytes)) for link in LINKS

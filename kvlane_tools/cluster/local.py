@@ -22,6 +22,26 @@ _LOOK_EVERY_S = 0.05
 _SEEDS = 2
 
 
+def is_settled(figures: list[dict[str, float]]) -> bool:
+    """Return whether these members know each other and serve, and all blocks are listed."""
+    states = {(e["alive_members"], e["suspect_members"], e["lag_seconds"]) for e in figures}
+    wanted = sum(each["held_blocks"] * each["directory_replicas"] for each in figures)
+    listed = sum(each["directory_entries"] for each in figures)
+    serve = not any(e.get("withholding") or e.get("filling_directory") for e in figures)
+    return states == {(len(figures), 0, 0)} and listed == wanted and serve
+
+
+def wait_for_figures(
+    read: Callable[[], list[dict[str, float]]], holds: Callable[[list[dict[str, float]]], bool]
+) -> None:
+    """Read the members' figures until a condition holds, or raise ``DeadlineError``."""
+    deadline_s = time.monotonic() + _PATIENCE_S
+    while not holds(figures := read()):
+        if time.monotonic() > deadline_s:
+            raise DeadlineError(f"the cluster has not settled; its figures: {figures}")
+        time.sleep(_LOOK_EVERY_S)
+
+
 class LocalAgent:
     """One member's process and addresses."""
 
@@ -102,22 +122,10 @@ class LocalCluster:
 
     def wait_for(self, holds: Callable[[list[dict[str, float]]], bool]) -> None:
         """Wait until a condition holds for the figures of all running agents."""
-        deadline_s = time.monotonic() + _PATIENCE_S
-        while not holds(figures := [agent.figures() for agent in self.running()]):
-            if time.monotonic() > deadline_s:
-                raise DeadlineError(f"the cluster has not settled; its figures: {figures}")
-            time.sleep(_LOOK_EVERY_S)
+        wait_for_figures(lambda: [agent.figures() for agent in self.running()], holds)
 
     def settle(self) -> None:
         """Wait until all running agents know each other and serve, and all blocks are listed."""
-
-        def is_settled(figures: list[dict[str, float]]) -> bool:
-            states = {(e["alive_members"], e["suspect_members"], e["lag_seconds"]) for e in figures}
-            wanted = sum(each["held_blocks"] * each["directory_replicas"] for each in figures)
-            listed = sum(each["directory_entries"] for each in figures)
-            serve = not any(e.get("withholding") or e.get("filling_directory") for e in figures)
-            return states == {(len(figures), 0, 0)} and listed == wanted and serve
-
         self.wait_for(is_settled)
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from kvlane_tools.bench.ceiling.study import Ceilings
 from kvlane_tools.bench.charts import Curves
 from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
+from kvlane_tools.bench.network import study as network
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
 from kvlane_tools.bench.workload import LINKS, PCIE
 from kvlane_tools.command_line import options
@@ -30,7 +31,7 @@ _TRACED: dict[str, Callable[..., Report]] = {
 
 
 @click.command()
-@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES, gains.NAME]))
+@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES, network.NAME, gains.NAME]))
 @click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
 @click.option("--link", type=click.Choice(LINKS), default=PCIE, help="Link, unless NAME sets one.")
 @click.option(
@@ -38,8 +39,8 @@ _TRACED: dict[str, Callable[..., Report]] = {
     "traces",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Trace for trace, policy, packing and fabric; sessions for conversations; any "
-    "number of traces for gains.  [default: synthetic]",
+    help="Trace for trace, network, policy, packing and fabric; sessions for conversations; "
+    "any number of traces for gains.  [default: synthetic]",
 )
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
@@ -50,6 +51,13 @@ _TRACED: dict[str, Callable[..., Report]] = {
     type=click.IntRange(*scale.BLOCKS_RANGE),
     help="Blocks of 2 MiB for scale; each takes 400 bytes of disk and of memory.  "
     "[default: 200000, 2000000]",
+)
+@click.option(
+    "--row",
+    "rows",
+    multiple=True,
+    type=click.Choice(list(network.ROWS)),
+    help="A row for network; it can be repeated.  [default: all]",
 )
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
@@ -71,31 +79,25 @@ def bench(  # noqa: PLR0913 - one for each option
     as_json: bool,
     as_markdown: bool,
     charts_folder: Path,
+    rows: tuple[str, ...],
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
-    Missing peers are reported; make bench-peers installs them. "all" leaves out six studies:
+    Missing peers are reported; make bench-peers installs them. "all" leaves out seven studies:
     charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes),
     first-start (from an empty cache to the first block), ceiling (the serial work that limits an
-    agent with many cores), scale (terabytes on sparse files) and gains (the claims made for a
-    tier).
+    agent with many cores), scale (terabytes on sparse files), network (TCP between network
+    namespaces; it needs root) and gains (the claims made for a tier).
     """
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
     form = Form.JSON if as_json else Form.MARKDOWN if as_markdown else Form.TEXT
     if blocks and name != scale.NAME:
         raise click.UsageError(f"--blocks is for {scale.NAME} only")
+    if rows and name != network.NAME:
+        raise click.UsageError(f"--row is for {network.NAME} only")
     if name == gains.NAME:
-        given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
-        if html:
-            check_can_write(html)
-        if only_sessions:
-            found = gains.run_sessions(_say, given)
-        else:
-            found = gains.run(rounds, _say, traces, given)
-        show(found, form)
-        if html:
-            write_page(html, found.as_page())
+        _show_gains(rounds, traces, inputs, html, only_sessions, form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
@@ -109,17 +111,44 @@ def bench(  # noqa: PLR0913 - one for each option
         if isinstance(study, Ceilings) and study.failed:
             raise click.exceptions.Exit(1)
         return
-    report, trace = Report(), traces[-1] if traces else None
-    for each in BENCHES if name == ALL else [name]:
-        _say(each)
-        report.extend(
-            _outcome(
-                each, None if (name, each) == (ALL, conversations.NAME) else trace, rounds, link
-            )
-        )
+    trace = traces[-1] if traces else None
+    if name == network.NAME:
+        report = network.run(rounds, _say, trace, rows)
+    else:
+        report = _outcomes(name, trace, rounds, link)
     show(report, form)
     if report.failed:
         raise click.exceptions.Exit(1)
+
+
+def _show_gains(
+    rounds: int,
+    traces: tuple[Path, ...],
+    inputs: Path | None,
+    html: Path | None,
+    only_sessions: bool,
+    form: Form,
+) -> None:
+    given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
+    if html:
+        check_can_write(html)
+    if only_sessions:
+        found = gains.run_sessions(_say, given)
+    else:
+        found = gains.run(rounds, _say, traces, given)
+    show(found, form)
+    if html:
+        write_page(html, found.as_page())
+
+
+def _outcomes(name: str, trace: Path | None, rounds: int, link: str) -> Report:
+    """Run one benchmark, or all."""
+    report = Report()
+    for each in BENCHES if name == ALL else [name]:
+        _say(each)
+        own_trace = None if (name, each) == (ALL, conversations.NAME) else trace
+        report.extend(_outcome(each, own_trace, rounds, link))
+    return report
 
 
 def _outcome(name: str, trace: Path | None, rounds: int, link: str) -> Report:

@@ -29,7 +29,13 @@ class Child(Pausable):
 
     answer_timeout_s = _ANSWER_TIMEOUT_S
 
-    def __init__(self, module: str, environment: Mapping[str, str], python: Path = PEERS_PYTHON):
+    def __init__(
+        self,
+        module: str,
+        environment: Mapping[str, str],
+        python: Path = PEERS_PYTHON,
+        prefix: Sequence[str] = (),
+    ):
         if not python.exists():
             raise PeerUnavailableError(f"no {python}; run make bench-peers")
         self._module = module
@@ -37,7 +43,7 @@ class Child(Pausable):
         self._pending = b""
         try:
             self._process = subprocess.Popen(
-                dying_with_us(_command(module, environment, python)),
+                dying_with_us([*prefix, *_command(module, environment, python)]),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._log,

@@ -45,6 +45,10 @@ class BenchPeer:
         self._undo.callback(self._processes[0].close)
         return process
 
+    def pids(self) -> list[int]:
+        """Return the ids of the processes, each of which leads a process group."""
+        return [pid for process in self._processes for pid in process.pids()]
+
     def pause(self) -> None:
         """Suspend the processes, so that they do not disturb another side's turn."""
         for process in self._processes:

@@ -8,6 +8,8 @@ process.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -15,6 +17,7 @@ from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.processes import PeerProcess
+from kvlane_tools.bench.peers.servers import LOOPBACK
 
 MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
@@ -32,7 +35,14 @@ class MooncakeServers(BenchPeer):
 
     name = MOONCAKE
 
-    def __init__(self, segment_bytes: int, lease_ms: int = _LEASE_MS) -> None:
+    def __init__(
+        self,
+        segment_bytes: int,
+        lease_ms: int = _LEASE_MS,
+        host: str = LOOPBACK,
+        prefix: Sequence[str] = (),
+    ) -> None:
+        """``host`` is the address of both, and ``prefix`` goes before their commands."""
         master = PEERS_FOLDER / "bin" / "mooncake_master"
         if not master.exists():
             raise PeerUnavailableError(f"no {master}; run make bench-peers")
@@ -44,15 +54,19 @@ class MooncakeServers(BenchPeer):
                 *("--enable_metric_reporting=false", f"--default_kv_lease_ttl={lease_ms}"),
                 f"--client_ttl={_CLIENT_TTL_S}",
             ]
-            self.address = f"127.0.0.1:{port}"
-            server = self._own(PeerProcess("mooncake", lambda _: command))
-            server.connect(("127.0.0.1", port)).close()
-            self.join(self._own(Child(_MODULE, ENVIRONMENT)), segment_bytes)
+            self.address = f"{host}:{port}"
+            server = self._own(PeerProcess("mooncake", lambda _: [*prefix, *command]))
+            server.connect((host, port)).close()
+            self.join(self._own(Child(_MODULE, ENVIRONMENT, prefix=prefix)), segment_bytes, host)
 
-    def join(self, child: Child, segment_bytes: int) -> None:
-        """Connect a client, which gives the store so much memory."""
+    def join(self, child: Child, segment_bytes: int, host: str = LOOPBACK) -> None:
+        """Connect a client at ``host``, which gives the store so much memory."""
         child.call(
-            "connect", master=self.address, segment_bytes=segment_bytes, buffer_bytes=_BUFFER_BYTES
+            "connect",
+            master=self.address,
+            segment_bytes=segment_bytes,
+            buffer_bytes=_BUFFER_BYTES,
+            host=host,
         )
 
 

@@ -43,6 +43,10 @@ class Pausable:
 
     _process: subprocess.Popen[bytes]
 
+    def pids(self) -> list[int]:
+        """Return the process's id, as ``BenchPeer.pids`` does."""
+        return [self._process.pid]
+
     def pause(self) -> None:
         """Suspend the process group."""
         self._signal(signal.SIGSTOP)

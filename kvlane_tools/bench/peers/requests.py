@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import BenchPeer
 from kvlane_tools.bench.peers.mooncake import ENVIRONMENT, MOONCAKE, MooncakeServers
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
+from kvlane_tools.bench.peers.servers import LOOPBACK
 
 REDIS_PY = "redis through redis-py"
 _MODULE = "kvlane_tools.bench.peers.children.requests_child"
@@ -13,6 +16,23 @@ _REDIS_ROOM = 1.27
 """Redis's memory for a byte of a block: its header takes a power of two to jemalloc's next size."""
 _MOONCAKE_ROOM = 1 / 0.9
 """Mooncake evicts from 95 % of its memory down to 90 %."""
+
+
+def redis_cache_command(capacity_bytes: int) -> list[str]:
+    """Return the command of Redis as an LRU cache; further options must say where it listens."""
+    command = [find_program("redis-server", "install redis-server (make bench-peers)")]
+    command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
+    return [*command, "--maxmemory", str(int(capacity_bytes * _REDIS_ROOM))]
+
+
+def mooncake_cache(
+    capacity_bytes: int, host: str = LOOPBACK, prefix: Sequence[str] = ()
+) -> MooncakeServers:
+    """Start Mooncake's servers as a cache."""
+    # Only blocks without a lease are evicted, and a round is shorter than the default.
+    return MooncakeServers(
+        int(capacity_bytes * _MOONCAKE_ROOM), lease_ms=200, host=host, prefix=prefix
+    )
 
 
 class RequestPeer(BenchPeer):
@@ -36,9 +56,7 @@ class RedisRequests(RequestPeer):
     name = REDIS_PY
 
     def __init__(self, capacity_bytes: int) -> None:
-        command = [find_program("redis-server", "install redis-server (make bench-peers)")]
-        command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
-        command += ["--maxmemory", str(int(capacity_bytes * _REDIS_ROOM)), "--unixsocket"]
+        command = [*redis_cache_command(capacity_bytes), "--unixsocket"]
         with self._starting():
             server = self._own(PeerProcess("redis", lambda folder: [*command, f"{folder}/socket"]))
             server.connect(address := f"{server.folder}/socket").close()
@@ -52,6 +70,5 @@ class MooncakeRequests(RequestPeer):
 
     def __init__(self, capacity_bytes: int) -> None:
         with self._starting():
-            # Only blocks without a lease are evicted, and a round is shorter than the default.
-            servers = self._own(MooncakeServers(int(capacity_bytes * _MOONCAKE_ROOM), lease_ms=200))
+            servers = self._own(mooncake_cache(capacity_bytes))
             self._connect("mooncake", servers.address)

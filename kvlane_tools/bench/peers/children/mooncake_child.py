@@ -16,10 +16,12 @@ class MooncakeClient:
         module = importlib.import_module("mooncake.store")
         self._store: Any = module.MooncakeDistributedStore()
 
-    def connect(self, master: str, segment_bytes: int, buffer_bytes: int) -> None:
-        """Join the store and give it ``segment_bytes`` of memory."""
+    def connect(
+        self, master: str, segment_bytes: int, buffer_bytes: int, host: str = "127.0.0.1"
+    ) -> None:
+        """Join the store from the address ``host``, and give it ``segment_bytes`` of memory."""
         code = self._store.setup(
-            "127.0.0.1", "P2PHANDSHAKE", segment_bytes, buffer_bytes, "tcp", "", master
+            host, "P2PHANDSHAKE", segment_bytes, buffer_bytes, "tcp", "", master
         )
         if code:
             raise RuntimeError(f"setup returned {code}")
@@ -52,6 +54,12 @@ class MooncakeClient:
         if list(sizes) != self._sizes[:count]:
             raise RuntimeError(f"batch_get_into returned {sizes}")
         return spent
+
+    def verify(self, keys: list[str]) -> bool:
+        """Fetch into cleared buffers; return whether each byte is right."""
+        self._rows[:] = 0
+        self.get(keys)
+        return bool((self._rows == 1).all())
 
     def exist(self, keys: list[str]) -> tuple[int, float]:
         """Return the number of keys found and the seconds taken."""

@@ -71,7 +71,8 @@ class _RedisRequests:
 
     def __init__(self, address: str) -> None:
         importlib.import_module("hiredis")  # redis-py would go on without it
-        self._redis = importlib.import_module("redis").Redis(unix_socket_path=address)
+        url = address if "://" in address else f"unix://{address}"
+        self._redis = importlib.import_module("redis").Redis.from_url(url)
 
     def match(self, keys: list[bytes]) -> int:
         pipeline = self._redis.pipeline(transaction=False)
@@ -89,10 +90,10 @@ class _RedisRequests:
 class _MooncakeRequests:
     """Mooncake Store's batched calls for ordinary buffers."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, host: str) -> None:
         self._store = importlib.import_module("mooncake.store").MooncakeDistributedStore()
         if code := self._store.setup(
-            "127.0.0.1", "P2PHANDSHAKE", 0, _MOONCAKE_BUFFER_BYTES, "tcp", "", address
+            host, "P2PHANDSHAKE", 0, _MOONCAKE_BUFFER_BYTES, "tcp", "", address
         ):
             raise RuntimeError(f"setup returned {code}")
 
@@ -111,10 +112,11 @@ class _MooncakeRequests:
 class RequestsChild:
     """One of the peers' clients; call ``connect`` first."""
 
-    def connect(self, product: str, address: str) -> None:
-        """Connect to the server of "redis" or "mooncake"."""
-        kind = _RedisRequests if product == "redis" else _MooncakeRequests
-        self._client: RequestClient = kind(address)
+    def connect(self, product: str, address: str, host: str = "127.0.0.1") -> None:
+        """Connect to the server of "redis" or "mooncake"; ``host`` is our own address."""
+        self._client: RequestClient = (
+            _RedisRequests(address) if product == "redis" else _MooncakeRequests(address, host)
+        )
 
     def serve(self, chains: list[list[int]], salt: int, block_bytes: int) -> tuple[float, int]:
         """Run ``serve``."""

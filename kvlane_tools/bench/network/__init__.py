@@ -1,0 +1,1 @@
+"""``kvlane bench network``, and the lab of network namespaces that it shares with the tests."""
