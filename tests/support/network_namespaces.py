@@ -6,19 +6,17 @@ runs both in one thread.
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
+from kvlane_tools.bench.network.lab import inside
 from tests.support.requirements import lacking
 
-NEW_NETWORK = 0x40000000
-_libc = ctypes.CDLL(None, use_errno=True)
 _cables = itertools.count()
 
 
@@ -34,28 +32,13 @@ class Host:
 
     INTERFACE = "wire"
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
+    def entered(self) -> AbstractContextManager[None]:
         """This thread is in the namespace."""
-        here = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-        there = os.open(f"/run/netns/{self.name}", os.O_RDONLY)
-        try:
-            _enter(there)
-            yield
-        finally:
-            _enter(here)
-            os.close(there)
-            os.close(here)
+        return inside(f"/run/netns/{self.name}")
 
     def ip(self, *words: str) -> None:
         """Run ``ip`` inside."""
         run_ip("-n", self.name, *words)
-
-
-def _enter(descriptor: int) -> None:
-    if _libc.setns(descriptor, NEW_NETWORK):
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
 
 
 def run_ip(*words: str) -> None:
