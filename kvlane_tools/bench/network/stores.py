@@ -140,9 +140,11 @@ class LabRedis(LabStore):
 
     def __init__(self, setup: StoreSetup) -> None:
         server = setup.lab.servers[0]
-        # Redis's LRU clock counts seconds, so it would also evict long blocks of the last call.
-        self.evicts = setup.serves_trace
-        command = redis_cache_command(setup.capacity_bytes * (1 if self.evicts else 2))
+        command = redis_cache_command(setup.capacity_bytes)
+        if not setup.serves_trace:
+            # The LRU clock counts seconds, so it would also evict blocks of the last call. DEL
+            # instead of eviction nearly doubles the time of a SET, by page faults.
+            command += ["--maxmemory-policy", "volatile-ttl", "--maxmemory-samples", "16"]
         command += ["--bind", server.ipv4, "--protected-mode", "no", "--dir", str(setup.folder)]
         command += ["--tls-port" if setup.has_tls else "--port", str(_REDIS_PORT)]
         url = f"redis://{server.ipv4}:{_REDIS_PORT}"

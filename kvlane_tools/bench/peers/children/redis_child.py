@@ -7,6 +7,9 @@ import time
 
 import numpy as np
 
+_LIFETIME_S = 3600
+"""It only orders the evictions of the policy volatile-ttl."""
+
 
 class RedisClient:
     """A Redis client; call ``connect`` first."""
@@ -25,7 +28,7 @@ class RedisClient:
         start_s = time.perf_counter()
         pipeline = self._redis.pipeline(transaction=False)
         for key, row in zip(keys, self._rows, strict=True):
-            pipeline.set(key, row.data)
+            pipeline.set(key, row.data, ex=_LIFETIME_S)
         pipeline.execute()
         return time.perf_counter() - start_s
 
@@ -44,10 +47,6 @@ class RedisClient:
         """Fetch the blocks; return whether each byte is right."""
         self.get(keys)
         return b"".join(self._fetched) == self._rows.tobytes()
-
-    def clear(self, keys: list[str]) -> None:
-        """Remove keys."""
-        self._redis.delete(*keys)
 
     def close(self) -> None:
         """Do nothing: the end of the process closes the client."""
