@@ -327,7 +327,7 @@ class EmulatedDevice:
         self.name = self._shared.name
         self.protection = "psp" if options.link == UDP else "none"
         self.small_buffer = why_small(self._nic.link.receive_window_bytes, MAX_READ_WINDOW_BYTES)
-        """The cause and remedy if the socket's buffer shrinks the window; otherwise empty."""
+        """The cause if the socket's buffer shrinks the window; otherwise empty."""
         self._pd = self.pd = next(_domains)
         self._qps: weakref.WeakSet[EmulatedQp] = weakref.WeakSet()
         self._cqs: weakref.WeakSet[EmulatedCq] = weakref.WeakSet()

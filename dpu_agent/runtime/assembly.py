@@ -137,7 +137,9 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     undo.callback(blocks.close)
     agent.watch_entries(config)
     agent.transports.order = config.transports()
-    agent.transports.shared_directory = config.device.shared_directory
+    agent.transports.shared_directory = str(
+        config.device.shared_directory or config.device.options.get("directory", "")
+    )
     _record_isolation(config, agent, tiers)
     _begin_upkeep(config, agent, opened.learnt)
     for thread in (*opened.threads, *(tiers.files.threads if tiers.files else ())):

@@ -23,11 +23,10 @@ def enlarge_buffers(any_socket: socket.socket, nbytes: int) -> int:
 
 
 def why_small(window_bytes: int, wanted_bytes: int) -> str:
-    """Return the cause and remedy if a socket holds less data than wanted; otherwise nothing."""
+    """Return the cause if a socket holds less data than wanted; otherwise nothing."""
     if window_bytes >= wanted_bytes:
         return ""
     return (
         f"Linux limits the emulated NIC's socket buffer, so only {window_bytes >> 10} KiB move "
-        f"per round trip; set net.core.rmem_max and net.core.wmem_max to {DEFAULT_BUFFER_BYTES}, "
-        f"or grant CAP_NET_ADMIN"
+        f"per round trip"
     )

@@ -138,7 +138,7 @@ def _parsed(target: str) -> EmulatedOptions | None:
 
 def _on_link(emulated: EmulatedOptions | None, config: DriverConfig) -> DriverConfig:
     """Give the host's NIC the private agent's link, unless ``config`` names another."""
-    if emulated is None or config.verbs != "emulator" or config.transports:
+    if emulated is None or config.verbs != "emulator":
         return config
     if config.device_options.get("link", emulated.link) != emulated.link:
         return config

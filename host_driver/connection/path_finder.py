@@ -52,11 +52,11 @@ class _LargeBlocksError(SessionError, ConfigError):
     """The agent refuses a namespace whose blocks exceed its limit. Callers catch either class."""
 
 
-class _DeadPathError(AgentUnreachableError, TransferError):
+class DataPathError(AgentUnreachableError, TransferError):
     """The agent answers, and no data passes. Callers catch either class."""
 
 
-class UnusableTransportError(KvlaneError):
+class UnusableTransportError(TransferError):
     """One transport does not work, and another may."""
 
     def __init__(self, error: KvlaneError) -> None:
@@ -110,7 +110,7 @@ class PathFinder:
         if len(self._failures) == 1:
             raise self._failures.popitem()[1]
         causes = " ".join(f"{name}: {error}." for name, error in self._failures.items())
-        raise _DeadPathError(f"no transport to {self._control.target} works. {causes}")
+        raise DataPathError(f"no transport to {self._control.target} works. {causes}")
 
     def attempt(self, offer: TransportOffer) -> tuple[DataPath, ControlSession]:
         """Open a session over one transport, with a try for each of the agent's ports."""
@@ -180,7 +180,7 @@ class PathFinder:
             own = _address_of(path.endpoint) if name in ROCE else _source_address(target)
             agent = _address_of(opened.endpoint) if name in ROCE else target
             cause = f"no data passes between this host at {own} and the agent at {agent} ({error})"
-            raise UnusableTransportError(_DeadPathError(f"{cause}; {_REMEDIES[name]}")) from error
+            raise UnusableTransportError(DataPathError(f"{cause}; {_REMEDIES[name]}")) from error
 
 
 def _address_of(endpoint: QpEndpoint) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -54,7 +55,9 @@ def emulate(launch: Launch, **flags: Any) -> None:
     named.
     """
     run_command(
-        lambda: config_of(flags), announce=launch.announce, stop_at_stdin_eof=launch.ends_with_stdin
+        lambda: _preferring_udp(config_of(flags)),
+        announce=launch.announce,
+        stop_at_stdin_eof=launch.ends_with_stdin,
     )
 
 
@@ -67,7 +70,12 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
     if flags.get("nvmeof"):
         put_setting(mapping, "nvmeof.listen", ",".join(flags["nvmeof"]))
     add_settings(mapping, flags["settings"])
-    config = load_mapping(AgentConfig, mapping, "command line")
-    if not config.device.transports and {UDP, TCP} <= set(config.transports()):
-        put_setting(mapping, "device.transports", [UDP, TCP])
     return load_mapping(AgentConfig, mapping, "command line")
+
+
+def _preferring_udp(config: AgentConfig) -> AgentConfig:
+    if config.device.transports or not {UDP, TCP} <= set(config.transports()):
+        return config
+    config = replace(config, device=replace(config.device, transports=(UDP, TCP)))
+    config.validate()
+    return config

@@ -64,7 +64,6 @@ def test_no_transfer_overruns_a_small_buffer(hosts, monkeypatch, opcode: WrOpcod
     one, two = hosts
     with opened(one, listen=f"{one.ipv4}:0") as near, opened(two, listen=f"{two.ipv4}:0") as far:
         assert "138 KiB" in near.device.small_buffer
-        assert "net.core.rmem_max" in near.device.small_buffer
         for nbytes in (1, 1 << 20, (2 << 20) + 1):
             transfer(near, far, opcode, nbytes)
         assert near.counters()["retransmitted_packets"] == 0

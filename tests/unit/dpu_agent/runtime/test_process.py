@@ -87,7 +87,7 @@ def test_workers_follow_the_processors_that_may_be_used(
     monkeypatch.setattr(process, "open_ports", open_fresh)
     monkeypatch.setattr(process, "usable_processors", lambda: processors)
     assert run_agent(CONFIG, announce=lambda _: os.kill(os.getpid(), signal.SIGTERM)) == 0
-    assert asked == [workers]
+    assert asked == [workers] * len(CONFIG.transports())
 
 
 def test_a_stop_asks_for_its_time_before_anything_else(

@@ -58,6 +58,10 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     **dict.fromkeys(ETCD_ACCESS, ETCD | ETCD_ACCESS),
     "device.options.channels": {"device.options.channels": 2, "device.options.link": "pcie"},
     "device.options.interface": {"device.options.interface": "lo", "device.options.link": "raw"},
+    "device.options.directory": {"device.options.directory": "/a", "device.options.link": "pcie"},
+    "device.options.revocable": {"device.options.revocable": True, "device.options.link": "pcie"},
+    "device.shared_directory": {"device.shared_directory": "/a", "device.options.link": "pcie"},
+    "device.transports": {"device.transports": "udp"},
     "device.options.faults": {"device.options.faults": "drop=0.01,dup=0.02"},
     "device.options.mtu_bytes": {"device.options.mtu_bytes": 1024},
 }
