@@ -64,6 +64,7 @@ class ClusterConfig:
         {},
         "Options of the NIC between agents. Empty: device.options on hardware; on the emulator "
         "the udp link with two free ports of the advertised host.",
+        rule="A link, faults or a switch here rule out all other transports between members.",
     )
     max_peer_sessions: int = setting(
         64,

@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from ipaddress import IPv6Address
 
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.path_check import PathCheck
 from dpu_agent.features.cluster.sockets import (
     PEER_ERRORS,
     endpoint_text,
     is_refusal,
     reason_of,
 )
+from dpu_agent.features.cluster.transport_choice import Survey, TransportChoice
 from dpu_agent.features.cluster.troubles import (
     ADDRESS_SHARED,
     MOST_SUBJECTS,
@@ -31,7 +31,8 @@ from kvlane.cluster.limits import SECOND
 from kvlane.cluster.roster import ALIVE, LEFT, Rumor
 from kvlane.cluster.settings import differing_names
 from kvlane.cluster.timing import Timing
-from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.verbs.transports import ROCE, transports_for
 
 _ROUND_S = 2.0
 _AGAIN_S = 30.0
@@ -51,8 +52,10 @@ Finding = tuple[str, str]
 class Checkup:
     """Each round tries one member, and the addresses that have failed lately."""
 
-    def __init__(self, edge: Edge, path: PathCheck, seeds: Sequence[str], timing: Timing) -> None:
-        self._edge, self._path, self._seeds = edge, path, seeds
+    def __init__(
+        self, edge: Edge, choice: TransportChoice, seeds: Sequence[str], timing: Timing
+    ) -> None:
+        self._edge, self._choice, self._seeds = edge, choice, seeds
         self._roster, self._troubles = edge.node.roster, edge.troubles
         self._patience_s = _PATIENCE_PROBES * timing.probe_timeout_ns / SECOND
         self._is_seed = edge.node.mail.address in seeds
@@ -114,15 +117,15 @@ class Checkup:
 
     async def _examine(self, address: str) -> Finding | None:
         edge, me = self._edge, self._roster.me
-        answers: list[Packet] = []
-        failure, has_gossip = None, False
+        survey = Survey(address, self._patience_s)
+        answers = survey.answers
+        has_gossip = False
         try:
-            place = await asyncio.wait_for(edge.resolve(address), self._patience_s)
-            pinging = edge.spawn(edge.ping(place, self._patience_s))
-            try:
-                await asyncio.wait_for(self._read(place, answers), self._patience_s)
-            finally:
-                has_gossip = await pinging
+            survey.address = await asyncio.wait_for(edge.resolve(address), self._patience_s)
+            pinging = edge.spawn(edge.ping(survey.address, self._patience_s))
+            await self._choice.run(survey)
+            has_gossip = await pinging
+            failure = next(iter(survey.failures.values()), None)
         except PEER_ERRORS as error:
             failure = error
         if answers and edge.is_twin(answers[0]):
@@ -138,21 +141,11 @@ class Checkup:
         if not has_gossip:
             ends = f"{me.address} and {address}"
             return PORT_BLOCKED, f"gossip (UDP) between {ends} is lost, though TCP passes"
-        if failure is not None:
-            nic = f"{_nic_of(answers[0].attach)} of member {address}"
-            return (
-                PORT_BLOCKED,
-                f"no block comes over the data path from {nic} ({reason_of(failure)})",
-            )
+        if not survey.passed:
+            source = f"{_nic_in(answers)}member {address}"
+            cause = f"no block comes over the data path from {source} ({survey.reasons()})"
+            return PORT_BLOCKED, cause
         return None
-
-    async def _read(self, address: str, answers: list[Packet]) -> None:
-        """Go the way of a fetch. ``answers`` gets the first answer over TCP."""
-        with contextlib.closing(await self._edge.connect(address)) as channel:
-            channel.send(Packet(attach=Attach()))
-            answers.append(await channel.receive())
-            if answers[0].sender != self._roster.me.address:
-                await self._path.read(channel, answers[0].attach)
 
     def _without_stream(self, address: str, error: Exception, has_gossip: bool) -> Finding | None:
         reason = reason_of(error)
@@ -191,9 +184,12 @@ def _differences(me: Rumor, peer: Rumor) -> list[str]:
     return [f"cluster.shared.{n}" for n in differing_names(ours.shared_sums, theirs.shared_sums)]
 
 
-def _nic_of(attach: Attach) -> str:
-    """The address and UDP port of the NIC that a holder has named."""
-    with contextlib.suppress(ValueError):
-        gid = IPv6Address(attach.endpoint.gid)
-        return f"UDP {endpoint_text(str(gid.ipv4_mapped or gid), attach.endpoint.udp_port)}"
-    return "the NIC"
+def _nic_in(answers: Sequence[Packet]) -> str:
+    """The address and UDP port of a NIC that a holder has named, to stand before the holder."""
+    for answer in answers:
+        nic = answer.attach.endpoint
+        if transports_for(nic.gid) == ROCE:
+            with contextlib.suppress(ValueError):
+                gid = IPv6Address(nic.gid)
+                return f"UDP {endpoint_text(str(gid.ipv4_mapped or gid), nic.udp_port)} of "
+    return ""

@@ -84,6 +84,8 @@ class Edge:
         self._limiter = RateLimiter(self._loop.time())
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
         """Is told the answer of each exchange, and None for a failed exchange or transfer."""
+        self.take_data: Callable[[asyncio.StreamWriter], Awaitable[bool]] | None = None
+        """Sees each accepted connection first, and returns whether it has taken it."""
 
     @property
     def call_timeout_s(self) -> float:
@@ -382,11 +384,26 @@ class Edge:
         self.flush()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._secure is None:
+        if self._secure is None and self.take_data is None:
             self._start_serving(reader, writer)
         else:
-            cast(asyncio.Transport, writer.transport).pause_reading()  # TLS must get the first byte
-            self.spawn(self._shake_hands(self._secure, writer))
+            self.spawn(self._sort(reader, writer))
+
+    async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Give a connection unread to the data path, to TLS or to a handler."""
+        transport = cast(asyncio.Transport, writer.transport)
+        # This runs before the first read. Python 3.10 would ignore a pause in ``_accept``.
+        transport.pause_reading()
+        with contextlib.ExitStack() as undo, contextlib.suppress(*PEER_ERRORS):
+            undo.callback(transport.abort)
+            if self.take_data is not None and await self.take_data(writer):
+                return
+            if self._secure is None:
+                transport.resume_reading()
+                self._start_serving(reader, writer)
+            else:
+                await self._shake_hands(self._secure, writer)
+            undo.pop_all()
 
     async def _shake_hands(self, secure: Secure, writer: asyncio.StreamWriter) -> None:
         sender = writer.get_extra_info("peername")

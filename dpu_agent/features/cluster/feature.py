@@ -60,7 +60,12 @@ class Cluster(Feature):
 
     @staticmethod
     def kernel_sets(config: AgentConfig) -> Iterable[str]:
-        return [CLUSTER, *device_sets(config.device.verbs, config.cluster.device_options)]
+        from dpu_agent.features.cluster.opening import backend_of, member_transports
+
+        names = [CLUSTER]
+        for transport in member_transports(config):
+            names += device_sets(*backend_of(config, transport))
+        return names
 
     @staticmethod
     def drain_ms(config: AgentConfig) -> int:

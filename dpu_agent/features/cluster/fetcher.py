@@ -1,9 +1,11 @@
-"""The fetching side of peer sessions: holders STORE blocks into a lane that serves only them."""
+"""The fetching side of peer sessions: holders STORE blocks into lanes that serve only them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -11,13 +13,16 @@ from dpu_agent.control.requests import regions_from_messages
 from dpu_agent.core.lane import Lane
 from dpu_agent.data.terms import SessionTerms
 from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.path_check import ask_for_session, finish_opening, require_served
 from dpu_agent.features.cluster.routes import Routes
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
+from dpu_agent.features.cluster.transport_choice import TransportChoice
 from kvlane.cluster.limits import SEARCH_FETCHES, WANTS
 from kvlane.cluster.roster import Rumor
-from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
-from kvlane.control.convert import endpoint_from_message, endpoint_message
+from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.control.convert import endpoint_from_message
 from kvlane.errors import TransferError
+from kvlane.verbs.protocols import QueuePair
 
 DEPTH = SEARCH_FETCHES + WANTS
 """Commands in flight in one peer session."""
@@ -35,7 +40,10 @@ class _FetchSession:
     idle: asyncio.TimerHandle | None = None
     channel: Channel | None = None
     """None while the session opens."""
-    takes_wants: bool = False
+    transport: str = ""
+    """Empty while it is being chosen."""
+    is_superseded: bool = False
+    """Whether another transport was chosen since; the session then ends with its requests."""
     fetched_at: int = 0
     """The time of the last ``fetch`` that had keys."""
     requests: dict[int, tuple[Packet, asyncio.Future[Packet]]] = field(default_factory=dict)
@@ -45,11 +53,25 @@ class Fetcher:
     """Opens sessions as they are needed. Closing one frees the slots that it was filling."""
 
     def __init__(
-        self, edge: Edge, lane: Lane, routes: Routes, most_sessions: int, *, protects: bool = False
+        self,
+        edge: Edge,
+        lanes: Mapping[str, Lane],
+        choice: TransportChoice,
+        routes: Routes,
+        most_sessions: int,
+        *,
+        protects: bool = False,
     ) -> None:
         self._terms, self._routes = SessionTerms(protects=protects), routes
-        self._edge, self._lane, self._most_sessions = edge, lane, most_sessions
+        self._edge, self._lanes, self._most_sessions = edge, lanes, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
+        self._choice = choice
+        choice.on_choice = self._follow_choice
+
+    def counts(self) -> Counter[str]:
+        """Count the open sessions by transport."""
+        opened = [each for each in self._sessions.values() if each.channel is not None]
+        return Counter(f"{each.transport}_peer_sessions" for each in opened)
 
     async def fetch(self, holder: Rumor, owner: int, keys: bytes) -> Packet:
         """Have a holder store blocks here; a caller that gives up ends the whole session."""
@@ -66,12 +88,23 @@ class Fetcher:
         try:
             return await answer
         except asyncio.CancelledError:
-            self._close(session, "a fetch took too long")
+            self._fail(session, "a fetch took too long")
             raise
         finally:
             del session.requests[request.number]
             if not session.requests:
                 session.idle = loop.call_later(IDLE_S, self._end_idle, session, holder)
+            self._end_superseded(session)
+
+    def _follow_choice(self, boot: int, transport: str) -> None:
+        for session in list(self._sessions.values()):
+            if session.key[0] == boot and session.transport:
+                session.is_superseded = session.transport != transport
+                self._end_superseded(session)
+
+    def _end_superseded(self, session: _FetchSession) -> None:
+        if session.is_superseded and not session.requests:
+            self._close(session, "another transport was chosen")
 
     def _used_at(self, session: _FetchSession) -> int:
         return max(session.fetched_at, self._routes.board.last_want_at(*session.key))
@@ -93,8 +126,8 @@ class Fetcher:
             await asyncio.wait_for(nothing, self._edge.call_timeout_s)
 
     def _open_route(self, session: _FetchSession) -> None:
-        """Let wants use a session. Call this after the first answer, when both ends are ready."""
-        lane = self._lane
+        """Let wants use a session. Call this when both ends are ready."""
+        lane = self._lanes[session.transport]
         self._routes.open.add(session.key)
         lane.worker.call(partial(lane.server.open_route, session.session_id, session.key[0]))
 
@@ -102,7 +135,12 @@ class Fetcher:
         """End a session whose queue pair has failed."""
         for session in list(self._sessions.values()):
             if session.session_id == session_id:
-                self._close(session, reason)
+                self._fail(session, reason)
+
+    def _fail(self, session: _FetchSession, reason: str) -> None:
+        if self._sessions.get(session.key) is session:
+            self._choice.doubt(session.key[0], session.transport)
+            self._close(session, reason)
 
     def _session_for(self, holder: Rumor, owner: int) -> _FetchSession | None:
         """The open session or a new one; None while all sessions are busy with other holders."""
@@ -130,37 +168,42 @@ class Fetcher:
         for _, answer in session.requests.values():
             if not answer.done():
                 answer.set_exception(TransferError(f"the peer session has ended: {reason}"))
-        self._lane.worker.call(partial(self._lane.server.close, session.session_id))
+        if (lane := self._lanes.get(session.transport)) is not None:
+            lane.worker.call(partial(lane.server.close, session.session_id))
 
     async def _run(self, session: _FetchSession, holder: Rumor, owner: int) -> None:
         reason = "the agent stops"
         try:
+            session.transport = await self._choice.transport_to(holder)
             channel = await self._edge.connect(holder.address)
             with contextlib.closing(channel):
                 await self._attach(session, channel, holder, owner)
                 while True:
                     packet = await channel.receive()
-                    if session.takes_wants and session.key not in self._routes.open:
-                        self._open_route(session)
                     _, answer = session.requests.get(packet.number, (None, None))
                     if answer is not None and not answer.done():
                         answer.set_result(packet)
         except PEER_ERRORS as error:
             reason = repr(error)
         finally:
-            self._close(session, reason)
+            self._fail(session, reason)
 
     async def _attach(
         self, session: _FetchSession, channel: Channel, holder: Rumor, owner: int
     ) -> None:
-        channel.send(Packet(attach=Attach(), receiver=holder.boot))
-        theirs, lane = (await channel.receive()).attach, self._lane
+        theirs = (await ask_for_session(channel, session.transport, holder.boot)).attach
+        require_served(session.transport, theirs)
+        lane = self._lanes[session.transport]
         remote = (endpoint_from_message(theirs.endpoint), regions_from_messages([theirs.region]))
-        opening = partial(
-            lane.server.open, session.session_id, *remote, DEPTH, owner=owner, terms=self._terms
-        )
-        endpoint = endpoint_message(await asyncio.wrap_future(lane.worker.call(opening)))
-        channel.send(Packet(attach=Attach(endpoint=endpoint, session=session.session_id)))
-        session.channel, session.takes_wants = channel, theirs.takes_wants
+
+        def open_in_lane() -> QueuePair:
+            lane.server.open(session.session_id, *remote, DEPTH, owner=owner, terms=self._terms)
+            return lane.server._require(session.session_id).qp
+
+        qp = await lane.run(open_in_lane)
+        await finish_opening(channel, qp, holder.address, session.session_id)
+        session.channel = channel
+        if theirs.takes_wants:
+            self._open_route(session)
         for request, _ in session.requests.values():
             channel.send(request)

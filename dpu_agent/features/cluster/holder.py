@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -23,95 +25,135 @@ from kvlane.cluster.placement import rows_of
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
+from kvlane.verbs.transports import ROCE, SHM, memory_domain
 
 _LOOK_AGAIN_S = 0.001
+
+
+class SendingPort(NamedTuple):
+    """The sender of one transport, and its thread."""
+
+    sender: Sender
+    worker: DataWorker
+
+
+class _Session(NamedTuple):
+    number: int
+    channel: Channel
+    sender: Sender
+    worker: DataWorker
 
 
 class Holder:
     """A peer session lives as long as its TCP connection, and no pin outlasts a call's time."""
 
-    def __init__(self, edge: Edge, own: LocalBlocks, sender: Sender, worker: DataWorker) -> None:
-        self._edge, self._own, self._sender, self._worker = edge, own, sender, worker
-        self._channels: dict[int, Channel] = {}
-        """The sessions' connections, in the order of their last use."""
+    def __init__(self, edge: Edge, own: LocalBlocks, ports: Mapping[str, SendingPort]) -> None:
+        self._edge = edge
+        self._own = own
+        self._ports = ports
+        self._numbers = itertools.count(1)
+        self._sessions: dict[int, _Session] = {}
+        """The sessions of all transports, in the order of their last use."""
         self._answers: set[asyncio.Task[None]] = set()
         edge.handlers["attach"] = self._on_attach
         loop = asyncio.get_running_loop()
-        sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
-        if len(own.stores) > 1:
-            sender.promote_by(self._promote)
+        for sender, worker in ports.values():
+            sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
+            if len(own.stores) > 1:
+                sender.promote_by(partial(self._promote, worker))
 
-    def _promote(self, keys: KeyArray, answer: Callable[[], None]) -> None:
+    def _promote(self, worker: DataWorker, keys: KeyArray, answer: Callable[[], None]) -> None:
         def send(release: Callable[[], None]) -> None:
             try:
-                self._worker.call(answer).add_done_callback(lambda _: release())
+                worker.call(answer).add_done_callback(lambda _: release())
             except WorkerDeadError:
                 release()
 
         self._own.promote(keys, send)
 
     def _close_channel(self, number: int) -> None:
-        if number in self._channels:
-            self._channels[number].close()
+        if number in self._sessions:
+            self._sessions[number].channel.close()
 
     def end_sessions(self) -> None:
         """End all peer sessions, whose wants are answered without a look at the member's state."""
-        for number, channel in list(self._channels.items()):
-            self._end(number, channel)
+        for session in list(self._sessions.values()):
+            self._end(session)
 
     async def await_sends(self) -> None:
         """Wait for the sends that have begun. Overdue ones are broken off after a call's time."""
-        is_sending = partial(self._sender.has_wants_before, self._edge.now_ns())
+        now_ns = self._edge.now_ns()
         if self._answers:
             await asyncio.wait(self._answers)
-        while self._channels:
-            if not await asyncio.wrap_future(self._worker.call(is_sending)):
-                break
-            await asyncio.sleep(_LOOK_AGAIN_S)
+        for sender, worker in self._ports.values():
+            is_sending = partial(sender.has_wants_before, now_ns)
+            while self._sessions:
+                if not await asyncio.wrap_future(worker.call(is_sending)):
+                    break
+                await asyncio.sleep(_LOOK_AGAIN_S)
 
-    async def _on_attach(self, _packet: Packet, channel: Channel) -> None:
-        number, room = self._sender.new_number(), asyncio.Semaphore(SEARCH_FETCHES)
-        if len(self._channels) >= MOST_SESSIONS:
-            self._end(*next(iter(self._channels.items())))
-        self._channels[number] = channel
+    def _port_for(self, asked: Attach) -> SendingPort | str:
+        """Return the port of the transport that a member asks for, or the reason against it."""
+        if asked.transport == SHM and asked.memory_domain != memory_domain():
+            return "the holder has another machine, network namespace or user"
+        names: tuple[str, ...] = ROCE if asked.transport in ROCE else (asked.transport,)
+        if not asked.transport:  # an earlier release has one device: a NIC, or the pcie link
+            names = (SHM,) if list(self._ports) == [SHM] else ROCE
+        refusal = f"the holder serves only {' and '.join(self._ports)}"
+        return next((self._ports[name] for name in names if name in self._ports), refusal)
+
+    async def _on_attach(self, packet: Packet, channel: Channel) -> None:
+        if isinstance(port := self._port_for(packet.attach), str):
+            channel.send(Packet(attach=Attach(refusal=port)))
+            return
+        session = _Session(next(self._numbers), channel, *port)
+        room = asyncio.Semaphore(SEARCH_FETCHES)
+        if len(self._sessions) >= MOST_SESSIONS:
+            self._end(next(iter(self._sessions.values())))
+        self._sessions[session.number] = session
         try:
-            await asyncio.wait_for(self._attach(number, channel), TCP_TIMEOUT_S)
+            await asyncio.wait_for(self._attach(session), TCP_TIMEOUT_S)
             while True:
-                self._sender.overdue_ns = self._edge.node.settings.call_timeout_ms * MS
+                session.sender.overdue_ns = self._edge.node.settings.call_timeout_ms * MS
                 idle = asyncio.get_running_loop().call_later(2 * IDLE_S, channel.close)
                 request = await channel.receive()
                 idle.cancel()
-                self._channels[number] = self._channels.pop(number, channel)
+                self._sessions[session.number] = self._sessions.pop(session.number, session)
                 await room.acquire()
-                sending = self._edge.spawn(self._answer(number, request, channel))
+                sending = self._edge.spawn(self._answer(session, request))
                 self._answers.add(sending)
                 sending.add_done_callback(self._answers.discard)
                 sending.add_done_callback(lambda _: room.release())
         finally:
-            self._end(number, channel)
+            self._end(session)
 
-    def _end(self, number: int, channel: Channel) -> None:
-        self._channels.pop(number, None)
-        channel.close()
-        self._worker.call(partial(self._sender.close, number))
+    def _end(self, session: _Session) -> None:
+        self._sessions.pop(session.number, None)
+        session.channel.close()
+        session.worker.call(partial(session.sender.close, session.number))
 
-    async def _attach(self, number: int, channel: Channel) -> None:
-        sender = self._sender
-        endpoint, slots = await asyncio.wrap_future(self._worker.call(partial(sender.open, number)))
-        region = MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey)
-        ours = Attach(endpoint=endpoint_message(endpoint), region=region)
-        ours.takes_wants = not self._edge.node.roster.me.member.withholds
+    async def _attach(self, session: _Session) -> None:
+        number, channel, sender, worker = session
+        endpoint, slots = await asyncio.wrap_future(worker.call(partial(sender.open, number)))
+        probe = sender.probe
+        ours = Attach(
+            endpoint=endpoint_message(endpoint),
+            region=MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey),
+            probe=MemoryRegion(addr=probe.addr, length=probe.length, rkey=probe.rkey),
+            takes_wants=not self._edge.node.roster.me.member.withholds,
+        )
         channel.send(Packet(attach=ours))
         theirs = (await channel.receive()).attach
         remote = endpoint_from_message(theirs.endpoint)
         connect = partial(sender.connect, number, remote, theirs.session)
-        await asyncio.wrap_future(self._worker.call(connect))
+        await asyncio.wrap_future(worker.call(connect))
 
-    async def _answer(self, number: int, request: Packet, channel: Channel) -> None:
+    async def _answer(self, session: _Session, request: Packet) -> None:
         loop = asyncio.get_running_loop()
-        overdue = loop.call_later(self._edge.call_timeout_s, self._end, number, channel)
+        channel = session.channel
+        overdue = loop.call_later(self._edge.call_timeout_s, self._end, session)
         try:
-            statuses = await self._send(number, rows_of(request.fetch))
+            statuses = await self._send(session, rows_of(request.fetch))
         finally:
             overdue.cancel()
         if statuses is None:
@@ -121,19 +163,19 @@ class Holder:
         statuses[is_unmoved], unmoved = OK, int(is_unmoved.sum())
         channel.send(Packet(number=request.number, found=statuses.tobytes(), unmoved=unmoved))
 
-    async def _send(self, number: int, keys: KeyArray) -> Statuses | None:
+    async def _send(self, session: _Session, keys: KeyArray) -> Statuses | None:
         """Send blocks in pieces, and return their statuses; None when the session has ended."""
         statuses, is_left = np.full(len(keys), NOT_FOUND, np.uint8), np.ones(len(keys), np.bool_)
         if self._edge.node.roster.me.member.withholds:
             return statuses
         async for rows, slots in self._own.pinned_pieces(keys):
-            if (stored := await self._store(number, keys[rows], slots)) is None:
+            if (stored := await self._store(session, keys[rows], slots)) is None:
                 return None
             statuses[rows], is_left[rows] = stored, False
         statuses[is_left & self._own.is_readable(keys)] = KeyStatus.NO_SPACE
         return statuses
 
-    async def _store(self, number: int, keys: KeyArray, slots: SlotArray) -> Statuses | None:
+    async def _store(self, session: _Session, keys: KeyArray, slots: SlotArray) -> Statuses | None:
         loop = asyncio.get_running_loop()
         ended: asyncio.Queue[Statuses | None] = asyncio.Queue()
 
@@ -141,7 +183,7 @@ class Holder:
             self._own.unpin(slots)
             loop.call_soon_threadsafe(ended.put_nowait, stored)
 
-        self._worker.call(partial(self._sender.store, number, keys, slots, done))
+        session.worker.call(partial(session.sender.store, session.number, keys, slots, done))
         if (stored := await ended.get()) is None:
             return None
         self._edge.node.mail.counts["sent_blocks_total"] += int(np.count_nonzero(stored == OK))

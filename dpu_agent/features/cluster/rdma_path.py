@@ -1,4 +1,4 @@
-"""A member's compiled threads: one sends its blocks, one takes those of others, one looks up."""
+"""A member's compiled threads: one sends and one fetches on each transport, and one looks up."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ from dpu_agent.data.deferred import Defer
 from dpu_agent.data.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
 from dpu_agent.features.cluster.checkup import Checkup
+from dpu_agent.features.cluster.data_connections import DataConnections
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.fetcher import DEPTH, Fetcher
-from dpu_agent.features.cluster.holder import Holder
+from dpu_agent.features.cluster.holder import Holder, SendingPort
 from dpu_agent.features.cluster.lookups.thread import LookupThread
-from dpu_agent.features.cluster.opening import Resources, fetched_into
+from dpu_agent.features.cluster.opening import DevicePair, Resources, fetched_into
 from dpu_agent.features.cluster.path_check import PathCheck
-from dpu_agent.features.cluster.routes import Routes
+from dpu_agent.features.cluster.routes import LaneBoard, Routes
 from dpu_agent.features.cluster.sender import Sender
+from dpu_agent.features.cluster.transport_choice import TransportChoice
 from dpu_agent.security.upkeep import follow_rejections
 from kvlane.cluster.timing import TIMINGS
+from kvlane.verbs.transports import TCP
 
 _log = logging.getLogger(__name__)
 
@@ -38,31 +41,46 @@ class RdmaPath:
         config, agent, tiers = parts.config(), parts.agent, parts.tiers
         self._agent, self._edge, self._loop = agent, edge, parts.loop
         blocks, most = tiers.ports[0], config.cluster.max_peer_sessions
-        self._sending_nic, protects = resources.sending, config.security.requires_psp()
-        agent.nic_ports.add(resources.sending)
-        agent.nic_ports.add(resources.fetching)
-        self._sender = sender = Sender(resources.sending, blocks, protects=protects)
-        self._lane = Lane(
-            fetched_into(blocks, resources.fetching),
-            SessionsConfig(most, DEPTH),
+        protects = config.security.requires_psp()
+        self._devices = resources.devices
+        self._lanes: dict[str, Lane] = {}
+        self._ports: dict[str, SendingPort] = {}
+        for transport, devices in self._devices.items():
+            self._add_transport(parts, transport, devices)
+        holder = Holder(edge, parts.blocks, self._ports)
+        for port in self._ports.values():
+            port.worker.start()
+        if TCP in self._ports:
+            edge.take_data = DataConnections().take
+        board = WantBoard(most * len(self._lanes))
+        self._boards = [LaneBoard(board, most * index) for index in range(len(self._lanes))]
+        self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)
+        edge.before_flush.append(lambda: self._routes.follow(edge.now_ns()))
+        self._lookups = self._start_lookups(resources.sockets.udp)
+        checks = {name: PathCheck(lane, protects=protects) for name, lane in self._lanes.items()}
+        self._choice = choice = TransportChoice(edge, checks)
+        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, protects=protects)
+        self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
+        self.fetch = self._fetcher.fetch
+        self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
+        self.doubt = self._checkup.doubt
+
+    def _add_transport(self, parts: AgentParts, transport: str, devices: DevicePair) -> None:
+        config, agent, tiers = parts.config(), parts.agent, parts.tiers
+        for device in devices:
+            agent.nic_ports.add(device)
+        sender = Sender(devices.sending, tiers.ports[0], protects=config.security.requires_psp())
+        worker = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
+        self._ports[transport] = SendingPort(sender, worker)
+        self._lanes[transport] = Lane(
+            fetched_into(tiers.ports[0], devices.fetching),
+            SessionsConfig(config.cluster.max_peer_sessions, DEPTH),
             boot_id=agent.boot_id,
             spin_ns=0,
             on_failure=self._note_failure,
             on_death=agent.report_worker_death,
             tier=tiers.lower.new_lane() if tiers.lower else None,
         )
-        self._sending = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
-        holder = Holder(edge, parts.blocks, sender, self._sending)
-        self._sending.start()
-        self._routes = Routes(edge.node, WantBoard(most), blocks.store.shape.capacity_bytes)
-        edge.before_flush.append(lambda: self._routes.follow(edge.now_ns()))
-        self._lookups = self._start_lookups(resources.sockets.udp)
-        self._fetcher = Fetcher(edge, self._lane, self._routes, most, protects=protects)
-        path = PathCheck(self._lane, protects=protects)
-        self._checkup = Checkup(edge, path, config.cluster.seeds, TIMINGS[config.cluster.network])
-        self.fetch = self._fetcher.fetch
-        self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
-        self.doubt, self.causes = self._checkup.doubt, self._checkup.causes
 
     def _start_lookups(self, gossip: socket.socket) -> LookupThread | None:
         edge, routes = self._edge, self._routes
@@ -77,16 +95,22 @@ class RdmaPath:
 
     async def start(self, defer: Defer) -> None:
         """Connect all lanes to the board of wants."""
-        lane, board = self._lane, self._routes.board
-        lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
-        await self._agent.defer_to(defer, board)
+        for lane, board in zip(self._lanes.values(), self._boards, strict=True):
+            lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
+        await self._agent.defer_to(defer, self._routes.board)
 
     async def stop(self) -> None:
         """Stop all threads."""
         if self._lookups is not None:
             await asyncio.to_thread(self._lookups.stop)
-        await asyncio.to_thread(self._sending.stop)
-        await asyncio.to_thread(self._lane.stop)
+        for port in self._ports.values():
+            await asyncio.to_thread(port.worker.stop)
+        for lane in self._lanes.values():
+            await asyncio.to_thread(lane.stop)
+
+    def causes(self) -> dict[str, str]:
+        """Return the conditions of the ports and the transports."""
+        return self._checkup.causes() | self._choice.causes()
 
     def loops(self) -> Mapping[str, Loop]:
         """Return the checkup, the audit of rejected packets, and the lookup thread."""
@@ -98,21 +122,24 @@ class RdmaPath:
         }
 
     def counts(self) -> Counter[str]:
-        """Return the figures of the wants and the lookups."""
+        """Return the figures of the peer sessions, the wants and the lookups."""
         board = self._routes.board.record
-        return self._routes.lookups.counts() + Counter(
+        counts = self._routes.lookups.counts() + self._fetcher.counts()
+        return counts + Counter(
             wants_total=int(board["sent_wants"]),
-            fetched_blocks_total=int(board["fetched_blocks"]),
+            fetched_blocks_total=sum(int(each.record["fetched_blocks"]) for each in self._boards),
             hits_total=int(board["hits"]),
             misses_total=int(board["misses"]),
-            sent_blocks_total=self._sender.wanted_blocks,
+            sent_blocks_total=sum(port.sender.wanted_blocks for port in self._ports.values()),
         )
 
     async def _packet_counters(self) -> Counter[str]:
-        """The counters of the member's port and of its two NICs."""
-        counters, lane = self._edge.node.mail.counts + self.counts(), self._lane
-        for worker, nic in ((lane.worker, lane.device), (self._sending, self._sending_nic)):
-            counters.update(await asyncio.wrap_future(worker.call(nic.counters)))
+        """The counters of the member's port and of its devices."""
+        counters = self._edge.node.mail.counts + self.counts()
+        for transport, devices in self._devices.items():
+            counters.update(await self._lanes[transport].run(devices.fetching.counters))
+            sending = self._ports[transport].worker.call(devices.sending.counters)
+            counters.update(await asyncio.wrap_future(sending))
         return counters
 
     def _note_failure(self, session_id: int, reason: str) -> None:

@@ -5,14 +5,31 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.data._want_kernels import use_directory
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.wants import BOARD, ROUTE, WantBoard
 from dpu_agent.features.cluster.lookups.service import LookupService
 from kvlane.cluster.limits import MS
 from kvlane.cluster.node import Node
 from kvlane.cluster.table import TableView
+from kvlane.verbs.records import new_records
 
 _REFRESH_NS = 100 * MS
 _ROUNDS_IN_MEMORY = 4
+
+
+class LaneBoard(WantBoard):
+    """One fetching lane's part of a board: its lock, and the routes from ``first_route`` on."""
+
+    def __init__(self, whole: WantBoard, first_route: int) -> None:
+        self._whole = whole
+        self._records = new_records(BOARD, 1)
+        self.address = int(self._records.ctypes.data)
+        self.record = self._records[0]
+        self.record["gate"] = whole.record["gate"]
+        self.record["routes"] = whole.record["routes"] + first_route * ROUTE.itemsize
+
+    def add_bell(self, wake_fd: int) -> int:
+        """Return a bell that lives as long as the whole board."""
+        return self._whole.add_bell(wake_fd)
 
 
 class Routes:

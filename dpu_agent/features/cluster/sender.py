@@ -6,7 +6,6 @@ another's memory, so a member that wakes up late can damage nothing.
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -32,7 +31,7 @@ from dpu_agent.features.cluster._sender_kernels import (
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
 from kvlane.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import KEY_BYTES, PROBE_BYTES
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import AccessFlags, WcStatus
@@ -94,7 +93,8 @@ class Sender:
         self._store = blocks.store  # its arrays have only the addresses of its lock and policy
         self._sending = Sending(self._store.arrays, device.calls, int(record.ctypes.data))
         self._sessions: dict[int, _Session] = {}
-        self.new_number = itertools.count(1).__next__
+        self.probe = device.register(device.alloc(PROBE_BYTES), AccessFlags.REMOTE_READ)
+        """The memory that probes read. A slot may change meanwhile, which TCP takes for damage."""
 
     @property
     def wanted_blocks(self) -> int:

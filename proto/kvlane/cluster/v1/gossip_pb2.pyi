@@ -361,16 +361,24 @@ class Holders(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[int]] = ..., boots: _Optional[_Iterable[int]] = ..., lacks: _Optional[_Iterable[int]] = ..., lacks_many: bool = ...) -> None: ...
 
 class Attach(_message.Message):
-    __slots__ = ("endpoint", "region", "session", "takes_wants")
+    __slots__ = ("endpoint", "region", "session", "takes_wants", "transport", "memory_domain", "refusal", "probe")
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TAKES_WANTS_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_DOMAIN_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    PROBE_FIELD_NUMBER: _ClassVar[int]
     endpoint: _control_pb2.QpEndpoint
     region: _control_pb2.MemoryRegion
     session: int
     takes_wants: bool
-    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ...) -> None: ...
+    transport: str
+    memory_domain: str
+    refusal: str
+    probe: _control_pb2.MemoryRegion
+    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values")
