@@ -48,6 +48,7 @@ PLACED = {"mirror_members": 0, "replicas": 1}
 KINDS = {
     "udp": (),
     "pcie": ("--set=cluster.device_options={link: pcie}",),
+    "tcp": ("--set=device.transports=[tcp, udp]",),
     "placed": (shared(**PLACED),),
 }
 
