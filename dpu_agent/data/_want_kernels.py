@@ -178,11 +178,24 @@ def _add_key(address: int, key: Any, nbytes: int) -> bool:
 
 
 @kernel
+def _ring_fetching_lanes(first: int) -> None:
+    """Wake the lane of each want in a list; every transport has its own."""
+    last = 0
+    while first != 0:
+        want = want_at(first, 0)
+        bell = route_at(want.route, 0).bell
+        if bell != last:
+            ring_bell(last := bell)
+        first = want.next
+
+
+@kernel
 def make_wants(
     board_addr: int, bell: int, owner: int, keys: Any, lengths: Any, routes: Any, now: int
 ) -> int:
     """Ask for one round of blocks, and clear their ``routes``; return the list of wants, or 0."""
-    board, first, fetching_bell = board_at(board_addr, 0), np.int64(0), np.int64(0)
+    board = board_at(board_addr, 0)
+    first = np.int64(0)
     left = board.round_bytes
     enter(board.gate)
     for i in range(len(keys)):
@@ -198,12 +211,12 @@ def make_wants(
             board.sent_wants += 1
             want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
             want.message_bytes, want.block_bytes, want.next = WANT_HEADER_BYTES, 0, first
-            first, fetching_bell = np.int64(address), route.bell
+            first = np.int64(address)
         if _add_key(address, keys[i], lengths[i]):
             routes[i] = 0
             left -= lengths[i]
     leave(board.gate)
-    ring_bell(fetching_bell)
+    _ring_fetching_lanes(first)
     return int(first)
 
 

@@ -44,7 +44,7 @@ from kvlane.limits import (
 )
 from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.calls import FAULT
-from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint
+from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint, QueuePair
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
@@ -215,6 +215,10 @@ class CapsuleServer:
         self._by_index[index] = connection
         self._terms.apply(index, terms)
         return connection.qp.endpoint
+
+    def queue_pair(self, session_id: int) -> QueuePair:
+        """Return a session's queue pair, or raise ``SessionNotFoundError``."""
+        return self._require(session_id).qp
 
     def set_terms(self, session_id: int, terms: SessionTerms) -> None:
         """Change all terms but ``protects`` for later commands; an unknown session is ignored."""

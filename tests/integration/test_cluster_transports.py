@@ -90,6 +90,20 @@ def test_each_holder_gets_its_first_common_transport() -> None:
         wait_for_cause(holders[2], "cluster_port_blocked", "udp: the holder serves only tcp and")
 
 
+def test_one_retrieve_wants_blocks_over_several_transports() -> None:
+    with cluster_of(1, serving("shm, tcp, udp")) as cluster:
+        agent = cluster.agents[0]
+        holders = [cluster.add(serving(name)) for name in ("shm", "tcp", "udp")]
+        assert all(fetches(cluster, agent, holder) for holder in holders)
+        keys = np.concatenate([new_blocks(cluster, holder) for holder in holders])
+        before = agent.figures()
+        with host_at(agent) as dpu:
+            assert all(retrieved(dpu, keys))
+        after = agent.figures()
+        assert after["wants_total"] == before["wants_total"] + 3
+        assert after["searches_total"] == before["searches_total"]
+
+
 @pytest.mark.parametrize(
     ("option", "transport"),
     [

@@ -198,7 +198,7 @@ class Fetcher:
 
         def open_in_lane() -> QueuePair:
             lane.server.open(session.session_id, *remote, DEPTH, owner=owner, terms=self._terms)
-            return lane.server._require(session.session_id).qp
+            return lane.server.queue_pair(session.session_id)
 
         qp = await lane.run(open_in_lane)
         await finish_opening(channel, qp, holder.address, session.session_id)
