@@ -191,8 +191,12 @@ class Conditions:
             _log.info("condition %s has ended", name)
 
     def _causes(self, vitals: Vitals) -> Iterator[tuple[str, str]]:
+        causes: dict[str, list[str]] = {}
         for source in self.sources:
-            yield from source().items()
+            for name, cause in source().items():
+                causes.setdefault(name, []).append(cause)
+        for name, texts in causes.items():
+            yield name, "; ".join(dict.fromkeys(texts))
         if vitals.disks.is_squeezed and not vitals.disks.troubles:
             yield "disk_full", "other files have taken the room of the nvme tier"
         for directory, number in vitals.disks.troubles.items():

@@ -57,6 +57,14 @@ def test_a_source_begins_and_ends_a_condition() -> None:
     assert not conditions.present
 
 
+def test_two_sources_of_one_condition_both_show() -> None:
+    conditions = Conditions()
+    conditions.sources.append(lambda: {"rdma_not_used": "a host"})
+    conditions.sources.append(lambda: {"rdma_not_used": "a member"})
+    conditions.take(WELL)
+    assert conditions.present["rdma_not_used"].startswith("a host; a member; ")
+
+
 def test_short_memory_refuses_sessions() -> None:
     conditions = Conditions()
     conditions.take(replace(WELL, memory_left_bytes=5 << 20))
