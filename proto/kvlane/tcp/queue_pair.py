@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+import struct
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -30,6 +31,8 @@ _PATIENCE = 16
 """TCP backs off after losses, so a peer gets this many times as long as RDMA's retries take."""
 _UNACKNOWLEDGED_MS = 20_000
 """Linux ends a connection whose path has been dead for so long."""
+_NO_LINGER = struct.pack("ii", 1, 0)
+"""A close discards unsent bytes, so that a transfer which was given up cannot arrive later."""
 
 
 def _queues(options: QpOptions) -> Mapping[str, Any]:
@@ -144,6 +147,7 @@ class TcpQp:
                 stream.close()
                 return
             self._stream = stream
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             with suppress(OSError):  # a pair of local sockets has no such options
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)

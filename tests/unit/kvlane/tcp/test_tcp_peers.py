@@ -91,6 +91,16 @@ def test_an_early_ack_completes_no_request_whose_bytes_still_wait(peer):
     assert peer.statuses() == [WcStatus.SUCCESS]
 
 
+def test_a_close_discards_the_bytes_that_linux_has_not_sent(device):
+    near, far = loopback_pair()
+    with near, closing(ScriptedPeer(device, LARGE, is_attached=False)) as peer:
+        peer.qp.attach(far)
+        peer.post(WrOpcode.RDMA_WRITE, LARGE)
+        peer.qp.close()
+        with pytest.raises(ConnectionResetError):
+            b"".join(iter(lambda: near.recv(LARGE), b""))
+
+
 def test_too_many_reads_end_the_connection(peer):
     peer.feed(peer.write(b"", kind=FrameKind.READ, length=LARGE) * (MAX_TCP_READS + 1))
     assert peer.qp.state is QpState.ERR
