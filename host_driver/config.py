@@ -65,8 +65,8 @@ class DriverConfig:
 
     ``tls_directory``: a directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on.
 
-    ``data_path``: "psp" encrypts RoCEv2 and TCP, and is the default with TLS. "plain" does not,
-    and an agent with TLS must allow it too.
+    ``data_path``: "psp" encrypts RoCEv2, and is the default with TLS. "plain" does not,
+    and an agent with TLS must allow it too. With TLS, TCP is always encrypted.
 
     ``service_class``: "realtime", "batch" or "background". The agent's policy may lower it.
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from kvlane.control.choices import wants_psp
 from kvlane.errors import ConfigError
 from kvlane.settings.config import setting
+from kvlane.verbs.transports import SHM, TCP
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,9 +27,9 @@ class SecurityConfig:
     )
     data_path: str = setting(
         "",
-        "psp refuses sessions that neither PSP nor TLS encrypts, and plain allows them. Empty "
+        "psp refuses RoCEv2 packets that are not encrypted, and plain allows them. Empty "
         "means psp with TLS, else plain.",
-        rule="Give all members of a cluster the same value.",
+        rule="Give all members of a cluster the same value. With TLS, TCP is always encrypted.",
     )
     request_timeout_ms: int = setting(
         10_000,
@@ -42,6 +43,13 @@ class SecurityConfig:
     def requires_psp(self) -> bool:
         """Return whether plain RoCEv2 is refused."""
         return wants_psp(self.data_path, has_tls=bool(self.tls_directory))
+
+    def encrypts(self, transport: str) -> bool:
+        """Return whether a transport must be encrypted. ``plain`` is for NICs that encrypt by
+        themselves, so it must not expose the blocks after a step down to TCP."""
+        if transport == TCP:
+            return bool(self.tls_directory)
+        return transport != SHM and self.requires_psp()
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for a setting that needs TLS when that is off."""

@@ -19,9 +19,8 @@ from dpu_agent.security.policy import ALLOW_ALL, DELETE, READ, WRITE, parse_poli
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.backends import protection_of
+from kvlane.verbs.backends import protection_of, transport_of_device
 from kvlane.verbs.protocols import Device, QpOptions
-from kvlane.verbs.transports import SHM
 
 if TYPE_CHECKING:
     from kvlane.tls import TlsDirectory
@@ -107,10 +106,10 @@ class Guard:
                 f"{who.identity} may not use namespace {who.namespace!r}; grant it in the "
                 f"agent's policy file"
             )
-        if self.config.requires_psp() and who.transport != SHM and not who.offers_psp:
+        if self.config.encrypts(who.transport) and not who.offers_psp:
             raise PermissionDeniedError(
-                "the agent refuses plain RoCEv2 and TCP; leave the host's data_path empty, or set "
-                "the agent's security.data_path to plain too"
+                "the agent refuses plain RoCEv2 and TCP; leave the host's data_path empty, or for "
+                "RoCEv2 set the agent's security.data_path to plain too"
             )
         wanted = who.service_class or SessionTerms().service_class
         return SessionTerms(
@@ -173,7 +172,7 @@ class Guard:
 def prepare_protection(device: Device, config: SecurityConfig) -> str:
     """Return a NIC's ``protection_of``, or raise ``ConfigError`` if the settings need more."""
     protection = protection_of(device)
-    if config.requires_psp():
+    if config.encrypts(transport_of_device(device)):
         require_protection(protection, "security.data_path")
         # The first protected queue pair loads kernels, for which no peer should wait.
         with closing(device.create_cq(2)) as completions:

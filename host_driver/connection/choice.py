@@ -74,7 +74,7 @@ def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> 
         return toward(address, config)
     config = replace(config, transports="")
     if offer.name == TCP:
-        return replace(config, verbs=TCP, device_options={})
+        return replace(config, verbs=TCP, device_options={}, data_path="")
     if offer.name == RDMA:
         traffic_class = config.device_options.get("traffic_class", 0)
         options = {"near": "cpu", "traffic_class": traffic_class}

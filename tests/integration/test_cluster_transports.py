@@ -120,7 +120,7 @@ def test_emulated_members_keep_their_link_if_it_has_an_address(option: str, tran
 
 
 @pytest.mark.hard
-def test_members_with_tls_share_no_memory_and_refuse_plain_blocks(tmp_path: Path) -> None:
+def test_members_with_tls_share_no_memory_and_always_encrypt_tcp(tmp_path: Path) -> None:
     make_certificates(tmp_path, ["127.0.0.1"], [])
     tls = tmp_path / "agent"
     options = f"--set=security.tls_directory={tls}", f"--set=device.shared_directory={tmp_path}"
@@ -134,12 +134,10 @@ def test_members_with_tls_share_no_memory_and_refuse_plain_blocks(tmp_path: Path
             figures = ClusterClient(agent.control, tls_directory=tls).view().figures
             assert (figures["shm_peer_sessions"], figures["tcp_peer_sessions"]) == (0, 1)
             with host_at(plain, tls) as other:
-                wait_until(lambda: other.match(keys) == len(keys))
-                assert not any(retrieved(other, keys))
+                # The other members take no plain connection, so these blocks are encrypted.
+                wait_until(lambda: all(retrieved(other, keys)))
                 store(other, keys := keys_of(2, 4))
-            wait_until(lambda: dpu.match(keys) == len(keys))
-            assert not any(retrieved(dpu, keys))
-        assert "is protected" in agent.log.read_text()
+            wait_until(lambda: all(retrieved(dpu, keys)))
 
 
 @pytest.mark.parametrize("names", ["shm, tcp", "tcp, udp"])

@@ -157,13 +157,17 @@ def test_a_frozen_agent_writes_nothing_after_the_calls_deadline(agent, transport
 
 @pytest.mark.slow
 @pytest.mark.hard
-def test_tls_encrypts_tcp_and_no_transport_avoids_its_rules(tmp_path):
+@pytest.mark.parametrize("data_path", ["psp", "plain"])
+def test_tls_encrypts_tcp_and_no_transport_avoids_its_rules(tmp_path, data_path):
     quota = "--set=tenants.bob={stored_bytes: 16KiB}"
-    with SecuredAgent(tmp_path, quota) as agent, closing(Tunnel(agent.control)) as tunnel:
+    with (
+        SecuredAgent(tmp_path, quota, f"--set=security.data_path={data_path}") as agent,
+        closing(Tunnel(agent.control)) as tunnel,
+    ):
         seen = bytearray()
         tunnel.change = lambda data: seen.extend(data) or data
         agent.control = tunnel.address
-        with agent.connect("bob", transports="tcp") as dpu:
+        with agent.connect("bob", transports="tcp", data_path=data_path) as dpu:
             keys = chain(dpu, 32)
             assert dpu.store(keys[:1], [PLAIN_TEXT]).ok.all()
             assert dpu.retrieve(keys[:1], [into := bytearray(len(PLAIN_TEXT))]).ok.all()
@@ -176,7 +180,7 @@ def test_tls_encrypts_tcp_and_no_transport_avoids_its_rules(tmp_path):
         assert PLAIN_TEXT[:16] not in seen
         assert keys[0] not in seen
         with pytest.raises(PermissionDeniedError, match="refuses plain"):
-            agent.connect("bob", transports="tcp", data_path="plain")
+            agent.connect("bob", verbs="tcp", data_path="plain")
         with pytest.raises(host_driver.errors.VerbsError, match="and not shm"):
             agent.connect("bob", device_options={"link": "pcie"})
 
@@ -193,7 +197,7 @@ def test_a_shared_directory_gives_shared_memory_beside_tls(tmp_path):
             with pytest.raises(PermissionDeniedError):
                 dpu.delete(keys)
         with pytest.raises(PermissionDeniedError, match="refuses plain"):
-            agent.connect("bob", transports="tcp", data_path="plain")
+            agent.connect("bob", verbs="tcp", data_path="plain")
 
 
 @pytest.mark.slow

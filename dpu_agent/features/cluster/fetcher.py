@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -59,10 +59,10 @@ class Fetcher:
         choice: TransportChoice,
         routes: Routes,
         most_sessions: int,
-        *,
-        protects: bool = False,
+        encrypts: Callable[[str], bool],
     ) -> None:
-        self._terms, self._routes = SessionTerms(protects=protects), routes
+        self._terms = {name: SessionTerms(protects=encrypts(name)) for name in lanes}
+        self._routes = routes
         self._edge, self._lanes, self._most_sessions = edge, lanes, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
         self._choice = choice
@@ -197,7 +197,13 @@ class Fetcher:
         remote = (endpoint_from_message(theirs.endpoint), regions_from_messages([theirs.region]))
 
         def open_in_lane() -> QueuePair:
-            lane.server.open(session.session_id, *remote, DEPTH, owner=owner, terms=self._terms)
+            lane.server.open(
+                session.session_id,
+                *remote,
+                DEPTH,
+                owner=owner,
+                terms=self._terms[session.transport],
+            )
             return lane.server.queue_pair(session.session_id)
 
         qp = await lane.run(open_in_lane)

@@ -41,7 +41,7 @@ class RdmaPath:
         config, agent, tiers = parts.config(), parts.agent, parts.tiers
         self._agent, self._edge, self._loop = agent, edge, parts.loop
         blocks, most = tiers.ports[0], config.cluster.max_peer_sessions
-        protects = config.security.requires_psp()
+        encrypts = config.security.encrypts
         self._devices = resources.devices
         self._lanes: dict[str, Lane] = {}
         self._ports: dict[str, SendingPort] = {}
@@ -57,9 +57,11 @@ class RdmaPath:
         self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)
         edge.before_flush.append(lambda: self._routes.follow(edge.now_ns()))
         self._lookups = self._start_lookups(resources.sockets.udp)
-        checks = {name: PathCheck(lane, protects=protects) for name, lane in self._lanes.items()}
+        checks = {
+            name: PathCheck(lane, protects=encrypts(name)) for name, lane in self._lanes.items()
+        }
         self._choice = choice = TransportChoice(edge, checks)
-        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, protects=protects)
+        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, encrypts)
         self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
         self.fetch = self._fetcher.fetch
         self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
@@ -69,7 +71,9 @@ class RdmaPath:
         config, agent, tiers = parts.config(), parts.agent, parts.tiers
         for device in devices:
             agent.nic_ports.add(device)
-        sender = Sender(devices.sending, tiers.ports[0], protects=config.security.requires_psp())
+        sender = Sender(
+            devices.sending, tiers.ports[0], protects=config.security.encrypts(transport)
+        )
         worker = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
         self._ports[transport] = SendingPort(sender, worker)
         self._lanes[transport] = Lane(
