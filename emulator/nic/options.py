@@ -34,7 +34,8 @@ class NicOptions(SharedNicOptions):
         "127.0.0.1:0",
         "Address and UDP port of the NIC's RoCEv2 datagrams on the udp link; port 0 takes a "
         "free one.",
-        rule="An agent uses one port per worker: this port and the ones that follow it.",
+        rule="An agent uses one port per worker: this port and the ones that follow it. "
+        "Without this option it takes the address of control.listen.",
     )
     mtu_bytes: int = setting(
         AUTO_MTU, f"{links.MTU_DOC} Peers use the smaller of theirs.", rule=links.MTU_RULE

@@ -11,6 +11,9 @@ from kvlane.settings.config import load_file, load_mapping, render
 from kvlane.verbs.backends import options_type
 from kvlane_tools.command_line import options
 
+_DECIDING_OPTIONS = {"link", "listen"}
+"""Naming these changes the agent even with their default values, so they stay comments."""
+
 
 @click.group()
 def config() -> None:
@@ -28,4 +31,8 @@ def show(path: Path | None) -> None:
     device = effective.device
     where = f"{path or 'defaults'}: device.options"
     nic: object = load_mapping(options_type(device.verbs), device.options, where)
-    click.echo(render(effective, {"device.options": nic}), nl=False)
+    shown = render(effective, {"device.options": nic})
+    if device.verbs == "emulator":
+        for name in _DECIDING_OPTIONS - device.options.keys():
+            shown = shown.replace(f"\n    {name}:", f"\n    #{name}:", 1)
+    click.echo(shown, nl=False)

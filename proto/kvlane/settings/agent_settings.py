@@ -268,7 +268,8 @@ class SharedNicOptions:
         "udp",
         "Link below the NIC: udp sends RoCEv2 in datagrams; raw sends Ethernet frames on an "
         "interface and needs CAP_NET_RAW; pcie shares memory within one host and is the fastest.",
-        rule="Only raw reaches real NICs. pcie has no packets, so it refuses packet options.",
+        rule="Only raw reaches real NICs. pcie has no packets, so it refuses packet options. "
+        "A named link rules out all other transports.",
         choices=("udp", "raw", "pcie"),
     )
     batching: str = setting(

@@ -9,7 +9,10 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
+from dpu_agent.config import AgentConfig
+from dpu_agent.runtime.devices import devices_of
 from kvlane.errors import ConfigError, TransferError
+from kvlane.settings.config import load_text
 from kvlane_tools.command_line.access import NamedAgent
 from kvlane_tools.command_line.main import GROUPS, SUBCOMMANDS, main
 from kvlane_tools.command_line.replay import driver_config, full_target
@@ -149,6 +152,13 @@ def test_config_show_prints_a_documented_file_that_loads_again(tmp_path: Path) -
     path.write_text(shown.stdout.replace("  block_bytes: 0", "  block_bytes: 64KiB"))
     again = kvlane("config", "show", "--config", str(path))
     assert again.stdout == path.read_text()
+
+
+def test_the_shown_defaults_keep_all_transports_and_the_following_address() -> None:
+    shown = kvlane("config", "show").stdout.replace("127.0.0.1:50057", "127.0.0.7:50057")
+    config = load_text(AgentConfig, shown, "shown")
+    assert config.transports() == AgentConfig().transports()
+    assert devices_of(config)[0][1]["listen"] == "127.0.0.7:0"
 
 
 def test_config_show_names_what_is_wrong_in_a_file(tmp_path: Path) -> None:
