@@ -31,8 +31,8 @@ async def connect(
     Raises ``ConfigError``, ``AgentUnreachableError``, ``NamespaceMismatchError``, ``DrainingError``
     or ``CapacityError``.
 
-    A NIC disconnects a peer that does not acknowledge for some seconds (3.6 s or more when
-    emulated). If either process pauses for longer, calls in flight raise ``TransferError``,
+    RoCEv2 disconnects a peer that does not acknowledge for some seconds (3.6 s or more when
+    emulated). If either process pauses for longer, its calls raise ``TransferError``,
     regardless of ``operation_timeout_ms``.
     """
     if is_cluster(target):

@@ -243,12 +243,13 @@ class Agent:
                 self._limits.watch_grace_ms / 1000, self._grace_is_over, session_id
             )
         _log.info(
-            "sessions/%d open: %s, namespace %s, %d commands in flight, over %s",
+            "sessions/%d open: %s, namespace %s, %d commands in flight, over %s%s",
             session_id,
             client_name,
             namespace.name,
             depth,
             applicant.transport or "NVMe",
+            applicant.transport_reason and f" ({applicant.transport_reason})",
         )
         return opened
 

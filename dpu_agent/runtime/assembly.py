@@ -34,6 +34,7 @@ from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.tracing import SpanExport
+from kvlane.verbs.transports import UDP
 
 _SAVE_EVERY_S = 300.0
 
@@ -136,10 +137,7 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     blocks = LocalBlocks(tiers, sources, environment.now_ns)
     undo.callback(blocks.close)
     agent.watch_entries(config)
-    agent.transports.order = config.transports()
-    agent.transports.shared_directory = str(
-        config.device.shared_directory or config.device.options.get("directory", "")
-    )
+    _describe_transports(config, agent)
     _record_isolation(config, agent, tiers)
     _begin_upkeep(config, agent, opened.learnt)
     for thread in (*opened.threads, *(tiers.files.threads if tiers.files else ())):
@@ -159,6 +157,16 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
         after_stop=after_stop,
         features=[],
     )
+
+
+def _describe_transports(config: AgentConfig, agent: Agent) -> None:
+    device = config.device
+    names = config.transports()
+    agent.transports.order = names
+    folder = device.shared_directory or device.options.get("directory", "")
+    agent.transports.shared_directory = str(folder)
+    if UDP in names[1:]:
+        agent.device_name = f"{', '.join(names[: names.index(UDP)])}, or else {agent.device_name}"
 
 
 async def _stop_features(parts: AgentParts) -> None:

@@ -119,8 +119,8 @@ class SocketDirectory:
     def _unusable(self, error: Exception) -> ConfigError:
         cause = error.strerror if isinstance(error, OSError) else error
         return ConfigError(
-            f"directory: cannot create sockets in {self._path}: {cause}; name a local directory "
-            f"that exists, and that user {os.geteuid()} can read and write"
+            f"shared memory cannot create sockets in {self._path}: {cause}; name a local "
+            f"directory that exists, and that user {os.geteuid()} can read and write"
         )
 
     def close(self) -> None:

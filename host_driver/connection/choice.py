@@ -48,9 +48,10 @@ def candidates(config: DriverConfig, offers: Sequence[TransportOffer]) -> list[T
     if found := [by_name[name] for name in wanted if name in by_name]:
         return found
     served = ", ".join(offer.name for offer in offers) or "only the NIC of an earlier release"
+    setting = "shared_directory" if SHM in wanted and config.tls_directory else "transports"
     raise ConfigError(
         f"this host takes {', '.join(wanted)}, and the agent serves {served}; change the host's "
-        f"transports or verbs, or the agent's device.transports"
+        f"transports or verbs, or the agent's device.{setting}"
     )
 
 

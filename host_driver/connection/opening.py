@@ -99,6 +99,11 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
             "a private emulated agent has no TLS; leave the TLS directory out, or name the "
             "host:port of an agent"
         )
+    if emulated is not None and config.transports:
+        raise ConfigError(
+            "a private emulated agent has only its link; leave transports empty, or start "
+            "`kvlane agent` and name its host:port"
+        )
     config = _on_link(emulated, config)
     is_bound = binding_option(config.verbs, config.device_options)
     compile_ahead(emulated, [DRIVER, *(kernel_sets(config) if is_bound else [])])

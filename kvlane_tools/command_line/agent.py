@@ -18,6 +18,7 @@ from dpu_agent.runtime.service_manager import ServiceManager
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
 from kvlane.jit import folder, shipped
 from kvlane.settings.config import load_mapping, read_mapping
+from kvlane.settings.short_names import SHORT_NAMES
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings, put_setting
@@ -79,6 +80,7 @@ def _log_to_stderr() -> None:
 @options.config
 @click.option("--listen", help="host:port of the control plane; overrides control.listen.")
 @click.option("--capacity", help="Memory for blocks, as 8GiB; overrides store.capacity_bytes.")
+@click.option("--block-bytes", help="Length of the longest block; overrides store.block_bytes.")
 @click.option(
     "--set",
     "settings",
@@ -94,11 +96,11 @@ def agent(
     launch: Launch,
     path: Path | None,
     listen: str | None,
-    capacity: str | None,
     settings: tuple[str, ...],
     warm: bool,
     notify_socket: str,
     started_pid: int | None,
+    **sizes: str | None,
 ) -> None:
     """Serve a block store over shared memory, RDMA and TCP. SIGHUP reloads --config."""
     had_settings = False
@@ -109,8 +111,9 @@ def agent(
         if had_settings and not mapping:  # an editor may be writing it
             raise ConfigError(f"{path} is empty now; write it whole, and reload again")
         had_settings = bool(mapping)
-        if capacity is not None:
-            put_setting(mapping, "store.capacity_bytes", capacity)
+        for name, size in sizes.items():
+            if size is not None:
+                put_setting(mapping, SHORT_NAMES[name], size)
         add_settings(mapping, settings)
         loaded = load_mapping(AgentConfig, mapping, str(path or "--set"))
         if listen is None:

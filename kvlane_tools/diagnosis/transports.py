@@ -13,7 +13,7 @@ from host_driver.config import DriverConfig
 from host_driver.connection.path_finder import PathFinder, UnusableTransportError, close_quietly
 from host_driver.control import ControlClient
 from kvlane.control.choices import PLAIN, PSP
-from kvlane.errors import VerbsError
+from kvlane.errors import ConfigError, NamespaceMismatchError, PermissionDeniedError, VerbsError
 from kvlane.limits import PROBE_BYTES
 from kvlane.namespace import Namespace
 from kvlane.verbs.enums import WrOpcode
@@ -50,6 +50,8 @@ def check_transports(target: str, tls_directory: str, namespace: str) -> list[Fi
 def _try(finder: PathFinder, control: ControlClient, offer: TransportOffer) -> Finding:
     try:
         return Finding(OK, offer.name, _measure(finder, control, offer))
+    except (NamespaceMismatchError, PermissionDeniedError) as error:
+        raise ConfigError(f"{error}. Or pass --namespace TENANT/doctor") from error
     except (UnusableTransportError, VerbsError) as error:
         found, _, remedy = str(error).partition("; ")
         return Finding(WARNING if offer.name == RDMA else NOTE, offer.name, found, remedy)

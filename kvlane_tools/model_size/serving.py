@@ -36,7 +36,8 @@ def settings_of(
     """Return the options that the sizes assume, by the program or mapping that takes them."""
     engine, tokens, steps = setup.engine, setup.block_tokens, parse_pipeline(setup.pipeline)
     limit = f" --block-bytes {format_bytes(stated_bytes)}" if stated_bytes else ""
-    settings = {"kvlane emulate": f"--capacity {format_bytes(setup.capacity_bytes)}{limit}"}
+    options = f"--capacity {format_bytes(setup.capacity_bytes)}{limit}"
+    settings = {"kvlane agent": options, "kvlane emulate": options}
     extra = {"pipeline": ",".join(steps.values())} if steps else {}
     if engine == "transformers":
         named = "".join(f', {name}="{value}"' for name, value in extra.items())

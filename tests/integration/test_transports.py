@@ -216,6 +216,22 @@ def test_a_step_down_from_rdma_is_a_condition_and_can_be_forbidden():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_fallback_connection_returns_after_a_kill_of_its_agent(address, transport):
+    config = DriverConfig(transports=transport)
+    fallback = host_driver.FallbackConfig(heartbeat_ms=50, missed_beats=600, good_beats=1)
+    with host_driver.connect_sync_with_fallback(address, config=config, fallback=fallback) as dpu:
+        for number in range(2):
+            wait_until(lambda: not dpu.transport)
+            keys = chain(dpu, 1, number)
+            assert dpu.store(keys, [PLAIN_TEXT]).ok.all()
+            with AgentProcess(ALL, f"--listen={address}"), connect(address) as other:
+                wait_until(lambda: dpu.transport == transport)
+                assert other.retrieve(keys, [into := bytearray(len(PLAIN_TEXT))]).ok.all()
+                assert into == PLAIN_TEXT
+
+
+@pytest.mark.slow
 def test_doctor_probes_each_transport_and_stores_nothing(agent, tunnel):
     stored = stats_of(agent).store.stored
     tunnel.change = flip_a_bit

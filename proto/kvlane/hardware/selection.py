@@ -153,7 +153,7 @@ def _candidates(binding: Binding, options: HardwareOptions) -> list[HardwareOpti
         raise ConfigError(
             "libibverbs finds no RDMA device; check `rdma link` and that the driver is loaded "
             "(mlx5_ib for ConnectX and BlueField; soft-RoCE is made by `rdma link add rxe0 type "
-            "rxe netdev IFACE`), in a container pass /dev/infiniband, or set verbs: emulator"
+            "rxe netdev IFACE`), in a container pass /dev/infiniband, or use another transport"
         )
     candidates = options.each_port() or [replace(options, device=name) for name in names]
     for candidate in candidates:

@@ -38,7 +38,9 @@ def require_known(names: Iterable[str]) -> None:
     """Raise ``ConfigError`` for a name that is no transport."""
     for name in names:
         if name not in TRANSPORTS:
-            raise ConfigError(f"{name!r} is no transport; write some of {', '.join(TRANSPORTS)}")
+            raise ConfigError(
+                f"transports: {name!r} is no transport; write some of {', '.join(TRANSPORTS)}"
+            )
 
 
 def transport_of(verbs: str, options: Mapping[str, object]) -> str:

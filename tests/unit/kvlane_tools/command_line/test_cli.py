@@ -161,6 +161,11 @@ def test_the_shown_defaults_keep_all_transports_and_the_following_address() -> N
     assert devices_of(config)[0][1]["listen"] == "127.0.0.7:0"
 
 
+def test_the_agent_takes_the_sizes_that_kvlane_size_prints() -> None:
+    result = kvlane("agent", "--capacity", "1MiB", "--block-bytes", "2MiB")
+    assert "(1048576) must hold at least one block of store.block_bytes (2097152)" in result.stderr
+
+
 def test_config_show_names_what_is_wrong_in_a_file(tmp_path: Path) -> None:
     path = tmp_path / "agent.yaml"
     path.write_text("store:\n  capacity: 1GiB\n")
