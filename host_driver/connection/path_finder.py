@@ -52,8 +52,8 @@ class _LargeBlocksError(SessionError, ConfigError):
     """The agent refuses a namespace whose blocks exceed its limit. Callers catch either class."""
 
 
-class DataPathError(AgentUnreachableError, TransferError):
-    """The agent answers, and no data passes. Callers catch either class."""
+class DataPathError(AgentUnreachableError, TransferError, VerbsError):
+    """The agent answers, and no data passes. Callers catch any of the three classes."""
 
 
 class UnusableTransportError(TransferError):

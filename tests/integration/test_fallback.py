@@ -168,13 +168,18 @@ async def test_giving_up_ends_the_calls_that_wait_for_the_control_plane() -> Non
 
 
 @pytest.mark.slow
-def test_a_host_passes_over_an_agent_that_takes_sessions_but_answers_no_command() -> None:
+@pytest.mark.parametrize("is_probed", [True, False])
+def test_a_host_passes_over_an_agent_that_takes_sessions_but_answers_no_command(
+    monkeypatch, is_probed
+) -> None:
+    if not is_probed:  # as with an agent of an earlier release
+        monkeypatch.setattr("host_driver.connection.path_finder.PROBE_OPCODES", ())
     fallback = FallbackConfig(**QUICK | {"missed_beats": 25})
     with AgentProcess(*SMALL, "--faults=drop=1") as mute, AgentProcess(*SMALL) as sound:
         target = f"{mute.control},{sound.control}"
         with host_driver.connect_sync_with_fallback(target, fallback=fallback) as dpu:
             store(dpu, NEW)
-            wait_until(lambda: dpu.health().handed_blocks == len(NEW))
+            wait_until(lambda: dpu.health().handed_blocks == (0 if is_probed else len(NEW)))
             with host_driver.connect_sync(sound.control) as direct:
                 assert all(retrieved(direct, NEW))
 

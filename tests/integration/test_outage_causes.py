@@ -32,9 +32,12 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_an_agent_that_cannot_be_used_is_named_once_and_used_when_mended(
     address: str, option: str, cause: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    config = host_driver.DriverConfig(device_options={"link": "udp"})
     with (
-        host_driver.connect_sync_with_fallback(address, namespace=CHAT, fallback=QUICK) as dpu,
-        closing(AgentLink(address, CHAT, deadline_ms=30_000)) as link,
+        host_driver.connect_sync_with_fallback(
+            address, namespace=CHAT, config=config, fallback=QUICK
+        ) as dpu,
+        closing(AgentLink(address, CHAT, config=config, deadline_ms=30_000)) as link,
     ):
         with AgentProcess(*SMALL, f"--listen={address}", option):
             wait_until(lambda: len(errors_in(caplog)) >= 2)
