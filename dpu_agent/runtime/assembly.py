@@ -34,7 +34,6 @@ from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.tracing import SpanExport
-from kvlane.verbs.transports import UDP
 
 _SAVE_EVERY_S = 300.0
 
@@ -161,12 +160,9 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
 
 def _describe_transports(config: AgentConfig, agent: Agent) -> None:
     device = config.device
-    names = config.transports()
-    agent.transports.order = names
+    agent.transports.order = config.transports()
     folder = device.shared_directory or device.options.get("directory", "")
     agent.transports.shared_directory = str(folder)
-    if UDP in names[1:]:
-        agent.device_name = f"{', '.join(names[: names.index(UDP)])}, or else {agent.device_name}"
 
 
 async def _stop_features(parts: AgentParts) -> None:

@@ -119,7 +119,7 @@ class SocketDirectory:
     def _unusable(self, error: Exception) -> ConfigError:
         cause = error.strerror if isinstance(error, OSError) else error
         return ConfigError(
-            f"shared memory cannot create sockets in {self._path}: {cause}; name a local "
+            f"shared directory: cannot create sockets in {self._path}: {cause}; name a local "
             f"directory that exists, and that user {os.geteuid()} can read and write"
         )
 
