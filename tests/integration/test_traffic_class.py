@@ -73,7 +73,7 @@ def test_members_use_the_class_of_the_agent_or_their_own(
     cluster = {"listen": "127.0.0.1:0", "key_file": str(key_file), "device_options": of_members}
     settings = {"device": {"options": {"traffic_class": 104}}, "cluster": cluster}
     with ExitStack() as undo:
-        member = open_resources(load_mapping(AgentConfig, settings, "test"), undo)
+        member = open_resources(load_mapping(AgentConfig, settings, "test"), undo).devices["udp"]
         assert (dscp_on_the_wire(member.fetching), dscp_on_the_wire(member.sending)) == (dscp, dscp)
 
 
