@@ -34,7 +34,7 @@ _MOONCAKE_CLIENT = "kvlane_tools.bench.peers.children.mooncake_child"
 
 @dataclass(frozen=True, slots=True)
 class StoreSetup:
-    """What the stores of one row share."""
+    """The lab and the settings that the stores of one row share."""
 
     lab: Lab
     folder: Path
