@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import Victims, choose_victims, peek, unpin_held
+from dpu_agent.cache._demotion_kernels import evict_in_turn, peek
 from dpu_agent.cache._slot_kernels import pins
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
@@ -42,6 +42,7 @@ _LEAVING_FOR_ONE = 2
 _MOST_REFUSED = 64
 """The most refused blocks that one retry evicts for; their arrival caused evictions already."""
 _LOADED_AT_ONCE, _EVICTED_AT_ONCE = 4096, 256
+_NO_SLOTS = np.zeros(0, np.bool_)
 _PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
 
 
@@ -535,32 +536,27 @@ class ColdTier(LowerTier):
         """
         policy, count, passed = self.store.policy, 0, set[int]()
         spares = spares or self.spares_promised or self.has_replicas()
+        is_squeezed = self._is_squeezed()
+        promised = self._promised if spares or is_squeezed else _NO_SLOTS
+        unsure = self._unsure if is_squeezed else _NO_SLOTS
         with ExitStack() as undo:
             while nbytes > 0:
-                leaving = choose_victims(self.store.arrays, _EVICTED_AT_ONCE, nbytes)
-                stays = self._let_go(leaving, spares=spares)
+                # The index comes first, so that no lane counts on a copy whose record is gone.
+                slots, stays, freed_bytes = evict_in_turn(
+                    self.store.arrays, _EVICTED_AT_ONCE, nbytes, promised, unsure
+                )
+                self._discard_evicted(slots[~stays])
                 count += int((~stays).sum())
-                nbytes -= int(self.store.shape.rooms_of(leaving.lengths[~stays]).sum())
+                nbytes -= int(freed_bytes)
                 if not stays.any() and len(stays) == _EVICTED_AT_ONCE:
                     continue
-                spent = _shares_among(self.store.owners(leaving.slots[stays])) - passed
+                spent = _shares_among(self.store.owners(slots[stays])) - passed
                 passed |= spent
                 is_own_turn = owners is not None and _shares_among(owners) <= passed
                 if is_own_turn or not spent or not isinstance(policy, TenantShares):
                     break
                 undo.enter_context(policy.passing_over(list(spent), self.store.quiet))
         return count
-
-    def _let_go(self, victims: Victims, *, spares: bool) -> Mask:
-        """Evict pinned victims, and return which of them stay."""
-        slots, generations = victims.slots, victims.generations
-        stays: Mask = (self._promised[slots] | self._unsure[slots]) & self._is_squeezed()
-        stays |= self._promised[slots] & spares
-        # The index comes first, so that no lane counts on a copy whose record is gone.
-        unpin_held(self.store.arrays, slots[~stays], generations[~stays], True)
-        self._discard_evicted(slots[~stays])
-        unpin_held(self.store.arrays, slots[stays], generations[stays], False)
-        return stays
 
     def _discard_evicted(self, slots: SlotArray) -> None:
         self.evicted_promised += int(self._promised[slots].sum())
