@@ -52,12 +52,13 @@ SLOT = np.dtype(
 )
 """``next_free`` overlays ``checksum``, which a FREE slot does not need. In ``hold``, bits 0 and 1
 are the state, bit 2 marks a prefetched block that is still unread, bit 3 one that no write budget
-may skip, and the rest counts pins."""
+may skip, bit 4 one that a MATCH has used since its last read, and the rest counts pins."""
 
 _STATE_MASK = 0b011
 _GUESSED = 0b100
 _SPARED = 0b1000
-_PIN_SHIFT = 4
+_MATCHED = 0b10000
+_PIN_SHIFT = 5
 ONE_PIN = 1 << _PIN_SHIFT
 _slot_at = record_accessor(SLOT)
 _ring_at = array_accessor(np.dtype(np.int32))
@@ -175,7 +176,7 @@ def give_free(table: SlotTable, ledger: Ledger, slot: int) -> None:
     book = ledger[0]
     set_state(table, slot, _FREE)
     row = table[slot]
-    row["hold"] = np.int64(row["hold"]) & ~_SPARED
+    row["hold"] = np.int64(row["hold"]) & ~(_SPARED | _MATCHED)
     row["next_free"] = book["free_head"]
     book["free_head"] = slot
     book["free"] += 1
@@ -197,6 +198,15 @@ def mark_spared(table: SlotTable, slot: int) -> None:
 @kernel
 def is_spared(table: SlotTable, slot: int) -> bool:
     return bool(np.int64(table[slot]["hold"]) & _SPARED != 0)
+
+
+@kernel
+def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
+    """Set or clear the mark of a MATCH, and return whether the slot had it."""
+    row = table[slot]
+    hold = np.int64(row["hold"])
+    row["hold"] = hold | _MATCHED if is_matched else hold & ~_MATCHED
+    return bool(hold & _MATCHED != 0)
 
 
 @kernel

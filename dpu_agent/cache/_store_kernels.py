@@ -115,6 +115,16 @@ def match(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
 
 
 @kernel
+def use_matched(arrays: StoreArrays, slots: base.SlotArray, now: int) -> None:
+    """Count a use of the blocks that a MATCH has found: an engine that still has them on its GPU
+    reads none. Their next read belongs to the same request, and is not counted again."""
+    for slot in slots:
+        if slot >= 0:
+            slot_table.set_matched(arrays.table, slot, True)
+            ask_policy(arrays, arrays.policy.touched, slot, now)
+
+
+@kernel
 def pin(arrays: StoreArrays, keys: KeyWords, now: int) -> base.SlotArray:
     """Pin the published blocks. Return their slots, -1 for other keys."""
     policy = arrays.policy
@@ -125,7 +135,8 @@ def pin(arrays: StoreArrays, keys: KeyWords, now: int) -> base.SlotArray:
         if slot >= 0:
             slot_table.add_pin(arrays.table, arrays.ledger, slot)
             slot_table.judge_guess(arrays.table, arrays.ledger, slot, True)
-            ask_policy(arrays, policy.touched, slot, now)
+            if not slot_table.set_matched(arrays.table, slot, False):
+                ask_policy(arrays, policy.touched, slot, now)
             book["hits"] += 1
         else:
             book["misses"] += 1

@@ -148,10 +148,17 @@ def count_depths(connection: Any, first_word: int, depths: Any) -> int:
 
 
 @kernel
+def _use_matched(arrays: Any, keys: Any, now: int) -> None:
+    if len(keys) > 0 and _has_blocks(arrays):
+        store_kernels.use_matched(arrays, keys, now)
+
+
+@kernel
 def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
-    """Return the length of the longest prefix of ``keys`` that the tiers have."""
+    """Return the length of the longest prefix of ``keys`` that the tiers have, and count its use
+    in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
-    matched = int(store_kernels.match(serving.store, keys, now, connection.owner))
+    matched = int(store_kernels.match_and_use(serving.store, keys, now, connection.owner))
     count_for_tenant(connection, word + _HOT, matched)
     if server.has_tiers:
         store_kernels.announce(serving.warm, keys, now, connection.owner)
@@ -162,7 +169,10 @@ def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
         lower = count_depths(connection, word, depths[:end])
         if lower > 0 and _guess_cold(server, keys[matched:], depths[:end], now):
             lower = 0
+        _use_matched(serving.store, keys[matched : matched + end], now)
         matched += end
+    _use_matched(serving.warm, keys[:matched], now)
+    _use_matched(serving.cold, keys[:matched], now)
     if server.notices == Notices.ALL.value or (lower > 0 and server.notices != Notices.NONE.value):
         _note_chain(server, keys, lower > 0)
     return matched
